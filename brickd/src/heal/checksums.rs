@@ -26,7 +26,8 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns the current content version (data counter, size and mtime) of `object`.
+    /// Returns the content version of `object`: its size, its mtime and its counter of data
+    /// changes.
     pub fn of(object: &Object) -> Self {
         Version {
             data_counter: object.data_counter,
@@ -54,16 +55,17 @@ pub struct Checksums {
 
 impl Checksums {
     /// Returns whether the stored checksums apply to `version` of the file. Size and mtime must
-    /// match, and so must the data counter unless a repair has started.
+    /// match. The counter of data changes must match too, unless a repair has started, whose writes
+    /// advance it.
     pub fn are_valid_for(&self, version: Version) -> bool {
         let own = self.version;
         (own.size, own.mtime) == (version.size, version.mtime)
             && (self.repaired || own.data_counter == version.data_counter)
     }
 
-    /// Returns whether the object must be scrubbed again: its last scrub is at least `interval`
-    /// from now, or its checksums were stored without an mtime. A scrub time in the future counts
-    /// too, since it means that a clock was wrong.
+    /// Returns whether the object must be scrubbed again: `interval` has passed since its last
+    /// scrub, or its checksums were stored without an mtime. A scrub time at least `interval` in
+    /// the future also counts, since a clock was wrong.
     pub fn is_due(&self, now_secs: u64, interval: Duration) -> bool {
         let lacks_mtime = self.version.mtime.is_none() && !self.sums.is_empty();
         lacks_mtime || now_secs.abs_diff(self.scrubbed_secs) >= interval.as_secs()
@@ -90,8 +92,8 @@ impl Checksums {
     }
 }
 
-/// Groups checksum records by gfid. `records` must be in stored order: a later scrub replaces an
-/// earlier one.
+/// Assembles each file's checksums from its on-disk records. `records` must be in stored order,
+/// because the records of a later scrub replace those of an earlier one.
 pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
     let mut objects: HashMap<Gfid, Checksums> = HashMap::new();
     for record in records {

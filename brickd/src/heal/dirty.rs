@@ -179,13 +179,13 @@ pub struct DirtyRecords {
     links: PendingLinks,
     next_since: u64,
     next_counter: u64,
-    /// The generation of the required comparison, if the records are incomplete. It changes
-    /// whenever the comparison must restart.
+    /// Set if the records are incomplete, so that source and target must be scanned for
+    /// differences. The number changes whenever that scan must restart.
     comparison_generation: Option<u64>,
     scope: CompareScope,
     compared: Option<Gfid>,
-    /// For a log of standalone changes: the time spans that contain all changes not recorded
-    /// individually.
+    /// For a log of changes made without quorum: the ranges of creation time that contain every
+    /// object modified without a record of its own.
     within: Option<Vec<Span>>,
 }
 
@@ -195,8 +195,8 @@ impl DirtyRecords {
         DirtyRecords::default()
     }
 
-    /// Marks everything that `change` modifies as dirty. Returns the newly added records, for the
-    /// caller to append to the journal.
+    /// Marks everything that `change` modifies as dirty (in need of healing). Returns the newly
+    /// added records, for the caller to append to the on-disk heal log.
     pub fn add(&mut self, change: &Change) -> DirtyBatch {
         let mut record = DirtyBatch::default();
         for_each_footprint(change, &mut |touch| self.mark(touch, &mut record));
@@ -213,8 +213,9 @@ impl DirtyRecords {
         marked
     }
 
-    /// Marks one object, directory entry or byte range dirty and pending; read-only accesses are
-    /// ignored. A record that did not exist before is also added to `record`, for the journal.
+    /// Marks the object, directory entry or byte range in `access` as waiting to be healed.
+    /// Read-only accesses are ignored. A newly created dirty record is also added to `record`, the
+    /// batch to write to disk.
     pub fn mark(&mut self, touch: Footprint<'_>, record: &mut DirtyBatch) {
         match touch {
             Footprint::Object(gfid, lacks) => {
@@ -251,8 +252,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Marks a directory dirty as a whole, so that all of its entries are compared. A new record is
-    /// also added to `record`, for the journal.
+    /// Marks a directory dirty as a whole, so that the heal compares all of its entries between
+    /// source and target. A newly created dirty record is also added to `record`, the batch to
+    /// write to disk.
     pub fn mark_whole_dir(&mut self, gfid: Gfid, record: &mut DirtyBatch) {
         let object = self.pending_object(gfid);
         if object.listing != Some(DirScan::Pending) {
@@ -264,8 +266,8 @@ impl DirtyRecords {
         }
     }
 
-    /// Merges a batch of dirty records, read from the journal or exported from another set of
-    /// records, and restores the saved comparison position.
+    /// Adds the dirty records of the batch `from` to this set. If the batch has a checkpoint of an
+    /// unfinished scan for differences between heal source and target, restores that too.
     pub fn restore(&mut self, from: &DirtyBatch) {
         self.merge_batch(from, &mut DirtyBatch::default());
         if from.compared.is_some() && self.comparison_generation.is_some() {
@@ -273,7 +275,8 @@ impl DirtyRecords {
         }
     }
 
-    /// Exports all dirty records, pending or not, as journal batches of bounded size.
+    /// Exports all dirty records, including those already sent to the heal target, as batches of
+    /// bounded size for the on-disk heal log.
     pub fn to_batches(&self) -> Vec<DirtyBatch> {
         let mut records = Vec::new();
         let mut record = DirtyBatch {
@@ -313,7 +316,7 @@ impl DirtyRecords {
         records
     }
 
-    /// Returns up to `limit` objects that have pending dirty records, oldest first.
+    /// Returns up to `limit` objects that are waiting to be healed, longest waiting first.
     pub fn oldest_pending(&self, limit: usize) -> Vec<Gfid> {
         let mut heap = BinaryHeap::new();
         for (gfid, object) in &self.objects {
@@ -362,8 +365,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Returns up to `limit` pending entries of directory `gfid` that sort after `after` (empty:
-    /// from the start), each with its version counter.
+    /// Returns up to `limit` entries of directory `gfid` that are waiting to be healed and sort
+    /// after the name `after` (empty: from the start). Each comes with a version that changes
+    /// whenever the entry is dirtied again.
     pub fn pending_entries(&self, gfid: Gfid, after: &[u8], limit: usize) -> Vec<(Vec<u8>, u64)> {
         let Some(object) = self.objects.get(&gfid) else {
             return Vec::new();
@@ -386,15 +390,15 @@ impl DirtyRecords {
             .map_or(0, |object| object.names_pending)
     }
 
-    /// Returns the version counter of a dirty directory entry, or `None` if the entry is not
-    /// pending. The counter changes whenever the entry is dirtied again.
+    /// Returns the version of a directory entry's dirty record, or `None` if the entry is not
+    /// waiting to be healed. The version changes whenever the entry is dirtied again.
     pub fn pending_entry_version(&self, parent: Gfid, name: &[u8]) -> Option<u64> {
         let mark = self.objects.get(&parent)?.names.get(name)?;
         (mark.state == DirtyState::Pending).then_some(mark.counter)
     }
 
-    /// Returns the file's first pending dirty range at or after offset `from`, clipped to start no
-    /// earlier than `from`.
+    /// Returns the file's first byte range at or after offset `from` that is waiting to be healed.
+    /// A range that starts before `from` is clipped.
     pub fn pending_range(&self, gfid: Gfid, from: u64) -> Option<Range<u64>> {
         let ranges = &self.objects.get(&gfid)?.ranges;
         let rest = from..END_OF_FILE;
@@ -404,8 +408,8 @@ impl DirtyRecords {
             .map(|(range, _)| range.start.max(from)..range.end)
     }
 
-    /// Returns whether no dirty records remain and no comparison is required: the replica is
-    /// missing nothing and has synced all heal changes.
+    /// Returns whether nothing is left to heal: no dirty records remain, and no scan for unrecorded
+    /// differences is outstanding.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty() && self.comparison_generation.is_none()
     }
@@ -537,9 +541,10 @@ impl DirtyRecords {
         object
     }
 
-    /// Coarsens the dirty records until at most three quarters of the limit are in use: merges each
-    /// file's ranges, then marks whole directories, then falls back to a comparison. Everything
-    /// dirty stays covered.
+    /// Reduces memory use to three quarters of the record limit by making the dirty records less
+    /// precise. Merges each file's byte ranges first, then marks whole directories instead of
+    /// entries. As a last resort, drops all records and schedules a scan of heal source and target
+    /// for differences.
     fn coarsen(&mut self, record: &mut DirtyBatch) {
         let enough = DIRTY_RECORDS_MAX / 4 * 3;
         for object in self.objects.values_mut() {

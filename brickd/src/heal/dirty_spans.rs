@@ -55,12 +55,14 @@ impl Span {
         (self.0 >> HANDLE_BUCKET_BITS) as usize
     }
 
-    /// Returns whether this time span covers the objects in the handle directory `bucket`.
+    /// Returns whether this range of object creation times includes `bucket`, the number of a
+    /// 268-second interval whose objects share one gfid handle directory.
     pub fn contains(self, bucket: u32) -> bool {
         Span::of(bucket, self.width()) == self
     }
 
-    /// Returns the next wider time span that contains this one. The widest span returns itself.
+    /// Returns the next wider range of object creation times that contains this one. The widest
+    /// range returns itself.
     fn widened(self) -> Self {
         let width = self.width();
         let wider = (width + 1).min(WIDTHS.len() - 1);
@@ -84,7 +86,8 @@ impl Span {
     }
 }
 
-/// Reads a brick's dirty time spans from disk. Returns `None` if the brick has no valid span file.
+/// Reads from disk a brick's coarse record of recently modified objects, as ranges of their
+/// creation times. Returns `None` if the file is missing or invalid.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -120,7 +123,8 @@ struct Spans {
 }
 
 impl DirtySpans {
-    /// Creates the dirty time span tracker for a brick. The span file is loaded on first use.
+    /// Creates the tracker of a brick's recently modified objects, which it records coarsely as
+    /// ranges of creation time. The stored ranges are loaded on first use.
     pub fn new(store: Arc<dyn Store>) -> Self {
         DirtySpans {
             store,
@@ -128,8 +132,9 @@ impl DirtySpans {
         }
     }
 
-    /// Durably marks dirty the time spans of all objects that `change` modifies. Must be called
-    /// before the change is applied.
+    /// Durably records the objects that `change` modifies in the brick's coarse write-intent log,
+    /// by marking dirty the ranges of creation time that contain them. Must be called before the
+    /// change is applied.
     ///
     /// # Errors
     /// Fails on a disk error, in which case the change must not be applied.
@@ -151,11 +156,12 @@ impl DirtySpans {
         Ok(())
     }
 
-    /// Drops the dirty time spans that have been idle for a minute and whose last change is at most
-    /// `number`. Call this when all replicas are in sync and have confirmed a sync up to `number`.
+    /// Trims the brick's coarse write-intent log: drops each span (range of object creation times)
+    /// that has been idle for a minute and was last modified by change `number` or earlier. Call
+    /// this when all replicas are in sync and have synced up to `number`.
     ///
-    /// Spans from an earlier incarnation count as last changed at `in_sync_from`, the latest change
-    /// number when this replica came in sync.
+    /// Spans recorded before this process started count as last modified by `in_sync_from`, the
+    /// latest change number when this replica came in sync.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -182,7 +188,8 @@ impl DirtySpans {
         failed
     }
 
-    /// Returns all dirty time spans of the local brick.
+    /// Returns the ranges of object creation time that together contain every recently modified
+    /// object of the local brick.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -214,8 +221,8 @@ impl DirtySpans {
 }
 
 impl Spans {
-    /// Records change `number` in every dirty span that covers the handle directory `bucket`.
-    /// Returns `false` if no span covers it.
+    /// Updates the last change number and time of every dirty span (range of object creation times)
+    /// that includes the interval `bucket`. Returns `false` if no span includes it.
     fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
         let mut found = false;
         for width in 0..WIDTHS.len() {
@@ -230,8 +237,8 @@ impl Spans {
         found
     }
 
-    /// Sets `number` as the last change of the spans loaded from an earlier incarnation, whose last
-    /// change is unknown.
+    /// Sets `number` as the last change of the spans that were loaded from disk at startup. The
+    /// file does not store change numbers.
     fn resolve_unknown(&mut self, number: u64) {
         for state in self.spans.values_mut() {
             if state.last_number == UNKNOWN {
@@ -268,9 +275,9 @@ impl Spans {
         self.spans.insert(span, state);
     }
 
-    /// Returns the narrowest span width that is within its creation rate limit, and counts one
-    /// creation against it. Changes scattered over the volume thus cost a few syncs, not one per
-    /// handle directory.
+    /// Chooses how wide a range of object creation times to mark dirty next: the narrowest width
+    /// whose rate limit is not used up. Counts this use against the limit. Each new range costs a
+    /// disk sync, so scattered changes get a few wide ranges.
     fn next_width(&mut self, now_ms: u64) -> usize {
         for (width, made_ms) in self.created_ms.iter_mut().enumerate() {
             while made_ms.front().is_some_and(|at| now_ms >= at + WINDOW_MS) {
@@ -284,8 +291,8 @@ impl Spans {
         WIDTHS.len() - 1
     }
 
-    /// Merges dirty spans into wider ones until the span file is at most half full, and rewrites
-    /// the file. Called when the file is full.
+    /// Makes space in the full on-disk list of dirty spans (ranges of object creation times).
+    /// Merges them into wider ones until the list is at most half full, and rewrites it.
     fn widen(&mut self, store: &dyn Store) -> Result<(), BrickError> {
         let mut spans: HashMap<Span, (u64, u64)> = HashMap::new();
         let mut from: Vec<(Span, u64, u64)> = self
@@ -306,7 +313,8 @@ impl Spans {
         }
         info!(
             spans = from.len(),
-            "the dirty time span file is full; merged its spans into wider ones"
+            "heal: the brick's on-disk list of recently modified objects was full and has been \
+             made coarser; a heal may have to compare more objects"
         );
         self.replace(store, &from)
     }

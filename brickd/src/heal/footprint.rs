@@ -39,7 +39,8 @@ pub enum Footprint<'a> {
 }
 
 /// Calls `each` for every object, directory entry and byte range that `change` modifies or depends
-/// on. In-memory state (sessions, opens, locks) and heal steps yield nothing.
+/// on. Changes to in-memory state (sessions, opens, locks) and changes sent by a heal yield
+/// nothing.
 pub fn for_each_footprint<'a>(change: &'a Change, each: &mut dyn FnMut(Footprint<'a>)) {
     let Some(step) = &change.step else { return };
     let facts = step_info(step);

@@ -73,8 +73,9 @@ pub struct HealLog {
 }
 
 impl HealLog {
-    /// Durably creates the heal log of a partner replica that is being evicted, with `marks` as its
-    /// initial dirty records.
+    /// Durably creates the heal log of a partner replica that is being evicted, with `dirty` as its
+    /// initial records. `writer` identifies the local boot and mount, so that a later load can tell
+    /// whether unsynced records may be lost.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -97,8 +98,9 @@ impl HealLog {
     /// Loads the partner replica's heal log from disk and reports whether it is known to be
     /// complete. Returns `None` if there is no log.
     ///
-    /// `last_in_sync` is the epoch in which the partner was last in sync, according to the epoch
-    /// histories. If the log may be incomplete, a comparison of scope `in_doubt` is scheduled.
+    /// The log may be incomplete if it was written under another boot or mount than `writer`, or
+    /// for another epoch than `last_in_sync`, in which the partner was last in sync. The heal must
+    /// then also compare the objects in `fallback_scope` between both replicas.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -136,19 +138,20 @@ impl HealLog {
         self.partner
     }
 
-    /// Returns the partner replica's incarnation at the time of its eviction, if recorded.
+    /// Returns the incarnation (process instance id) that the partner replica had when it was
+    /// evicted, if recorded.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.lock().journal.incarnation()
     }
 
-    /// Returns the partner replica's page cache id (a hash of its boot and mount ids) as of the
-    /// last contact; 0 if not recorded.
+    /// Returns the hash of boot id and mount id that the partner replica last reported, or 0 if
+    /// none is recorded. While it is unchanged, the partner has not lost its page cache.
     pub fn page_cache(&self) -> u64 {
         self.lock().journal.page_cache()
     }
 
-    /// Durably records the page cache id (a hash of its boot and mount ids) that the partner
-    /// replica reported on contact.
+    /// Durably records `page_cache`, the hash of boot id and mount id that the partner replica
+    /// reported. While it is unchanged, the partner has not lost its page cache.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -173,8 +176,9 @@ impl HealLog {
         })
     }
 
-    /// Logs an in-flight change that the partner replica may or may not have received. It is
-    /// journaled, but kept apart from the dirty records until that is resolved.
+    /// Logs a change that was sent to the partner replica but not acknowledged. The change is
+    /// written to disk, but does not count as dirty until [`HealLog::resolve_sent`] finds that the
+    /// partner missed it.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -184,8 +188,9 @@ impl HealLog {
         inner.persist(&record)
     }
 
-    /// Logs a change that was received from the partner replica, which may not have applied it
-    /// itself. It is journaled, but kept apart from the dirty records until that is resolved.
+    /// Logs a change that the partner replica sent just before its eviction and may not have
+    /// applied to its own brick. The change is written to disk, but does not count as dirty until
+    /// [`HealLog::resolve_received`] decides.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -195,8 +200,9 @@ impl HealLog {
         inner.persist(&record)
     }
 
-    /// Durably resolves the changes logged by [`HealLog::mark_received`]: discards them if the
-    /// partner replica applied them, and otherwise turns them into dirty records.
+    /// Durably settles the changes that the partner replica sent just before its eviction. Forgets
+    /// them if `applied` says that the partner applied them to its own brick, and otherwise marks
+    /// them dirty.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -216,8 +222,8 @@ impl HealLog {
         done
     }
 
-    /// Durably resolves the in-flight changes logged by [`HealLog::mark_sent`]: marks dirty
-    /// those in `missed`, which the partner replica did not receive, and discards the rest.
+    /// Durably settles the changes that were sent to the partner replica but never acknowledged.
+    /// Marks dirty those in `missed`, which the partner did not receive, and forgets the rest.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -232,8 +238,8 @@ impl HealLog {
         done
     }
 
-    /// Turns all unresolved in-flight changes into dirty records, assuming that the partner replica
-    /// received none of them.
+    /// Marks dirty all changes that were sent to the partner replica but never acknowledged,
+    /// assuming that it received none of them.
     pub fn assume_sent_lost(&self) {
         let mut inner = self.lock();
         for record in std::mem::take(&mut inner.sent).to_batches() {
@@ -241,8 +247,8 @@ impl HealLog {
         }
     }
 
-    /// Returns whether the log has neither dirty records nor unresolved changes sent to the partner
-    /// replica.
+    /// Returns whether the heal log lists nothing to heal and no change that was sent to the
+    /// partner replica but not confirmed.
     pub fn has_no_dirty_or_sent(&self) -> bool {
         let inner = self.lock();
         inner.marks.is_empty() && inner.sent.is_empty()
@@ -268,8 +274,8 @@ impl HealLog {
         Ok(Verdict::Logged)
     }
 
-    /// Handles the loss of the partner replica during its heal: resets all unconfirmed records to
-    /// pending and adds `recent`, the changes since its last confirmed sync.
+    /// Handles the loss of the partner replica during its heal. Marks all remaining dirty records
+    /// as unsent again, and adds `recent`, the changes since the partner's last confirmed sync.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -284,8 +290,9 @@ impl HealLog {
         Ok(())
     }
 
-    /// Schedules a comparison of all objects in `scope` with the partner replica. Used for `volume
-    /// heal V full` and when the heal log may be incomplete.
+    /// Makes the heal compare all objects in `scope` between this replica and the partner, to find
+    /// differences that the log does not list. Used for `volume heal V full` and when the log may
+    /// be incomplete.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -293,7 +300,7 @@ impl HealLog {
         self.edit(|marks, record| marks.require_comparison(scope, record))
     }
 
-    /// Merges all dirty records of `marks` into this heal log and journals the new ones.
+    /// Adds all records of `dirty` to this heal log and writes the new ones to disk.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -304,8 +311,8 @@ impl HealLog {
             .try_for_each(|record| self.merge_batch(record))
     }
 
-    /// Merges a batch of dirty records, such as a replica's report of its standalone changes, into
-    /// this heal log and journals the new ones.
+    /// Adds a batch of dirty records to this heal log and writes the new ones to disk. One source
+    /// is a replica's list of the changes that it made during a split-brain.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -340,7 +347,7 @@ impl HealLog {
         self.lock().marks.is_empty()
     }
 
-    /// Runs `look` on the dirty records under the lock and returns its result. The closure must be
+    /// Runs `read` on the dirty records under the lock and returns its result. The closure must be
     /// brief, because client changes wait for the lock.
     pub fn with_records<T>(&self, look: impl FnOnce(&DirtyRecords) -> T) -> T {
         look(&self.lock().marks)
@@ -352,8 +359,8 @@ impl HealLog {
         change(&mut self.lock().marks)
     }
 
-    /// Runs `change` on the dirty records under the lock, journals the records that it adds to the
-    /// batch, and wakes the healer.
+    /// Runs `change` on the dirty records under the lock, then wakes the healer. `change` also gets
+    /// an empty batch; the records that it adds there are appended to the on-disk log.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -385,8 +392,9 @@ impl HealLog {
         Ok(gone)
     }
 
-    /// Durably records that the comparison `generation` with the partner replica has finished. A
-    /// comparison requested since then remains outstanding.
+    /// Durably records that the scan for differences between this replica and the partner has
+    /// finished. `generation` is the scan's sequence number; a scan requested later remains
+    /// outstanding.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -153,8 +153,8 @@ impl<'a> Healer<'a> {
     /// Runs the heal loop until it is stopped, the target is lost or an error occurs, and returns
     /// the reason.
     ///
-    /// Records that were sent but not confirmed stay dirty. Call [`HealLog::lost`] before
-    /// resuming the heal.
+    /// Anything sent but not yet synced by the target stays dirty. Call [`HealLog::on_target_lost`]
+    /// before resuming the heal, so that it is sent again.
     pub fn run(mut self) -> HealError {
         // Data that this healer finds identical must be durable on the target, not only in its page
         // cache.
@@ -356,8 +356,8 @@ impl<'a> Healer<'a> {
     /// Sends an object's attributes and xattrs, but no entries or data, to the heal target. Returns
     /// `None` if the object no longer exists on the source.
     ///
-    /// `after` is the new state of the attributes' dirty record. With [`DirtyState::TransferOutcome`] (its
-    /// number is ignored) the record may be dropped after the next sync.
+    /// `after` is the new state of the attributes' dirty record. With [`DirtyState::Sent`], whose
+    /// number is ignored, the record is dropped after the target's next sync.
     fn send_object(&mut self, gfid: Gfid, after: DirtyState) -> Result<Option<()>, HealError> {
         let (port, marks) = (self.port, self.heal_log());
         let seen = self.target_cache.get(&gfid).copied();
@@ -406,8 +406,8 @@ impl<'a> Healer<'a> {
         Ok(Some(()))
     }
 
-    /// Clears the cache of the target's objects if it is full. Call only between two objects, so
-    /// that results just fetched are not lost.
+    /// Clears the cache of objects known to exist on the heal target if it is full. Must not be
+    /// called in the middle of healing an entry, which relies on the cached results.
     fn trim_target_cache(&mut self) {
         if self.target_cache.len() >= TARGET_CACHE_MAX {
             self.target_cache.clear();
@@ -446,14 +446,14 @@ impl<'a> Healer<'a> {
         let answers = self.port.query_target(ops)?;
         if let Some(failed) = answers.iter().find(|answer| answer.errno != 0) {
             return Err(HealError::InvalidReply(format!(
-                "query failed with errno {}",
+                "a heal query failed on the target replica with errno {}",
                 failed.errno
             )));
         }
         if answers.len() != asked {
             let got = answers.len();
             return Err(HealError::InvalidReply(format!(
-                "{got} replies to {asked} queries"
+                "the heal target returned {got} replies to {asked} queries"
             )));
         }
         Ok(answers)
@@ -494,8 +494,8 @@ impl<'a> Healer<'a> {
     }
 }
 
-/// Runs `work` while holding the conflict keys `keys` and returns its result; wraps
-/// [`HealPort::with_keys`].
+/// Runs `work` with client changes to the objects and directory entries in `keys` locked out, and
+/// returns its result. Wraps [`HealPort::with_keys`].
 fn with_keys<T>(
     port: &dyn HealPort,
     keys: &[Key],

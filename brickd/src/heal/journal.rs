@@ -55,8 +55,8 @@ impl PageCacheId {
         })
     }
 
-    /// Returns a non-zero hash of the boot id and mount id, which identifies this page cache to
-    /// other replicas.
+    /// Returns a non-zero hash of the boot id and mount id. Other replicas compare it with an
+    /// earlier value to tell whether this brick may have lost unsynced writes.
     pub fn id(&self) -> u64 {
         xxh3_64_with_seed(self.boot.as_bytes(), self.mount).max(1)
     }
@@ -147,8 +147,8 @@ impl Journal {
         partner.to_string()
     }
 
-    /// Durably creates the partner replica's heal log file with `marks` as its content, replacing
-    /// any existing file.
+    /// Durably creates the partner replica's heal log file with the records in `dirty`, replacing
+    /// any existing file. The header stores `eviction` and `writer`, the local boot and mount ids.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -184,9 +184,9 @@ impl Journal {
     /// Loads the partner replica's heal log file and reports whether it is known to be complete.
     /// Returns `None` if there is no file.
     ///
-    /// `last_in_sync` is the epoch in which the partner was last in sync, according to the epoch
-    /// histories. If the log may be incomplete, a comparison of scope `in_doubt` is scheduled in
-    /// the returned records.
+    /// The log may be incomplete if it is damaged, or was written under another boot or mount than
+    /// `writer`, or for another epoch than `last_in_sync`. The returned records then make the heal
+    /// compare the objects in `fallback_scope` between both replicas.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -246,18 +246,20 @@ impl Journal {
         Ok(Some((journal, marks, trust)))
     }
 
-    /// Returns the partner replica's incarnation at the time of its eviction, if recorded.
+    /// Returns the incarnation (process instance id) that the partner replica had when it was
+    /// evicted, if recorded.
     pub fn incarnation(&self) -> Option<Incarnation> {
         (self.header.life != 0).then_some(Incarnation(self.header.life))
     }
 
-    /// Returns the partner replica's page cache id as of the last contact; 0 if not recorded.
+    /// Returns the hash of boot id and mount id that the partner replica last reported, or 0 if
+    /// none is recorded. While it is unchanged, the partner has not lost its page cache.
     pub fn page_cache(&self) -> u64 {
         self.header.page_cache
     }
 
-    /// Sets the partner replica's page cache id in the header. The next [`Journal::rewrite`]
-    /// persists it.
+    /// Stores `page_cache`, the hash of the partner replica's boot id and mount id, in the
+    /// in-memory log header. The next [`Journal::rewrite`] persists it.
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.header.page_cache = page_cache;
     }
@@ -297,8 +299,8 @@ impl Journal {
         self.written > REWRITE_MIN && self.written / REWRITE_RATIO > left
     }
 
-    /// Durably replaces the content of the heal log file with the header and all dirty records in
-    /// `marks`.
+    /// Durably replaces the content of the heal log file with the header and all records in
+    /// `dirty`.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -343,11 +345,13 @@ fn distrust_reason(
     }
     if header.mount != writer.mount {
         return Some(
-            "the brick's file system has been remounted since the heal log was written".to_owned(),
+            "the brick's file system has been remounted, or its container restarted, since the \
+             heal log was written".to_owned(),
         );
     }
     if last_in_sync.is_some() && header.epoch != last_in_sync {
-        return Some("the heal log was written for another epoch".to_owned());
+        return Some("the heal log does not start at the epoch in which the out-of-sync replica was last \
+             in sync".to_owned());
     }
     None
 }

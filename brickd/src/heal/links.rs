@@ -51,8 +51,8 @@ pub struct PendingLinks {
 }
 
 impl PendingLinks {
-    /// Counts a newly pending directory entry against the objects that it refers to on source and
-    /// target.
+    /// Registers a directory entry that is waiting to be healed: increments the count of such
+    /// entries for the objects that it refers to on heal source and target.
     pub fn add(&mut self, binding: EntryBinding) {
         self.unknown += usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {
@@ -60,7 +60,8 @@ impl PendingLinks {
         }
     }
 
-    /// Removes a directory entry that is no longer pending from the per-object counts.
+    /// Unregisters a directory entry that no longer waits to be healed: decrements the count of
+    /// such entries for the objects that it refers to.
     pub fn remove(&mut self, binding: EntryBinding) {
         self.unknown -= usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {

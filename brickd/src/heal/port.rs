@@ -19,7 +19,8 @@ pub enum Key {
 
 /// The heal target is unreachable, or this replica may no longer heal it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the replica being healed is no longer available")]
+#[error("heal aborted: the target replica is unreachable or has failed, or this replica is no longer \
+     its heal source")]
 pub struct TargetLost;
 
 /// The reason why a heal ended before the target was in sync.
@@ -32,10 +33,10 @@ pub enum HealError {
     #[error("the heal was stopped")]
     Stopped,
     /// The source's own brick failed, which takes the source out of the replica set.
-    #[error("cannot read the heal source (the local brick): {0}")]
+    #[error("heal aborted by an error on the local brick (the heal source): {0}")]
     Source(#[from] BrickError),
     /// The target sent an invalid reply to a query.
-    #[error("invalid reply from the replica being healed: {0}")]
+    #[error("heal aborted by a failed query or an invalid reply from the target replica: {0}")]
     InvalidReply(String),
 }
 
@@ -45,13 +46,13 @@ pub trait HealPort: Send + Sync {
     /// Returns the heal source, which is the primary's own brick.
     fn source(&self) -> &dyn HealSource;
 
-    /// Returns the heal target's heal log, the same one that the driver consults for every client
-    /// change.
+    /// Returns the log of the changes that the heal target is missing. The primary checks every
+    /// client change against the same log.
     fn heal_log(&self) -> &HealLog;
 
-    /// Runs `work` once while holding the conflict keys `keys`. All changes already numbered under
-    /// these keys have been applied locally, and no new one is numbered until `work` returns.
-    /// `work` reads from the source and sends at most a few heal changes.
+    /// Runs `work` once with client changes to the objects and directory entries in `keys` locked
+    /// out. All earlier changes to them have been applied locally by then. `work` should only read
+    /// from the source and send a few heal changes.
     ///
     /// # Errors
     /// Returns [`TargetLost`] without having run `work`.
@@ -66,7 +67,8 @@ pub trait HealPort: Send + Sync {
     fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, TargetLost>;
 
     /// Blocks until a heal change of `bytes` bytes may be sent: the target has acknowledged enough
-    /// in-flight data and the throttle allows it. Must be called without holding conflict keys.
+    /// in-flight data and the throttle allows it. Must not be called inside
+    /// [`HealPort::with_keys`], where it would stall client changes.
     ///
     /// # Errors
     /// Returns [`TargetLost`] if the target is no longer available.
@@ -80,9 +82,9 @@ pub trait HealPort: Send + Sync {
     /// repeatedly while that holds.
     fn report_waiting_for_space(&self);
 
-    /// Sends queries to the heal target, which serves them with [`super::answer`] after applying
-    /// every heal change sent before this call. Returns one result per operation, up to and
-    /// including the first that fails.
+    /// Sends read-only queries to the heal target, which serves them after applying every heal
+    /// change sent before this call. Returns one result per query, up to and including the first
+    /// that fails.
     ///
     /// # Errors
     /// Returns [`TargetLost`] if the target is no longer available.
@@ -95,12 +97,12 @@ pub trait HealPort: Send + Sync {
     /// Returns [`TargetLost`] if the target is no longer available or failed to apply a heal change.
     fn sync_target(&self, up_to: u64) -> Result<(), TargetLost>;
 
-    /// Reports a file range that the heal source cannot read. The driver repairs it from a third
-    /// replica or reports the damage. Called without holding conflict keys.
+    /// Reports a file range that the heal source cannot read, so that the primary repairs it from a
+    /// third replica or reports the damage. Never called inside [`HealPort::with_keys`].
     fn report_unreadable(&self, _gfid: Gfid, _range: std::ops::Range<u64>) {}
 
-    /// Verifies a file range on the heal source before it is sent, and repairs silent corruption.
-    /// Called without holding conflict keys.
+    /// Checks a file range on the heal source for silent corruption, and repairs it, before the
+    /// range is sent. Never called inside [`HealPort::with_keys`].
     ///
     /// # Errors
     /// Fails if the replica set has changed or the source has failed.
@@ -108,7 +110,8 @@ pub trait HealPort: Send + Sync {
         Ok(())
     }
 
-    /// Returns whether the heal target supports recording an unreadable range as lost.
+    /// Returns whether the heal target supports marking a file range as lost, which the heal does
+    /// when the source cannot read the range.
     fn records_losses(&self) -> bool {
         false
     }
@@ -116,7 +119,7 @@ pub trait HealPort: Send + Sync {
     /// Returns whether the healer has been told to stop.
     fn stopped(&self) -> bool;
 
-    /// Reports that no dirty records remain, so the driver can switch the target to in sync. Called
-    /// repeatedly while that holds; must not block for long.
+    /// Reports that nothing is left to heal, so that the primary can declare the target in sync.
+    /// Called repeatedly while that holds; must not block for long.
     fn report_caught_up(&self);
 }

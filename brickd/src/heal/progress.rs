@@ -113,7 +113,7 @@ impl Progress {
         self.compared.fetch_add(objects, Ordering::Relaxed);
     }
 
-    /// Estimates the seconds needed to heal `bytes` more bytes and `marks` more dirty records at
+    /// Estimates the seconds needed to heal `bytes` more bytes and `dirty` more heal log records at
     /// the average rate so far. Returns 0 if there is no progress to estimate from yet.
     fn seconds_left(&self, bytes: u64, marks: u64) -> u64 {
         let work = |bytes: u64, marks: u64| bytes.saturating_add(marks * RECORD_COST_BYTES) as f64;
@@ -150,8 +150,8 @@ pub fn report(
         entries.push(HealEntry {
             path: "/".to_owned(),
             why: format!(
-                "comparing {what} with {partner}, because the changes that it missed are not \
-                 fully known ({compared} files and directories compared so far)"
+                "healing requires comparing {what} with {partner} to find the changes that it \
+                 missed ({compared} files and directories compared so far)"
             ),
             healing: progress.is_some(),
             ..Default::default()
@@ -222,7 +222,7 @@ fn describe_dirty(summary: &DirtySummary, partner: &str) -> String {
     }
     let what = parts.join(" and ");
     if summary.pending {
-        format!("{what} changed while {partner} was offline")
+        format!("{what} must be healed on {partner}")
     } else {
         format!("{what} healed; waiting for {partner} to sync to disk")
     }

@@ -81,8 +81,9 @@ pub fn with_labels(
     Ok(step)
 }
 
-/// Returns a checksum of the metadata that must be identical on in-sync replicas. Excludes the
-/// counters, atime, ctime and a directory's mtime, which may lag on a replica that was killed.
+/// Returns a checksum of the metadata that must be identical on in-sync replicas. Excludes the data
+/// and attribute change counters, atime, ctime and a directory's mtime, which may lag on a replica
+/// that was killed.
 pub fn scrub_sum(step: &HealObjectStep) -> u64 {
     let mut step = step.clone();
     if let Some(object) = &mut step.object {
@@ -199,11 +200,11 @@ fn next_data_offset(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u
 /// `None` if the range is a hole on all replicas. This lets comparisons skip shared holes of any
 /// size.
 ///
-/// `ask` sends the seek query to the other replicas. A replica that returns no offset is assumed to
-/// have data at the start of the range.
+/// `query` sends the seek request to the other replicas. A replica that returns no offset is
+/// assumed to have data at the start of the range.
 ///
 /// # Errors
-/// Fails on a disk error or if `ask` fails.
+/// Fails on a disk error or if `query` fails.
 pub fn next_data_on_any_replica<Error: From<BrickError>>(
     brick: &dyn HealSource,
     gfid: Gfid,
@@ -232,15 +233,16 @@ pub fn read_dir_query(page: &ReadDir) -> Op {
     }
 }
 
-/// Builds a query for a replica's dirty time spans.
+/// Builds a query for a replica's coarse record of recently modified objects, kept as ranges of
+/// their creation times.
 pub(super) fn dirty_spans_query() -> Op {
     Op {
         op: Some(Ask::Touched(TouchedOp {})),
     }
 }
 
-/// Decodes the dirty time spans from a reply to [`dirty_spans_query`]. Returns `None` if the replica has
-/// no span information.
+/// Decodes a reply to [`dirty_spans_query`] into the ranges of creation time that contain the
+/// replica's recently modified objects. Returns `None` if the replica has no such record.
 pub(super) fn parse_dirty_spans(answer: &data::Result) -> Option<Vec<Span>> {
     let Some(Answer::Bytes(bytes)) = &answer.ok else {
         return None;

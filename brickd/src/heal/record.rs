@@ -18,14 +18,15 @@ pub struct DirtyBatch {
     /// Directories in which any entry may differ.
     #[prost(message, repeated, tag = "4")]
     pub listings: Vec<Gfid>,
-    /// The dirty records are incomplete: a comparison must start from the beginning.
+    /// Set if the dirty records are incomplete, so that heal source and target must be scanned for
+    /// differences, from the beginning.
     #[prost(bool, tag = "5")]
     pub everything: bool,
-    /// The checkpoint of that comparison: the last object compared.
+    /// The checkpoint of that scan: the last object compared.
     #[prost(message, optional, tag = "6")]
     pub compared: Option<Gfid>,
-    /// With `everything`: only objects in the dirty time spans of either replica need to be
-    /// compared.
+    /// Limits the scan that `everything` requests to the objects recently modified on either
+    /// replica.
     #[prost(bool, tag = "7")]
     pub touched_only: bool,
 }
@@ -56,8 +57,9 @@ pub struct DirtyRange {
 }
 
 impl DirtyBatch {
-    /// Returns the number of dirty records in the batch. The comparison flag and the checkpoint
-    /// count as one each.
+    /// Returns the number of items in this heal log batch. Each dirty object, entry, byte range and
+    /// directory is one item. So is a request to scan both replicas for differences, and so is that
+    /// scan's checkpoint.
     pub fn len(&self) -> usize {
         self.objects.len()
             + self.names.len()
@@ -67,7 +69,7 @@ impl DirtyBatch {
             + usize::from(self.compared.is_some())
     }
 
-    /// Returns whether the batch has no dirty records, comparison flag or checkpoint.
+    /// Returns whether the batch holds nothing to write to the heal log.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -91,10 +93,10 @@ pub struct HeaderRecord {
     /// The mount id of the brick's file system when the log was written.
     #[prost(uint64, tag = "5")]
     pub mount: u64,
-    /// The partner's incarnation at its eviction; 0 if not recorded.
+    /// The partner's incarnation (process instance id) at its eviction; 0 if not recorded.
     #[prost(uint64, tag = "6")]
     pub life: u64,
-    /// The partner's page cache id as of the last contact; 0 if not recorded.
+    /// The hash of boot id and mount id that the partner last reported; 0 if not recorded.
     #[prost(fixed64, tag = "7")]
     pub page_cache: u64,
 }

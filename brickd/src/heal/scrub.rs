@@ -91,8 +91,8 @@ struct Findings {
 }
 
 impl Scrub {
-    /// Creates the state of a scrub that compares the objects selected by `extent` with the
-    /// replicas `others`.
+    /// Creates the state of a scrub that compares the objects in `scope` between the local replica
+    /// and the replicas `others`.
     pub fn new(others: Vec<BrickId>, extent: ScrubScope) -> Self {
         Scrub {
             others,
@@ -101,13 +101,14 @@ impl Scrub {
         }
     }
 
-    /// Returns whether the scrub covers all objects or only those that are due.
+    /// Returns the scrub's scope: all objects, or only those not scrubbed within a given interval.
     pub fn extent(&self) -> ScrubScope {
         self.extent
     }
 
-    /// Returns whether any replica that this scrub compared with is among `bricks`. If none is, the
-    /// findings are obsolete, because a replica added later is filled from the local one.
+    /// Returns whether `bricks` still includes any of the other replicas that this scrub compared.
+    /// If not, the differences found are obsolete, because their replacements were copied from the
+    /// local replica.
     pub fn involves_any(&self, bricks: &[BrickId]) -> bool {
         self.others.iter().any(|replica| bricks.contains(replica))
     }

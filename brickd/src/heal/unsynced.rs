@@ -46,8 +46,8 @@ impl UnsyncedObject {
         1 + self.names.len() + self.ranges.len()
     }
 
-    /// Drops the state whose last change has a number of at most `floor`. Returns whether any
-    /// unsynced state remains.
+    /// Forgets the object's attribute, entry and data changes numbered up to `floor`, which all
+    /// replicas have synced. Returns whether any unsynced change remains.
     fn trim(&mut self, floor: u64) -> bool {
         self.names.retain(|_, number| *number > floor);
         if self.names.capacity() > 4 * self.names.len() + NAMES_KEPT {
@@ -178,8 +178,8 @@ impl UnsyncedChanges {
     }
 
     /// Returns dirty records for all changes since the partner replica's last confirmed sync, which
-    /// it may be missing if evicted now. The result requires a comparison if the partner is
-    /// untracked or the details were dropped.
+    /// it may be missing if evicted now. If those changes are not all known, the result also makes
+    /// the heal compare the recently modified objects of both replicas.
     pub fn dirty_records_for(&self, partner: BrickId) -> DirtyRecords {
         let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
         let confirmed = self.partners.get(&partner).copied();
@@ -221,8 +221,8 @@ impl UnsyncedChanges {
         marks
     }
 
-    /// Returns the number of tracked entries. At [`SYNC_THRESHOLD`] or more, all replicas
-    /// should sync.
+    /// Returns the number of unsynced objects, directory entries and byte ranges tracked. At
+    /// [`SYNC_THRESHOLD`] or more, all replicas should sync.
     pub fn len(&self) -> usize {
         self.count
     }

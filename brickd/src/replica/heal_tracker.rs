@@ -99,8 +99,8 @@ impl HealTracker {
     /// Creates the tracker for replica `me`, whose brick is in the directory `brick_dir`.
     pub fn new(store: Arc<dyn HealSource>, me: BrickId, brick_dir: &Path) -> Self {
         let writer = PageCacheId::current(brick_dir).unwrap_or_else(|error| {
-            warn!(%error, "cannot identify the current boot: heal logs will be treated as incomplete after \
-                 a restart");
+            warn!(%error, "cannot determine the boot id or the brick's mount id: after a restart, heal \
+                 logs will count as incomplete and heals will scan for differences");
             PageCacheId {
                 boot: mortar_common::ids::random_id().to_string(),
                 mount: 0,
@@ -117,12 +117,14 @@ impl HealTracker {
         }
     }
 
-    /// Returns the identity (boot and mount) of the page cache that this replica writes through.
+    /// Returns this brick's boot id and mount id. While they are unchanged, writes that were not
+    /// synced are still in the page cache.
     pub fn writer(&self) -> &PageCacheId {
         &self.writer
     }
 
-    /// Creates the tracker for replica `me` with an explicit page cache identity, `writer`.
+    /// Creates the heal tracker for replica `me`, using the boot id and mount id in `writer`
+    /// instead of reading them from the system.
     pub fn with_page_cache(store: Arc<dyn HealSource>, me: BrickId, writer: PageCacheId) -> Self {
         HealTracker {
             me,
@@ -137,9 +139,10 @@ impl HealTracker {
         }
     }
 
-    /// Records a change that this replica is about to apply: in the dirty time spans, in the list
-    /// of unsynced changes for in-sync partners, and in the logs of offline partners. The logs are
-    /// synced if the change itself promises durability.
+    /// Records a change that this replica is about to apply, so that any replica that misses it can
+    /// be healed. Updates the brick's coarse write-intent log, the list of changes that in-sync
+    /// replicas have not synced, and the logs for offline replicas. Those logs are synced if the
+    /// change promises durability, as an fsync does.
     pub fn record_change(&self, change: &Change) -> Result<(), BrickError> {
         self.dirty_spans.mark_before_apply(change, now_ms())?;
         if is_heal(change) {
@@ -187,15 +190,16 @@ impl HealTracker {
     }
 
     /// Returns whether `change` must be withheld from the heal target `to` because it affects
-    /// something that is still dirty there. A withheld change is added to the heal log; a failure
-    /// to log it also returns `true`. Call with the order lock held.
+    /// something not yet healed there. A withheld change is added to the heal log. Also returns
+    /// `true` if the log cannot be written. Call under the lock that assigns change numbers.
     pub fn withhold_if_dirty(&self, to: BrickId, change: &Change) -> bool {
         let marks = self.heal_log(to);
         match marks.map(|marks| marks.route_change(change)) {
             Some(Ok(Verdict::Send)) | None => false,
             Some(Ok(Verdict::Logged)) => true,
             Some(Err(failure)) => {
-                warn!(%failure, "cannot write a dirty record to the heal log");
+                warn!(%failure, "heal: cannot write a change to the heal log; the change is not sent to the \
+                     replica being healed");
                 true
             }
         }
@@ -206,16 +210,17 @@ impl HealTracker {
         if let Some(marks) = self.heal_log(brick_id)
             && let Err(failure) = marks.mark(change)
         {
-            warn!(%failure, "cannot write a dirty record to the heal log");
+            warn!(%failure, "heal: cannot write to the heal log that the replica being healed did not apply \
+                 a change");
         }
     }
 
-    /// Updates the tracking after this replica (in `incarnation`) has taken `role` in `epoch`.
-    /// `last` is the highest known change number.
+    /// Updates the heal logs after this replica, running as process instance `incarnation`, has
+    /// taken `role` in `epoch`. `last` is the highest known change number.
     ///
-    /// If the epoch lists this replica as in sync, drops the logs of the other in-sync members and
-    /// tracks new changes for them. If this replica is being healed, it has missed changes, so its
-    /// records about the set's `bricks` are incomplete and are discarded.
+    /// If the epoch lists this replica as in sync, deletes the heal logs of the other in-sync
+    /// replicas and starts tracking their unsynced changes. If this replica is being healed,
+    /// discards its heal logs for all `bricks`, because they lack the changes that it missed.
     pub fn on_role_change(
         &self,
         role: &Role,
@@ -243,9 +248,9 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Discards the heal logs and unsynced changes of all partners, in memory and on disk. Keeps
-    /// this replica's dirty time spans, and the standalone log of the changes that it made while
-    /// `healer`, its heal source, was offline.
+    /// Discards the heal logs and unsynced-change lists for all other replicas, in memory and on
+    /// disk. Keeps the records of this replica's own changes, including those made without quorum
+    /// while `healer`, its heal source, was unreachable.
     fn discard_heal_logs(&self, bricks: &[BrickId], healer: BrickId) -> Result<(), BrickError> {
         let mut inner = self.lock();
         self.load_standalone_log(inner.partners.entry(healer).or_default(), healer)?;
@@ -277,8 +282,8 @@ impl HealTracker {
         }
     }
 
-    /// Records that the partner `brick_id` is in sync again: deletes its heal log and standalone log,
-    /// and forgets all merge sessions.
+    /// Records that the replica `brick_id` is in sync again. Deletes its heal log and the log of
+    /// changes made here without it, and forgets all split-brain merge sessions.
     pub fn on_partner_in_sync(&self, brick_id: BrickId) {
         let mut inner = self.lock();
         inner.merging.clear();
@@ -290,8 +295,9 @@ impl HealTracker {
         self.delete_logs(brick_id, marks);
     }
 
-    /// Deletes the heal log and standalone log of the partner `brick_id`, including unloaded files from
-    /// an earlier incarnation, which would otherwise be trusted at the partner's next eviction.
+    /// Deletes both logs kept for the replica `brick_id`: its heal log and the log of changes made
+    /// here without quorum. Also deletes files left from before a restart, which would otherwise be
+    /// trusted at that replica's next eviction.
     ///
     /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
     fn delete_logs(&self, brick_id: BrickId, marks: [Option<Arc<HealLog>>; 2]) {
@@ -355,9 +361,10 @@ impl HealTracker {
         }
     }
 
-    /// Creates or extends the heal log of the partner `brick_id`, which was evicted from `epoch`, with
-    /// its unsynced changes and the unacknowledged changes `unacked`. If its unsynced changes
-    /// were not fully tracked, a new log also requires a comparison of the dirty time spans.
+    /// Creates or extends the heal log of the replica `brick_id`, which was evicted from `epoch`.
+    /// Logs the changes that it has not synced and the unacknowledged changes `unacked`. If the
+    /// former are not all known, the heal will also compare the recently modified objects of both
+    /// replicas.
     pub fn on_partner_evicted<'a>(
         &self,
         brick_id: BrickId,
@@ -402,17 +409,16 @@ impl HealTracker {
         info!(
             copy = (self.name_of)(brick_id),
             everything = !noted,
-            "heal log written for an offline replica"
+            "heal: recorded the changes that an evicted replica may be missing in its heal log"
         );
         Ok(())
     }
 
-    /// Returns the heal log of the out-of-sync partner `brick_id`, loading it from disk or creating it
-    /// if needed.
+    /// Returns the heal log of the out-of-sync replica `brick_id`, loading it from disk or creating
+    /// it if needed. `last_in_sync` is the last epoch in which that replica was in sync.
     ///
-    /// `last_in_sync` is the newest epoch that lists the partner. A new or incomplete log requires
-    /// a comparison of the dirty time spans, or of the whole brick if the partner was never in sync
-    /// (`None`).
+    /// If the log is new or incomplete, the heal must also compare the recently modified objects of
+    /// both replicas, or all objects if `last_in_sync` is `None`.
     pub fn ensure_heal_log(
         &self,
         brick_id: BrickId,
@@ -434,8 +440,8 @@ impl HealTracker {
                 info!(
                     copy = (self.name_of)(brick_id),
                     why,
-                    "heal log may be incomplete: the heal will also compare the objects in \
-                         the dirty time spans"
+                    "the heal log of an out-of-sync replica may be incomplete: its heal will \
+                     also scan both bricks for differences"
                 );
                 Arc::new(marks)
             }
@@ -451,12 +457,12 @@ impl HealTracker {
         Ok(marks)
     }
 
-    /// Records that this primary starts healing the partner `brick_id`. Each change after `number` is
-    /// from now on either sent or logged, and is also tracked as unsynced, because the partner may
-    /// lose it again. Call with the order lock held.
+    /// Records that this primary starts healing the replica `brick_id`. Each change after `number`
+    /// is either sent to it or added to its heal log, and is tracked until that replica syncs it.
+    /// Call under the lock that assigns change numbers.
     ///
-    /// `in_flight` are earlier changes that may not be applied locally yet. They are logged now;
-    /// otherwise the heal could drain the log before they reach it.
+    /// `in_flight` are earlier changes that may not be applied locally yet. They are logged now, so
+    /// that the heal cannot finish without them.
     pub fn on_heal_started<'a>(
         &self,
         brick_id: BrickId,
@@ -522,8 +528,9 @@ impl HealTracker {
             .collect()
     }
 
-    /// Drops the dirty time spans that are idle and whose changes are durable on all replicas.
-    /// `others` are all other bricks of the set; does nothing unless all of them are in sync.
+    /// Removes from the brick's coarse write-intent log the entries that are idle and whose changes
+    /// are durable on all replicas. `others` are all other bricks of the set; does nothing unless
+    /// all of them are in sync.
     pub fn trim_dirty_spans(&self, others: &[BrickId]) -> Result<(), BrickError> {
         let (number, in_sync_from) = {
             let inner = self.lock();
@@ -544,9 +551,9 @@ impl HealTracker {
         self.dirty_spans.drop_synced(number, in_sync_from, now_ms())
     }
 
-    /// Returns the dirty records from which the partner `brick_id` would be healed if it rejoined now,
-    /// or `None` if too little is tracked and a comparison would be needed. Clones all records, so
-    /// it is meant for checks only.
+    /// Returns the dirty records from which the replica `brick_id` would be healed if it rejoined
+    /// now, or `None` if the changes that it may be missing are not fully tracked. Clones all
+    /// records, so it is meant for consistency checks only.
     pub fn possibly_missing(&self, brick_id: BrickId) -> Option<DirtyRecords> {
         let inner = self.lock();
         let partner = inner.partners.get(&brick_id)?;
@@ -579,7 +586,8 @@ enum LogAction {
     Skip,
 }
 
-/// Builds the initial partner table from the partners' sync points in the brick's stored state.
+/// Builds the initial per-replica tracking state from the brick's stored state, which holds the
+/// change number that each other replica last recorded as synced.
 fn partners_from_stored_state(stored: &StoredState) -> HashMap<BrickId, Partner> {
     let partner = |synced: &CopySynced| {
         let partner = Partner {

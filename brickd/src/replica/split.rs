@@ -94,9 +94,9 @@ pub fn versions(store: &dyn Store) -> Result<Vec<Version>, BrickError> {
 }
 
 impl Replica {
-    /// Returns whether `request` must wait for a split-brain merge because its client was last
-    /// served by the fenced replica. Only applies if merging is automatic, and until the wait times
-    /// out.
+    /// Returns whether `request` must wait for a split-brain merge. A client that last used the
+    /// replica that is now fenced would otherwise not see its own writes. Returns `false` if
+    /// automatic merging is off or the wait has timed out.
     pub(super) fn waits_for_merge(&self, request: &Request) -> bool {
         let Some(served) = request.epoch.filter(|_| !is_merge_or_resolution(request)) else {
             return false;
@@ -112,11 +112,12 @@ impl Replica {
             && lock(&self.merge_wait).must_wait(epoch, now_ms())
     }
 
-    /// Handles the split-brain merge protocol for `request`: registers a new merge session, whose
-    /// changes do not count as standalone changes, and executes `MergeEnd`.
+    /// Handles the start and end of a split-brain merge on the surviving replica. The first request
+    /// of a merge session queries the other replicas' state and registers the session. A `MergeEnd`
+    /// request completes the merge.
     ///
-    /// Returns the result if the request is handled here (EAGAIN if a partner did not reply to the
-    /// incarnation query), or `None` if it must be executed normally.
+    /// Returns the reply if `request` is finished here (EAGAIN if the state query timed out), or
+    /// `None` if it must be executed normally.
     pub(super) fn handle_merge_request(
         self: &std::sync::Arc<Self>,
         request: &Request,
@@ -147,9 +148,9 @@ impl Replica {
         }
     }
 
-    /// Queries the incarnation of the partner `brick` before a split-brain merge, and adds to the
-    /// standalone log the changes that the partner may have lost in a restart. Returns the
-    /// incarnation, or `None` if no usable reply arrives in time.
+    /// Asks the replica `brick`, before a split-brain merge, whether it has restarted. Changes that
+    /// it may have lost in a restart are logged as existing only on this replica. Returns its
+    /// incarnation (process instance id), or `None` if no usable reply arrives in time.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -189,11 +190,11 @@ impl Replica {
         others
     }
 
-    /// Completes the merge of the fenced replica's standalone changes: syncs the brick, then
-    /// records in the core that the fenced replica's epoch is merged.
+    /// Completes a split-brain merge on the surviving replica: syncs the brick, then tells the
+    /// replication state machine that the fenced replica's changes are merged.
     ///
-    /// The result is EAGAIN if the core rejects the merge, or if this replica has restarted since
-    /// the merge began and may have lost merged changes.
+    /// The result is EAGAIN if the state machine rejects this, or if this replica has restarted
+    /// since the merge began and may have lost merged changes.
     fn end_merge(self: &std::sync::Arc<Self>, end: &MergeEnd) -> Result<data::Result, BrickError> {
         self.store.sync_all()?;
         let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
@@ -204,14 +205,16 @@ impl Replica {
         lock(&self.merge_wait).on_merge_completed();
         info!(
             copy = self.ports.name_of(brick),
-            "split-brain merge complete: the standalone changes of the fenced replica are merged"
+            "split-brain merge complete: the changes that the fenced replica made during the \
+             split-brain are merged into this brick"
         );
         Ok(data::Result::default())
     }
 
-    /// Returns the error with which a planned operation must be refused because of a split-brain,
-    /// or `None` if it may proceed. A normal operation on a file in conflict gets EIO; a merge
-    /// operation is refused if it would overwrite a standalone change of this replica.
+    /// Returns the error with which an operation must be refused because of a split-brain, or
+    /// `None` if it may proceed. A client operation on a file in conflict gets EIO. A merge
+    /// operation is refused if it would overwrite a change that this replica made during the
+    /// split-brain.
     pub(super) fn split_brain_refusal(
         &self,
         work: SplitWork,
@@ -275,9 +278,9 @@ impl Replica {
         }
     }
 
-    /// Serves an `AloneMarks` request from the replica that heals this one: returns the next batch
-    /// of the standalone log with the gfid to continue from, or an empty result if no records
-    /// remain.
+    /// Serves the heal source's request for the log of changes that this replica made during a
+    /// split-brain. Returns the next batch of records with the gfid to continue from, or an empty
+    /// result if none remain.
     pub(super) fn serve_standalone_log(&self, request: &AloneMarks) -> data::Result {
         let log = match self.heal_tracker.standalone_log(BrickId(request.of_brick)) {
             Ok(log) => log,
@@ -300,8 +303,9 @@ impl Replica {
         }
     }
 
-    /// Returns this replica's entries for `volume heal V info split-brain`: the files in conflict
-    /// with the path of their other version or, if the replica is fenced, its standalone changes.
+    /// Returns this replica's entries for `volume heal V info split-brain`. A fenced replica lists
+    /// the objects that it changed during the split-brain. Any other lists the files in conflict,
+    /// each with the path of its other version.
     pub fn split_entries(&self) -> Vec<HealEntry> {
         let listed = if self.is_fenced_by_split_brain() {
             let others = self.partner_bricks().into_iter();
@@ -368,16 +372,17 @@ impl Replica {
         summaries.into_iter().map(entry).collect()
     }
 
-    /// Records that a split-brain merge is about to read this replica's standalone changes. Changes
-    /// that are still in flight may be missed by the merge, and are no longer acknowledged.
+    /// Records that a split-brain merge is about to read the changes that this fenced replica made
+    /// while partitioned. The merge may miss changes still in flight, so these are no longer
+    /// acknowledged to clients.
     pub fn on_merge_read_started(&self) {
         let epoch = self.lock_core().epoch_ref().number;
         self.merge_read_epoch.store(epoch, Ordering::SeqCst);
     }
 
     /// Returns whether the split-brain merge will include a change that was applied while this
-    /// replica was being fenced. That holds if the replica was standalone and no merge has started
-    /// reading in its current epoch.
+    /// replica was being fenced. That holds if this replica was serving without quorum and the
+    /// merge has not yet started reading its changes.
     pub(super) fn merge_will_include_change(&self) -> bool {
         let core = self.lock_core();
         core.is_fenced_sole_member()
@@ -394,8 +399,8 @@ impl Replica {
         self.role().0 == super::core::Role::Split
     }
 
-    /// Returns the log of the changes that this replica made while `partner` was offline, or `None`
-    /// if it did not run standalone.
+    /// Returns the log of the changes that this replica made without quorum while `partner` was
+    /// unreachable, or `None` if it has not served without `partner`.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -415,8 +420,9 @@ fn is_merge_or_resolution(request: &Request) -> bool {
     }
 }
 
-/// Returns the existing objects that `step` modifies, renames, removes, reads or opens. The step is
-/// refused if any of them is in conflict.
+/// Returns the existing objects that `step` modifies, renames, removes, reads or opens, which must
+/// be free of split-brain conflicts. Returns none for a rename out of `/.split-brain`, which
+/// resolves a conflict.
 fn affected_objects(step: &Step) -> Vec<Gfid> {
     let facts = step_info(step);
     // Renaming a version out of `.split-brain` over its file resolves the conflict.

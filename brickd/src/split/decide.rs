@@ -119,11 +119,12 @@ pub enum MergeAction {
     SaveAsConflict(Gfid),
 }
 
-/// Chooses the split-brain merge action for a non-directory entry of the fenced replica, given the
-/// object at the same entry on the surviving replica.
+/// Chooses the split-brain merge action for a non-directory entry of the fenced replica. `existing`
+/// is what the surviving replica has under the same name.
 ///
-/// `copied_gfid` is the gfid of any copy already made on the survivor, for another hard link or in
-/// an earlier attempt. `survivor_has_object` is whether the survivor has the original gfid.
+/// `copied_gfid` is the gfid that the file has there if it was already copied, for another hard
+/// link or in an earlier attempt. `survivor_has_object` is whether the file's original gfid exists
+/// there.
 pub fn action_for_file(
     entry: FencedEntry,
     existing: SurvivorEntry,

@@ -34,14 +34,16 @@ const DEPTH_MAX: u32 = 4_096;
 /// Reason why a merge was aborted. The merge is retried later and skips completed work.
 #[derive(Debug, thiserror::Error)]
 pub enum MergeError {
-    /// A request to the surviving replica failed.
-    #[error("request to the surviving replica failed: {0}")]
+    /// A request to the surviving replica failed, that replica lacks free space, or the directory
+    /// tree could not be traversed.
+    #[error("cannot merge split-brain changes into the surviving replica: {0}")]
     Survivor(#[from] FsError),
     /// The local brick cannot be read.
     #[error(transparent)]
     LocalBrick(#[from] BrickError),
     /// The entry at this path kept changing concurrently.
-    #[error("cannot merge {0}: it keeps being modified concurrently")]
+    #[error("split-brain merge: cannot merge {0} because it keeps being modified on the surviving \
+         replica")]
     Contended(String),
 }
 
@@ -104,7 +106,7 @@ pub struct Merger<'a> {
 
 impl<'a> Merger<'a> {
     /// Prepares a split-brain merge from the fenced brick `source` into the surviving replica.
-    /// `standalone_changes` is the log of the changes to merge.
+    /// `standalone_changes` lists what `source` changed during the split-brain.
     pub fn new(
         source: &'a dyn HealSource,
         standalone_changes: DirtyRecords,
@@ -137,8 +139,8 @@ impl<'a> Merger<'a> {
         Merger { is_open, ..self }
     }
 
-    /// Applies all standalone changes of the fenced replica to the surviving replica and returns
-    /// statistics.
+    /// Applies all changes that the fenced replica made during the split-brain to the surviving
+    /// replica, and returns statistics.
     ///
     /// # Errors
     /// Returns the reason why the merge was aborted. It is safe to run it again.
@@ -180,8 +182,9 @@ impl<'a> Merger<'a> {
         Ok(self.report)
     }
 
-    /// Records the objects that the surviving replica still has at entries that the fenced replica
-    /// removed or reused. The fenced replica may have renamed those objects.
+    /// Finds candidates for renames to replay. For each directory entry that the fenced replica
+    /// removed or pointed at another object, remembers the object that the surviving replica still
+    /// has there.
     fn find_old_dentries(&mut self) -> Result<(), MergeError> {
         for (parent, name) in self.standalone_changes.dirty_entries() {
             let dentry = Dentry::new(parent, name);
@@ -268,8 +271,9 @@ impl<'a> Merger<'a> {
         Ok(EntryOutcome::Done)
     }
 
-    /// Copies the owner, mode and xattrs of the fenced replica's directory `gfid` to its
-    /// counterpart on the surviving replica, unless the survivor changed them too.
+    /// Copies the owner, mode and xattrs of the fenced replica's directory `gfid` to the directory
+    /// `survivor_object` on the surviving replica. Does nothing if the surviving replica changed
+    /// them too.
     fn merge_directory_attributes(
         &self,
         gfid: Gfid,
@@ -346,9 +350,9 @@ impl<'a> Merger<'a> {
         Err(self.contended_error(gfid))
     }
 
-    /// Creates the fenced replica's directory `gfid` as a conflict version in `/.split-brain`,
-    /// because the surviving replica has a file under the same name. Returns the gfid of the
-    /// directory that will receive its contents.
+    /// Handles a split-brain conflict in which the fenced replica has the directory `gfid` where
+    /// the surviving replica has a file. Creates the directory under `/.split-brain` instead, and
+    /// returns its gfid there.
     fn save_directory_as_conflict(
         &mut self,
         gfid: Gfid,

@@ -26,7 +26,7 @@ pub enum ResolveError {
     #[error("{0}")]
     Refused(String),
     /// A request to the volume failed.
-    #[error("I/O on the volume failed: {0}")]
+    #[error("cannot resolve the split-brain: I/O on the volume failed: {0}")]
     Volume(#[from] FsError),
 }
 
@@ -153,7 +153,8 @@ fn find_conflict(
                 found = there.filter(is_meant);
             }
             let Some(found) = found else {
-                return refused("the file has been renamed: specify its current path");
+                return refused("cannot find the path of the file in split-brain from its gfid: if it has \
+                     been renamed, specify its current path");
             };
             found
         }
@@ -211,8 +212,8 @@ fn apply_resolution(
     if let Some(saved) = found.saved.iter().find(mixed) {
         let name = String::from_utf8_lossy(&saved.version.name()).into_owned();
         return refused(format!(
-            "the path is a directory on one replica: on a mount, move the files you want to keep \
-             out of /{SPLIT_DIR}/{name}, then remove that entry"
+            "the path is a directory on one replica and a file on the other: on a mount, move \
+             anything you want to keep from /{SPLIT_DIR}/{name} elsewhere, then remove that entry"
         ));
     }
     let winner = match choice {
@@ -246,8 +247,9 @@ fn apply_resolution(
     Ok(survivor.remove_versions_dir_if_empty()?)
 }
 
-/// Returns the saved conflict version with the greatest `key`, or `None` if the current file's key
-/// is greater. Fails with `tie_message` on a tie.
+/// Picks the winner of a split-brain conflict by the greatest `key`, such as size or mtime. Returns
+/// the winning version from `/.split-brain`, or `None` if the file in place wins. Fails with
+/// `tie_message` if the best saved version ties with the file in place.
 fn best_version_by<'a, Key: Ord>(
     found: &'a ConflictedFile,
     tie_message: &str,

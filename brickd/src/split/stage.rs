@@ -56,10 +56,10 @@ pub(super) fn stage_object(
     Ok(())
 }
 
-/// Overwrites the surviving replica's file `existing` in place with the data of the staged copy
-/// `staged_gfid` and the fenced replica's metadata, so that open handles stay valid. Returns
-/// `false` if the data cannot be replaced in one atomic change or the survivor changed the file
-/// too.
+/// Overwrites the surviving replica's file `existing` in place, so that open handles stay valid.
+/// The data comes from the temporary copy `staged_gfid`, the metadata from the fenced replica.
+/// Returns `false` if the file is not regular, is too large for one atomic copy, has xattrs, or was
+/// also changed on the surviving replica.
 pub(super) fn overwrite_in_place(
     source: &dyn HealSource,
     survivor: SurvivorOps<'_>,
@@ -98,8 +98,9 @@ fn metadata_with_preallocation(
     })
 }
 
-/// Preallocates in the surviving replica's file `existing` the extents that are preallocated in the
-/// fenced replica's file, if that uses more blocks. Both files must have the same content.
+/// Copies the `fallocate` preallocation of the fenced replica's file to the surviving replica's
+/// file `existing`, which must have the same content. Does nothing unless the fenced replica's file
+/// uses more blocks.
 pub(super) fn copy_preallocation(
     source: &dyn HealSource,
     survivor: SurvivorOps<'_>,
@@ -279,8 +280,8 @@ pub(super) fn compare_objects(
     })
 }
 
-/// Appends the data that the fenced replica's file `gfid` has beyond the size of the surviving
-/// replica's file `existing`, then sets mtime and syncs. Open handles on the survivor stay valid.
+/// Merges an append: copies the bytes of the fenced replica's file `gfid` that lie beyond the end
+/// of the surviving replica's file `existing`. Then sets mtime and syncs. Open handles stay valid.
 pub(super) fn append_tail(
     source: &dyn HealSource,
     survivor: SurvivorOps<'_>,

@@ -96,8 +96,8 @@ impl<'a> SurvivorOps<'a> {
         SurvivorOps { survivor, work }
     }
 
-    /// Returns a handle whose requests are tagged as conflict resolution, so that the surviving
-    /// replica does not reject them for overwriting its own standalone changes.
+    /// Returns a handle whose requests are tagged as conflict resolution. Unlike merge requests,
+    /// they may overwrite what the surviving replica changed during the split-brain.
     pub fn for_resolution(self) -> Self {
         SurvivorOps {
             work: SplitWork::SplitResolve,

@@ -1,4 +1,5 @@
-//! The scope and progress of the comparison that is required when the dirty records are incomplete.
+//! The scope and progress of a comparison: a scan of heal source and target for differences, needed
+//! when the dirty records are incomplete.
 
 use mortar_common::Gfid;
 
@@ -8,7 +9,7 @@ use super::DirtyRecords;
 /// The objects to compare when the dirty records are incomplete.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum CompareScope {
-    /// The objects in the dirty time spans of either replica.
+    /// The recently modified objects: those in the dirty time spans of either replica.
     #[default]
     DirtySpans,
     /// All objects.
@@ -16,8 +17,9 @@ pub enum CompareScope {
 }
 
 impl DirtyRecords {
-    /// Declares the dirty records incomplete and schedules a comparison of `scope`, restarting any
-    /// that is in progress. The request is also added to `record`, for the journal.
+    /// Declares the dirty records incomplete, so that the heal must compare the objects in `scope`
+    /// between source and target. Restarts a comparison that is in progress. The request is also
+    /// added to `record`, the batch to write to disk.
     pub fn require_comparison(&mut self, scope: CompareScope, record: &mut DirtyBatch) {
         // Never narrow the scope: existing records may stem from a wider comparison.
         self.scope = self.scope.max(scope);
@@ -31,25 +33,29 @@ impl DirtyRecords {
         record.touched_only = self.scope == CompareScope::DirtySpans;
     }
 
-    /// Returns the scope of the required comparison. Meaningful only while [`DirtyRecords::comparison_generation`]
-    /// returns `Some`.
+    /// Returns which objects the heal must compare between source and target because the dirty
+    /// records are incomplete: all, or only recently modified ones. Meaningless while the records
+    /// are complete.
     pub fn scope(&self) -> CompareScope {
         self.scope
     }
 
-    /// Returns the generation of the required comparison with the target, or `None` if the dirty
-    /// records are complete. A new generation means that the comparison must restart.
+    /// Returns the sequence number of the outstanding request to scan heal source and target for
+    /// differences, or `None` if the dirty records are complete and no scan is needed. The number
+    /// changes when the scan must restart.
     pub fn comparison_generation(&self) -> Option<u64> {
         self.comparison_generation
     }
 
-    /// Returns the gfid at the comparison's last checkpoint, or `None` if there is no checkpoint.
+    /// Returns the gfid after which an interrupted scan for differences between heal source and
+    /// target resumes, or `None` if the scan has no checkpoint.
     pub fn comparison_cursor(&self) -> Option<Gfid> {
         self.compared
     }
 
-    /// Checkpoints the comparison at `gfid` and adds the position to `record`, for the journal.
-    /// Does nothing if `generation` is not the current comparison.
+    /// Checkpoints the scan for differences between heal source and target at `gfid`, and adds the
+    /// position to `record`, the batch to write to disk. Does nothing unless `generation` is the
+    /// number of the outstanding scan.
     pub fn set_comparison_cursor(&mut self, generation: u64, gfid: Gfid, record: &mut DirtyBatch) {
         if self.comparison_generation == Some(generation) {
             self.compared = Some(gfid);
@@ -57,8 +63,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Completes the comparison `generation`, after which the dirty records cover everything that
-    /// the target is missing. Does nothing if a newer comparison has been requested since.
+    /// Records that the scan for differences between heal source and target has finished, so the
+    /// dirty records are complete again. Does nothing if `generation`, the scan's sequence number,
+    /// has been superseded by a newer request.
     pub fn finish_comparison(&mut self, generation: u64) {
         if self.comparison_generation == Some(generation) {
             self.comparison_generation = None;

@@ -9,8 +9,8 @@ use super::super::links::{EntryBinding, PendingLinks};
 use super::{DirScan, DirtyRecords, DirtyState, ObjectRecords, StaleMetadata};
 
 impl DirtyRecords {
-    /// Resets every dirty record that was sent but not confirmed to pending. Called when the target
-    /// is lost during a heal.
+    /// Marks every dirty record as unsent again, because the heal target was lost before it
+    /// confirmed a sync of the data sent.
     pub fn reset(&mut self) {
         self.links = PendingLinks::default();
         for object in self.objects.values_mut() {
@@ -44,8 +44,8 @@ impl DirtyRecords {
         before - self.count
     }
 
-    /// Sets all dirty records of an object to "sent" in heal change `number` or earlier, so that a
-    /// sync covering `number` drops them.
+    /// Marks all dirty records of an object as sent to the heal target. They are dropped once the
+    /// target has synced up to change `number`.
     pub fn set_all_sent(&mut self, gfid: Gfid, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -61,9 +61,9 @@ impl DirtyRecords {
         self.count = self.count + after - before;
     }
 
-    /// Records that a heal change sent an object's attributes, by setting their dirty record to
-    /// `state`. With [`DirtyState::NeedsResend`] they must be sent once more, and the record is created if
-    /// missing.
+    /// Records that an object's attributes were sent to the heal target, by setting their dirty
+    /// record to `state`. [`DirtyState::NeedsResend`] means that they must be sent again after the
+    /// object's entries and data.
     pub fn set_attributes_sent(&mut self, gfid: Gfid, state: DirtyState) {
         match self.objects.get_mut(&gfid) {
             Some(object) => {
@@ -91,7 +91,8 @@ impl DirtyRecords {
         }
     }
 
-    /// Records that heal change `number` sent the pending parts of the file's byte range `range`.
+    /// Records that the file's dirty bytes within `range` were sent to the heal target in change
+    /// `number`.
     pub fn set_range_sent(&mut self, gfid: Gfid, range: Range<u64>, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -109,8 +110,8 @@ impl DirtyRecords {
         self.count = self.count + object.ranges.len() - before;
     }
 
-    /// Starts the comparison of a directory that is dirty as a whole. From now on its entries are
-    /// marked dirty individually.
+    /// Records that the heal starts comparing the entries of a wholly dirty directory between
+    /// source and target. From now on its entries are marked dirty individually.
     pub fn begin_dir_scan(&mut self, gfid: Gfid) {
         if let Some(object) = self.objects.get_mut(&gfid)
             && object.listing.is_some()
@@ -119,8 +120,8 @@ impl DirtyRecords {
         }
     }
 
-    /// Drops a directory's whole-directory dirty record after its comparison, unless the directory
-    /// was marked dirty as a whole again in the meantime.
+    /// Clears the flag that marks a whole directory dirty, after its entries were compared between
+    /// heal source and target. Keeps the flag if it was set again during the comparison.
     pub fn finish_dir_scan(&mut self, gfid: Gfid) {
         if let Some(object) = self.objects.get_mut(&gfid)
             && object.listing == Some(DirScan::Comparing)

@@ -1,5 +1,6 @@
-//! Dirty records as the log of a replica's standalone changes: the state that a split-brain merge
-//! must not overwrite, and that the replica hands to the one that heals it.
+//! Dirty records as the log of the changes that a replica made without quorum (standalone). A
+//! split-brain merge must not overwrite those changes, and the replica hands the log to the one
+//! that heals it.
 
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -23,16 +24,18 @@ pub enum Link {
 }
 
 impl DirtyRecords {
-    /// Returns whether the dirty records are incomplete and the replica's dirty time spans, which
-    /// bound the unrecorded changes, still have to be supplied through [`DirtyRecords::set_dirty_spans`].
+    /// Returns whether the caller must still call [`DirtyRecords::set_dirty_spans`]. That is the
+    /// case if the dirty records are incomplete and the brick's coarse record of recently modified
+    /// objects can fill the gap, but has not been supplied.
     pub fn needs_dirty_spans(&self) -> bool {
         self.comparison_generation.is_some()
             && self.scope == CompareScope::DirtySpans
             && self.within.is_none()
     }
 
-    /// Sets the dirty time spans that bound the unrecorded changes: this replica has modified no
-    /// object outside `spans` since all replicas were last identical.
+    /// Narrows down which objects may have changed without a dirty record. `spans` are ranges of
+    /// object creation time; this replica has modified no object outside them since all replicas
+    /// were last identical.
     pub fn set_dirty_spans(&mut self, spans: Vec<Span>) {
         self.within = Some(spans);
     }
@@ -79,9 +82,9 @@ impl DirtyRecords {
         self.objects.iter().flat_map(of_object).collect()
     }
 
-    /// Returns whether applying `step` would replace, remove or modify an entry or object that this
-    /// replica changed while standalone. `link` says whether an unlink in the step removes the
-    /// object's last link.
+    /// Returns whether applying the file system change `step` would overwrite or remove an entry or
+    /// object that this replica changed during a split-brain. `link` says whether an unlink in the
+    /// step removes the object's last link.
     pub fn would_lose(&self, step: &Step, link: Link) -> bool {
         let facts = step_info(step);
         // The merge itself put the entries in the split-brain versions directory. Moving one into
@@ -118,8 +121,8 @@ impl DirtyRecords {
     }
 
     /// Exports one batch of dirty records for the objects after `after`, and returns it with the
-    /// gfid to continue from. Returns `None` when no records remain. Only the first batch carries
-    /// the "comparison required" flag.
+    /// gfid to continue from. Returns `None` when no records remain. If the records are incomplete,
+    /// only the first batch says so.
     pub fn batch_after(&self, after: Option<Gfid>) -> Option<(DirtyBatch, Gfid)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let everything = after.is_none() && self.comparison_generation.is_some();
@@ -159,7 +162,7 @@ impl DirtyRecords {
     }
 
     /// Merges the dirty records of the batch `from` into this set. Records that did not exist
-    /// before are also added to `new`, for the journal.
+    /// before are also added to `new`, the batch to write to disk.
     pub fn merge_batch(&mut self, from: &DirtyBatch, new: &mut DirtyBatch) {
         if from.everything {
             let scope = if from.touched_only {
@@ -368,7 +371,7 @@ mod tests {
         all.require_comparison(CompareScope::All, &mut DirtyBatch::default());
         let (record, last) = all
             .batch_after(None)
-            .expect("the first batch carries the comparison flag");
+            .expect("the first batch says that the records are incomplete");
         assert!(record.everything && all.batch_after(Some(last)).is_none());
     }
 }

@@ -56,15 +56,15 @@ pub(super) struct Walk {
     since_checkpoint: usize,
 }
 
-/// Returns the sort key of `gfid` in a comparison walk: newest first. The root, whose gfid
-/// timestamp is 0, comes last.
+/// Returns the sort key that makes a scan of the brick visit objects newest first, by the creation
+/// time in `gfid`. The root, whose time is 0, comes last.
 fn walk_order(gfid: Gfid) -> (u64, Gfid) {
     (u64::MAX - gfid.clock_us(), gfid)
 }
 
-/// Returns the brick's next batch of gfids after `after` in walk order (newest first). Scans only
-/// the handle directories that `wanted` accepts, and ends the scan early once `stopped` returns
-/// true.
+/// Returns the brick's next batch of gfids after `after`, newest first. Gfid handles are stored in
+/// numbered directories by creation time; only those whose number `wanted` accepts are read. The
+/// scan ends early once `stopped` returns true.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -99,8 +99,9 @@ pub fn next_chunk(
 }
 
 impl Healer<'_> {
-    /// Compares the next batch of objects with the heal target and marks the differences dirty.
-    /// Starts or resumes the walk if none is running for comparison `generation`.
+    /// Compares the next batch of the source's objects with the heal target and marks the
+    /// differences dirty. `generation` is the sequence number of the requested scan. If that scan
+    /// is not running yet, it starts from its last checkpoint, if any.
     pub(super) fn compare_next_batch(&mut self, generation: u64) -> Result<(), HealError> {
         let mut walk = match self.walk.take() {
             Some(walk) if walk.generation == generation => walk,
@@ -113,11 +114,13 @@ impl Healer<'_> {
                     Some(spans) => tracing::info!(
                         resumed = compared.is_some(),
                         spans = spans.len(),
-                        "heal: comparing the objects in dirty time spans with the target replica"
+                        "heal: the heal log may be incomplete; comparing recently modified \
+                         objects with the target replica to find the changes that it missed"
                     ),
                     None => tracing::info!(
                         resumed = compared.is_some(),
-                        "heal: comparing everything with the target replica"
+                        "heal: comparing everything with the target replica: every file and \
+                         directory on this brick is checked for differences"
                     ),
                 }
                 Walk {
@@ -160,8 +163,9 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Syncs the heal target, then saves the comparison walk's position in the heal log. The sync
-    /// comes first because data found identical may so far be only in the target's page cache.
+    /// Checkpoints the scan for differences between heal source and target: syncs the target, then
+    /// saves the scan position in the heal log. The sync comes first because data found identical
+    /// may be only in the target's page cache.
     fn checkpoint(&mut self, walk: &mut Walk) -> Result<(), HealError> {
         self.sync()?;
         if let Some(gfid) = walk.compared {
@@ -180,14 +184,14 @@ impl Healer<'_> {
         tracing::info!(
             objects = self.progress.compared(),
             of_all = walk.spans.is_none(),
-            "heal: comparison with the target replica finished"
+            "heal: finished scanning this brick and the target replica for differences"
         );
         Ok(())
     }
 
-    /// Returns the union of the source's and the target's dirty time spans. Returns `None`, meaning
-    /// compare everything, if either replica has no span information or a full comparison was
-    /// requested.
+    /// Returns which objects the heal must compare, as the ranges of creation time that contain the
+    /// recently modified objects of source and target. `None` means all objects: a full heal is
+    /// needed, or one replica has no such record.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
         if self.heal_log().with_records(|marks| marks.scope()) == CompareScope::All {
             return Ok(None);
@@ -373,7 +377,8 @@ impl Healer<'_> {
                 .unwrap_or_default();
             let Some(Answer::Bytes(bytes)) = answer.ok else {
                 return Err(HealError::InvalidReply(
-                    "the reply to the orphan query has no orphan list".to_owned(),
+                    "the heal target was queried for its unlinked files, but its reply contains \
+                     no list".to_owned(),
                 ));
             };
             let gfids: Vec<Gfid> = bytes.chunks(16).filter_map(Gfid::from_slice).collect();

@@ -36,7 +36,8 @@ impl Healer<'_> {
     }
 
     /// Frees on the heal target a batch of the objects that were deleted on the source. A directory
-    /// that is not yet empty has its entries marked dirty instead. Called when no entry is pending.
+    /// that is not yet empty has its entries marked dirty instead. Called once all dirty directory
+    /// entries have been sent.
     pub(super) fn free_deleted(&mut self) -> Result<(), HealError> {
         let doomed: Vec<Gfid> = self
             .to_free
@@ -95,15 +96,16 @@ impl Healer<'_> {
         self.to_free.remove(&gfid);
     }
 
-    /// Handles an object that is deleted on the source but still linked on the target, with no
-    /// dirty record to explain it. A linked object is never freed: the first such case starts a
-    /// full comparison, and later ones are only logged.
+    /// Handles an object that is deleted on the source but still linked on the heal target,
+    /// although the heal log lists no such entry. The object is not freed. The first such case
+    /// starts a full scan of both replicas for differences; later ones are only logged.
     fn handle_unexplained_link(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.finish_object(gfid);
         if self.comparisons_left > 0 {
             self.comparisons_left -= 1;
             tracing::info!(%gfid, "heal: the target replica has a directory entry for an object that does not \
-                 exist on the source; comparing everything");
+                 exist on the source; comparing everything on both replicas to find other \
+                 unlogged differences");
             self.heal_log()
                 .edit(|marks, record| marks.require_comparison(CompareScope::All, record))?;
         } else {

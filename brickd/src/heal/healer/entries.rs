@@ -67,13 +67,12 @@ enum EntrySend {
 }
 
 impl Healer<'_> {
-    /// Sends the pending entries of directory `parent` to the heal target, once each, in name
-    /// order. The directory must exist on the target. If it is gone on the source, its entries are
-    /// removed.
+    /// Sends the dirty entries of directory `parent` to the heal target in one pass, in name order.
+    /// The directory must exist on the target. If it was deleted on the source, its entries are
+    /// removed from the target.
     ///
-    /// Applications may change entries as fast as they are healed. Entries dirtied again wait until
-    /// other objects have had their turn. Otherwise a busy directory would occupy the healer
-    /// forever, while the changes wait for those objects.
+    /// Entries that are dirtied again wait for the next pass, so that a busy directory cannot
+    /// starve the heal of other objects.
     pub(super) fn heal_entries(&mut self, parent: Gfid) -> Result<TransferOutcome, HealError> {
         let mut done = TransferOutcome::Done;
         let mut after = Vec::new();
@@ -118,8 +117,8 @@ impl Healer<'_> {
     }
 
     /// Sends one directory entry to the heal target, retrying if it changes concurrently. Returns
-    /// `false` if the entry is still pending. `detours` limits how many other directories may be
-    /// moved first to avoid a cycle.
+    /// `false` if the entry still needs healing. Linking a directory can require moving others
+    /// first to avoid a cycle; `detours` limits how many.
     fn heal_entry(
         &mut self,
         mut pending: PendingEntry,
@@ -167,8 +166,8 @@ impl Healer<'_> {
             .is_some_and(|gfid| self.lacking_inode.contains(&gfid))
     }
 
-    /// Returns the directories that the `pending` entries refer to which this healer created and
-    /// which are still empty on the target. Linking them cannot create a cycle.
+    /// Returns those directories among the `pending` entries that this heal created on the target
+    /// and that are still empty there. Linking them cannot create a directory cycle.
     fn new_empty_dirs_on_target(
         &self,
         pending: &[PendingEntry],
@@ -341,20 +340,20 @@ impl Healer<'_> {
             }
             errno => {
                 return Err(HealError::InvalidReply(format!(
-                    "readdir failed with errno {errno}"
+                    "readdir on the heal target failed with errno {errno}"
                 )));
             }
         }
         match answer.ok {
             Some(Answer::Readdir(page)) => Ok(page),
             _ => Err(HealError::InvalidReply(
-                "the readdir reply has no page of entries".to_owned(),
+                "the heal target's readdir reply contains no entry list".to_owned(),
             )),
         }
     }
 
-    /// Compares a directory that is dirty as a whole with the heal target, and replaces its
-    /// whole-directory record with dirty records for the entries that differ.
+    /// Compares all entries of directory `gfid` between heal source and target. The directory was
+    /// marked dirty as a whole; afterwards only the entries that differ are dirty.
     pub(super) fn resolve_dirty_directory(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.heal_log()
             .edit_in_memory(|marks| marks.begin_dir_scan(gfid));
@@ -364,9 +363,9 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Marks dirty a directory entry that refers to `theirs` on the heal target but to `ours` on
-    /// the source (`None`: no entry). Also marks `theirs` dirty if that object does not exist on
-    /// the source.
+    /// Marks dirty a directory entry that differs between the replicas. `on_target` and `on_source`
+    /// are the objects that it refers to on each (`None`: no entry). The target's object is marked
+    /// dirty too if it does not exist on the source.
     pub(super) fn mark_differing_entry(
         &self,
         parent: Gfid,

@@ -45,8 +45,8 @@ enum BlockSend {
 }
 
 impl Healer<'_> {
-    /// Sends a file's pending dirty ranges to the heal target, block by block. Ranges beyond EOF
-    /// are resolved later, when the file size is sent.
+    /// Sends a file's dirty byte ranges to the heal target, block by block. Ranges beyond EOF are
+    /// skipped; they are cleared later, when the file size is sent.
     pub(super) fn heal_data(&mut self, gfid: Gfid) -> Result<TransferOutcome, HealError> {
         let allocated_end = self
             .target_cache

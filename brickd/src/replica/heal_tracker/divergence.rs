@@ -23,11 +23,12 @@ pub(super) struct SuspectedDivergence {
 }
 
 impl HealTracker {
-    /// Requires a comparison of the dirty time spans for the partner `brick`, which was evicted from
-    /// `epoch` and may hold changes never received here. The requirement is lifted when the primary
-    /// `cleared_by` sends a change of a later epoch; with `None` it stays.
+    /// Makes the heal of replica `brick` compare the recently modified objects of both replicas,
+    /// because `brick` was evicted from `epoch` and may hold changes never received here. If
+    /// `cleared_by` names a primary, a change from it in a later epoch proves that nothing is
+    /// missing here and cancels the comparison.
     ///
-    /// Does nothing if the partner has no heal log or a comparison is already required.
+    /// Does nothing if `brick` has no heal log or a comparison is already scheduled.
     pub fn suspect_divergence(
         &self,
         brick: BrickId,
@@ -53,8 +54,9 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Cancels the comparisons for suspected divergence that are made unnecessary by receiving a
-    /// change that the primary `from` ordered in `epoch`.
+    /// Cancels the heal scans that were scheduled because an evicted replica might hold changes
+    /// from the primary `from` that never arrived here. Called on receiving a change of `from` in
+    /// `epoch`: if that epoch is later than the eviction, all earlier changes have arrived.
     pub fn clear_suspected_divergence(
         &self,
         from: BrickId,

@@ -40,8 +40,9 @@ pub(super) struct RetriedRequests {
 }
 
 impl RetriedRequests {
-    /// Tracks a change that was in flight when the partner was evicted. Returns `false` if the
-    /// limit is reached and the change is not tracked.
+    /// Tracks a change that was in flight when the partner replica was evicted; `ordered` says
+    /// which of the two was its primary. Returns `false`, without tracking it, if too many
+    /// unacknowledged changes are tracked already.
     pub(super) fn track_in_flight(&mut self, change: &Change, ordered: Ordered) -> bool {
         match ordered {
             Ordered::There => {
@@ -56,9 +57,10 @@ impl RetriedRequests {
         }
     }
 
-    /// Records a change that is about to be applied here, remembering it as a possible retry if it
-    /// belongs to the first request on its slot. Returns whether it is one of the changes that the
-    /// partner left unacknowledged.
+    /// Records a change that is about to be applied here. The first request on each session slot
+    /// (as in NFSv4.1) since the partner's eviction is remembered, because it may be a retry of one
+    /// that the partner executed too. Returns whether the change was sent to the partner and never
+    /// acknowledged.
     pub(super) fn record_change(&mut self, change: &Change) -> bool {
         if self.unacked.contains_key(&change.number) {
             return true;
@@ -77,7 +79,8 @@ impl RetriedRequests {
         false
     }
 
-    /// Returns the ids of the changes that the partner did not acknowledge, for a state query.
+    /// Returns the ids of the changes that the evicted partner replica never acknowledged, so that
+    /// it can be asked which of them it applied.
     pub(super) fn unacked(&self) -> Vec<u64> {
         self.unacked.values().map(change_id).collect()
     }
@@ -89,8 +92,9 @@ impl RetriedRequests {
         made.copied().collect()
     }
 
-    /// Drains the unacknowledged changes and returns those whose ids are not in `made`, the ids
-    /// that the partner has applied. Returns `None` if there were no unacknowledged changes.
+    /// Drains the changes that the partner replica never acknowledged, and returns those that it
+    /// did not apply: those not in `applied_ids`. Returns `None` if there were no unacknowledged
+    /// changes.
     pub(super) fn take_missing(&mut self, made: &[u64]) -> Option<Vec<Change>> {
         let unanswered = std::mem::take(&mut self.unacked);
         let is_missing = |change: &Change| !made.contains(&change_id(change));

@@ -1,5 +1,5 @@
-//! The standalone log: changes made here while a partner was offline and possibly running
-//! standalone too.
+//! The standalone log: the changes made here without quorum, while a partner replica was
+//! unreachable and possibly accepting changes too (split-brain).
 //!
 //! The log is created when the partner is evicted, and is kept next to its heal log, in the same
 //! format, until the partner is in sync again. Every incarnation that serves in between records
@@ -8,7 +8,7 @@
 //! The heal log also lists changes that the partner is only possibly missing. Those count as
 //! standalone changes only if the partner has restarted since its eviction, because only then can
 //! it have lost them. Two replicas therefore query each other's incarnation before they merge
-//! (`Replica::meet`).
+//! (`Replica::query_partner_before_merge`).
 
 use std::sync::Arc;
 
@@ -23,17 +23,19 @@ use crate::heal::journal::EvictionInfo;
 use crate::heal::{CompareScope, DirtyRecords, HealLog, LogTrust};
 use crate::steps::is_heal;
 
-/// Returns the pseudo brick id under which the standalone log for `partner` is stored next to its
-/// heal log. No real brick has that id.
+/// Returns the pseudo brick id that names the log file of the changes made here while partitioned
+/// from `partner`. No real brick has that id, so the file can be stored among the heal logs.
 pub(super) fn standalone_log_id(partner: BrickId) -> BrickId {
     BrickId(!partner.0)
 }
 
 impl HealTracker {
-    /// Records the partner's page cache id from the handshake of a replication stream.
+    /// Remembers the hash of boot id and mount id that a partner replica sent when it opened a
+    /// replication connection. A different hash later means that the partner may have lost unsynced
+    /// writes.
     ///
-    /// A backup may never query the state of its primary, but every shared change passes through a
-    /// stream.
+    /// The handshake is used because a backup may receive the hash from its primary in no other
+    /// way.
     pub fn learn_page_cache(&self, hello: &Hello) {
         if hello.page_cache != 0 {
             let mut inner = self.lock();
@@ -42,16 +44,18 @@ impl HealTracker {
         }
     }
 
-    /// Returns the page cache id of incarnation `incarnation` of `partner`, or `None` if the last recorded
-    /// stream handshake was not from that incarnation.
+    /// Returns the hash of boot id and mount id that `partner` sent in its last replication
+    /// handshake. Returns `None` unless that handshake came from the process instance
+    /// `incarnation`.
     pub fn page_cache_of(&self, partner: BrickId, incarnation: Incarnation) -> Option<u64> {
         let (reported_by, page_cache) = self.lock().partners.get(&partner)?.page_cache?;
         (reported_by == incarnation).then_some(page_cache)
     }
 
-    /// Starts the standalone log for `partner`, which is being evicted and has no heal log yet. The
-    /// log is created durably, and begins with the in-flight changes `in_flight`; `ordered` says
-    /// which replica ordered them.
+    /// Durably starts the log of the changes that this replica makes without `partner`, for a later
+    /// split-brain merge. Call when `partner` is being evicted, before its heal log is created. The
+    /// log begins with the changes `in_flight`; `ordered` says which of the two replicas was their
+    /// primary.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -85,8 +89,9 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Reopens the standalone log for the offline `partner` before this replica starts serving. If
-    /// none was kept, creates one with all changes that the partner may be missing.
+    /// Reopens the log of the changes made here without the offline `partner`, which a split-brain
+    /// merge needs. Call before this replica starts serving. If no such log exists, creates one
+    /// with all changes that the partner may be missing.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -100,8 +105,8 @@ impl HealTracker {
     }
 
     /// Returns the log of the changes made here since `partner` was evicted, loading it from disk
-    /// if needed. Returns `None` if no log exists, which means that this replica did not run
-    /// standalone.
+    /// if needed. Returns `None` if there is no log because this replica has not served without
+    /// `partner`.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -122,9 +127,9 @@ impl HealTracker {
         Ok(Some(Arc::clone(log)))
     }
 
-    /// Loads the standalone log for `partner` from disk into `state`, unless it is already loaded.
-    /// If only a heal log exists, this replica served without keeping a standalone log, and one is
-    /// created from the heal log.
+    /// Loads the log of the changes made here without `partner` from disk into `state`, unless it
+    /// is already loaded. If that log is missing but the partner has a heal log, creates it as a
+    /// copy of the heal log.
     pub(super) fn load_standalone_log(
         &self,
         state: &mut Partner,
@@ -180,15 +185,16 @@ impl HealTracker {
         let loaded = HealLog::load(store, journal, &self.writer, None, CompareScope::DirtySpans)?;
         Ok(loaded.map(|(marks, trust)| {
             if let LogTrust::MaybeIncomplete(why) = trust {
-                tracing::info!(%journal, why, "heal log or standalone log may be incomplete: standalone changes are not \
-                     known individually");
+                tracing::info!(%journal, why, "a log of the changes that another replica missed may be incomplete: a \
+                     split-brain merge will treat all recently modified objects on this brick as \
+                     changed");
             }
             marks
         }))
     }
 
-    /// Returns the ids of the changes that `partner` had not acknowledged when it was evicted. A
-    /// state query asks the partner which of them it has applied.
+    /// Returns the ids of the changes that `partner` had not acknowledged when it was evicted.
+    /// Before a split-brain merge, the partner is asked which of them it applied.
     pub fn unacked_change_ids(&self, partner: BrickId) -> Vec<u64> {
         let inner = self.lock();
         let state = inner.partners.get(&partner);
@@ -203,16 +209,16 @@ impl HealTracker {
         state.map_or_else(Vec::new, |state| state.retried.applied(ids))
     }
 
-    /// Updates the standalone log before a split-brain merge, from the state that `partner`
-    /// reported: its incarnation `incarnation`, its `page_cache` id (0 if not reported), and `applied_ids`, the
-    /// ids of the unacknowledged changes that it did apply.
+    /// Corrects, before a split-brain merge, the log of the changes that only this replica has.
+    /// `partner` reported the other arguments: its process instance `incarnation`, the hash of its
+    /// boot and mount ids (`page_cache`, 0 if unknown), and the unacknowledged changes that it did
+    /// apply (`applied_ids`).
     ///
-    /// If the partner has restarted since its eviction, it may have lost its unsynced changes, so
-    /// everything in its heal log counts as a standalone change of this replica.
+    /// If the partner has restarted and its page cache may be lost, it may lack its unsynced
+    /// changes, so its whole heal log is added to the log.
     ///
-    /// That does not apply if its page cache survived: a process kill loses only the changes that
-    /// the partner had not yet applied at its eviction. The distinction matters because, once a
-    /// merge has started, the heal log also lists the merged changes, which did not originate here.
+    /// This is skipped if its page cache survived. Once a merge has started, the heal log also
+    /// lists the merged changes, which did not originate here.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -257,8 +263,8 @@ impl HealTracker {
         }
     }
 
-    /// Registers `session` as a split-brain merge session, whose changes are left out of the
-    /// standalone log.
+    /// Registers `session` as a split-brain merge session. Its changes come from the other replica,
+    /// so they are not logged as this replica's own side of the split-brain.
     pub fn register_merge_session(&self, session: u64) {
         self.lock().merging.insert(session);
     }
@@ -268,9 +274,10 @@ impl HealTracker {
         self.lock().merging.contains(&session)
     }
 
-    /// Returns whether the merge step `step` would overwrite or remove something that this replica
-    /// changed while any of `others` was offline. Without a standalone log, everything counts as
-    /// changed. `link` says whether an unlink in the step removes the object's last link.
+    /// Returns whether `step`, a change sent by a split-brain merge, would overwrite or remove
+    /// something that this replica changed while any of `others` was unreachable. If those changes
+    /// were not logged, everything counts as changed. `link` says whether an unlink in the step
+    /// removes the object's last link.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -9,8 +9,9 @@ use crate::brick::BrickError;
 use crate::heal::CompareScope;
 
 impl HealTracker {
-    /// Checks the heal target `brick` for a rollback. If the sync point `synced` that it reports is
-    /// lower than one that it confirmed earlier, its heal must compare the whole brick.
+    /// Detects whether the heal target `brick` was rolled back, as by a snapshot restore. `synced`
+    /// is the last change number that it reports as durable. If it confirmed a higher one earlier,
+    /// its heal must compare the whole brick.
     pub fn check_rollback(&self, brick: BrickId, synced: u64) -> Result<(), BrickError> {
         let (known, marks) = {
             let inner = self.lock();
@@ -35,8 +36,8 @@ impl HealTracker {
         }
     }
 
-    /// Requires a comparison of the whole brick for the heal target `brick`, which reported that it
-    /// was emptied, copied or rolled back.
+    /// Makes the heal of `brick` compare all of its objects with this replica's, because `brick`
+    /// reported that it was emptied, copied or rolled back.
     pub fn require_full_comparison(&self, brick: BrickId) -> Result<(), BrickError> {
         let marks = self.heal_log(brick);
         marks.map_or(Ok(()), |marks| marks.require_comparison(CompareScope::All))
@@ -55,11 +56,12 @@ impl HealTracker {
         inner.unsynced.confirm_sync(brick, number);
     }
 
-    /// Records the other replicas' sync points as reported by the primary.
+    /// Records the change number up to which each other replica has synced, as reported by the
+    /// primary.
     ///
-    /// The entry for this replica is ignored. The primary also counts syncs during a heal, which
-    /// are not recorded in `.mortar/volume`, and any sync point that this replica reports for
-    /// itself must be found there by its next incarnation.
+    /// The entry for this replica is ignored. The primary's number can include syncs during a heal,
+    /// which this brick has not persisted in `.mortar/volume` and so could not report after a
+    /// restart.
     pub fn import_sync_points(&self, synced: &[CopySynced]) {
         for synced in synced.iter().filter(|synced| synced.brick != self.me.0) {
             self.confirm_sync(BrickId(synced.brick), synced.number);
@@ -86,15 +88,16 @@ impl HealTracker {
         self.lock().unsynced.fsyncs_done(brick, number);
     }
 
-    /// Records that replica `brick` has persisted the sync point `number` in its `.mortar/volume`.
+    /// Records that replica `brick` has stored `number`, the last change that it synced, in its
+    /// `.mortar/volume` file. A lower number reported later reveals a rollback.
     pub fn confirm_recorded_sync(&self, brick: BrickId, number: u64) {
         let mut inner = self.lock();
         let partner = inner.partners.entry(brick).or_default();
         partner.recorded = partner.recorded.max(number);
     }
 
-    /// Returns the confirmed sync points of all in-sync replicas, to be piggybacked on changes and
-    /// heartbeats.
+    /// Returns the change number up to which each in-sync replica has synced, to be piggybacked on
+    /// changes and heartbeats.
     ///
     /// Heal targets are left out: they still miss the changes in their heal log, and a receiver
     /// that is unaware of their eviction would trust the number.
@@ -115,8 +118,8 @@ impl HealTracker {
             .collect()
     }
 
-    /// Returns the sync points that the partner replicas have confirmed as persisted in their
-    /// `.mortar/volume`, sorted by brick id.
+    /// Returns, for each other replica, the last synced change number that it has stored in its
+    /// `.mortar/volume` file. The list is sorted by brick id.
     pub fn recorded_syncs(&self) -> Vec<CopySynced> {
         let inner = self.lock();
         let recorded = inner.partners.iter().map(|(brick, partner)| CopySynced {

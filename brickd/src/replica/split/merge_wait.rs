@@ -26,7 +26,8 @@ impl MergeWait {
         self.attempts += 1;
     }
 
-    /// Records that the merge sent a request at `now_ms`, which extends the clients' wait.
+    /// Records that the split-brain merge sent a request at `now_ms`. Clients that wait for the
+    /// merge keep waiting while it makes progress.
     pub fn on_merge_progress(&mut self, now_ms: u64) {
         self.last_progress_ms = Some(now_ms);
     }
@@ -36,9 +37,10 @@ impl MergeWait {
         *self = MergeWait::default();
     }
 
-    /// Returns whether a client of the fenced replica must keep waiting: the merge can still start
-    /// in time or is making progress, and has not been retried too often. The first call in each
-    /// `epoch` starts the timeout.
+    /// Returns whether a client that moved here from the fenced replica must keep waiting for the
+    /// split-brain merge. It waits up to 10 s from the first call in `epoch`, and beyond that while
+    /// merge requests arrive less than 5 s apart. It stops waiting after more than 5 merge
+    /// attempts.
     pub fn must_wait(&mut self, epoch: u64, now_ms: u64) -> bool {
         let since_ms = match self.first {
             Some((of, since_ms)) if of == epoch => since_ms,

@@ -32,8 +32,9 @@ impl Merger<'_> {
         }
     }
 
-    /// Scans `/.split-brain` and records the directories that an earlier merge attempt saved as
-    /// conflict versions or parked during a rename.
+    /// Scans `/.split-brain` for directories left by an earlier merge attempt, and remembers them.
+    /// They are either the fenced replica's side of a conflict, or were moved there temporarily
+    /// during a rename.
     pub(super) fn find_leftover_directories(&mut self) -> Result<(), MergeError> {
         let mut remaining = vec![Gfid::SPLIT];
         while let Some(gfid) = remaining.pop() {
@@ -67,7 +68,7 @@ impl Merger<'_> {
     }
 
     /// Replays the fenced replica's unlinks and rmdirs on the surviving replica, except for objects
-    /// that the survivor changed.
+    /// that the surviving replica changed during the split-brain.
     pub(super) fn apply_deletions(&mut self) -> Result<(), MergeError> {
         let mut directories = Vec::new();
         for (parent, name) in self.standalone_changes.dirty_entries() {

@@ -18,8 +18,8 @@ const VERSION_SEED: u64 = 1;
 
 impl Merger<'_> {
     /// Gives the object `gfid`, which already exists on the surviving replica, the name `dentry`.
-    /// Renames it from an entry that the fenced replica removed if possible, and otherwise creates
-    /// a hard link.
+    /// If it still has a name there that the fenced replica removed, renames that entry. Otherwise
+    /// creates a hard link.
     pub(super) fn link_or_rename(&mut self, gfid: Gfid, dentry: &Dentry) -> Result<(), MergeError> {
         if let Some(from) = self.old_dentries.get(&gfid) {
             let how = RenameMode::RenameNoreplace;
@@ -128,12 +128,13 @@ impl Merger<'_> {
         }
     }
 
-    /// Stages the fenced replica's object under a temporary name in `/.split-brain` on the
-    /// surviving replica, by copying it or by linking an earlier copy. Returns the staged gfid and
-    /// the temporary entry.
+    /// Puts the fenced replica's object under a temporary name in `/.split-brain` on the surviving
+    /// replica, by copying it or by linking an earlier copy. Returns its gfid there and the
+    /// temporary entry.
     ///
-    /// `survivor_gfid` is the object that it competes with, used in the temporary name. If
-    /// `survivor_has_object` is set, the original gfid is taken and a new copy gets a derived one.
+    /// `survivor_gfid`, the object that currently has the final name, becomes part of the temporary
+    /// name. `survivor_has_object` means that `fenced_gfid` is already in use there, so a new copy
+    /// needs another gfid.
     pub(super) fn stage_temporary(
         &mut self,
         fenced_gfid: Gfid,

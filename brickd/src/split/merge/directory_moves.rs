@@ -41,9 +41,9 @@ pub(super) enum NameAvailability {
 }
 
 impl Merger<'_> {
-    /// Replays a directory rename on the surviving replica and returns whether it was applied. It
-    /// is skipped if the survivor also moved the directory, the destination exists, or it would
-    /// create a cycle.
+    /// Replays the fenced replica's rename of a directory on the surviving replica, and returns
+    /// whether it was applied. It is skipped if the surviving replica also moved the directory, the
+    /// destination exists, or it would create a cycle.
     pub(super) fn move_directory(
         &mut self,
         from: &Dentry,
@@ -56,9 +56,10 @@ impl Merger<'_> {
         Ok(moved)
     }
 
-    /// Tries to free the name `from` for the fenced replica's directory `new`, by renaming the
-    /// survivor's directory there to where the fenced replica moved it. Otherwise the contents of
-    /// `new` would be merged into the old directory and move with it.
+    /// Tries to free the name `from` on the surviving replica for `new`, a directory of the fenced
+    /// replica. The directory `survivor_gfid` has that name now; if the fenced replica renamed it,
+    /// that rename is replayed first. Otherwise the contents of `new` would be merged into it and
+    /// later move with it.
     pub(super) fn vacate_name(
         &mut self,
         from: &Dentry,
@@ -145,9 +146,9 @@ impl Merger<'_> {
         Err(FsError::Loop.into())
     }
 
-    /// Applies the directory renames that were postponed because their destination was occupied,
-    /// breaking cycles by parking one directory under a temporary name. A directory stays if the
-    /// surviving replica also moved it or its destination remains occupied.
+    /// Replays the fenced replica's directory renames that were postponed because their destination
+    /// was occupied. Breaks cycles by giving one directory a temporary name. A rename is skipped if
+    /// the surviving replica also moved the directory or the destination remains occupied.
     pub(super) fn apply_pending_moves(&mut self) -> Result<(), MergeError> {
         loop {
             let before = self.pending_moves.len();
@@ -167,8 +168,8 @@ impl Merger<'_> {
         }
     }
 
-    /// Breaks a rename cycle by parking one pending directory under a temporary name in
-    /// `/.split-brain`, each at most once. Returns `false` if no directory could be parked.
+    /// Breaks a cycle of postponed directory renames by moving one of the directories to a
+    /// temporary name in `/.split-brain`. Returns `false` if none could be moved.
     fn park_one_directory(&mut self) -> Result<bool, MergeError> {
         for at in 0..self.pending_moves.len() {
             let PendingMove { gfid, from, to, .. } = &self.pending_moves[at];
@@ -194,8 +195,8 @@ impl Merger<'_> {
         Ok(false)
     }
 
-    /// Abandons the remaining directory renames and moves parked directories back to their original
-    /// entries.
+    /// Abandons the remaining directory renames, and moves directories with a temporary name in
+    /// `/.split-brain` back to their original names.
     fn restore_parked_directories(&mut self) -> Result<(), MergeError> {
         for it in std::mem::take(&mut self.pending_moves) {
             if let Some(was) = it.original {

@@ -52,9 +52,10 @@ impl Merger<'_> {
         Ok(found)
     }
 
-    /// Returns whether the surviving replica's object at `dentry` is the merged form of another
-    /// file, not `fenced_gfid`, that the fenced replica has at the same entry. This happens when
-    /// directories were combined, and the object must then not be overwritten.
+    /// Returns whether `survivor_gfid`, the object at `dentry` on the surviving replica, is a file
+    /// that this merge put there for a file other than `fenced_gfid`. It must then not be
+    /// overwritten. This happens when two directories that contain the same name are merged into
+    /// one.
     pub(super) fn is_taken_by_other_merged_file(
         &self,
         survivor_gfid: Gfid,

@@ -6,7 +6,8 @@ use std::sync::Arc;
 /// the proposal.
 pub type StillWanted = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Returns a callback that always returns `true`, for a registry proposal that is never cancelled.
+/// Returns a "still wanted" callback that always returns `true`, for a Raft proposal that is never
+/// cancelled.
 pub fn always() -> StillWanted {
     Arc::new(|| true)
 }

@@ -159,9 +159,9 @@ fn open_with_limit(device: &str) -> std::io::Result<File> {
 
 /// Returns the wakeup latency limit in µs, as the hexadecimal string that the kernel expects.
 ///
-/// A guest has the `haltpoll` driver if its hypervisor reports dedicated CPUs. There every sleep
-/// goes through the hypervisor, and a limit of 0 polls instead, at no cost to other guests.
-/// Elsewhere, 10 µs still allows shallow idle states, which leaves other CPUs their power and
+/// The limit is 0 under the `haltpoll` idle driver, which a VM with dedicated CPUs uses. Idle CPUs
+/// then poll instead of sleeping through the hypervisor, at no cost to other guests. Elsewhere it
+/// is 10 µs, which still allows shallow idle states and so leaves other CPUs their power and
 /// thermal budget.
 fn limit_us_hex() -> &'static str {
     match std::fs::read_to_string(DRIVER) {

@@ -78,7 +78,7 @@ pub enum FsError {
     NoMemory,
     /// Internal: tells a split-brain merge that both replicas modified the object. Applications
     /// never see it.
-    #[error("modified on both replicas during a split-brain")]
+    #[error("the object was modified on both replicas during a split-brain")]
     ChangedByBoth,
     /// Internal: the mount reacts by creating the object in another replica set. Applications never
     /// see it.

@@ -72,27 +72,27 @@ impl Gfid {
     /// whose directory entry is in another replica set.
     pub const FORWARDING: Gfid = Gfid { hi: 1, lo: 17 };
 
-    /// Returns whether every replica set has its own directory with this id, as for the root and
-    /// the internal directories in it. Clients see the one in the first set.
+    /// Returns whether this gfid names a directory of which every replica set has its own instance:
+    /// the root, or an internal directory in the root. Clients see the first set's instance.
     pub fn is_in_every_set(self) -> bool {
         self.hi == 0
     }
 
-    /// Returns whether the gfid's slot determines the object's replica set. It does not in volumes
-    /// that were created with a single set: there the slot is a hash of the original name, and all
-    /// such objects are in the first set.
+    /// Returns whether the hash slot in this gfid determines the object's replica set. Returns
+    /// `false` for objects created while the volume had a single set. Those are all in the first
+    /// set, and their slot is only a hash of the original name.
     pub fn is_placed(self) -> bool {
         self.lo & KIND_UNPLACED == 0
     }
 
-    /// Returns whether the gfid identifies a pointer (a directory entry for an object in another
-    /// replica set) or a directory of pointers. Only a primary generates such ids.
+    /// Returns whether the gfid identifies a cross-set pointer (a directory entry for an object in
+    /// another replica set) or a directory of such pointers. Only a primary generates such ids.
     pub fn is_pointer(self) -> bool {
         self.hi != 0 && self.lo & KIND_MASK == KIND_POINTER
     }
 
-    /// Derives the gfid of a pointer to this object. `request` makes it distinct from the pointers
-    /// that other requests create.
+    /// Derives the gfid of a cross-set pointer to this object: a directory entry that is stored in
+    /// another replica set. `request` is mixed in, so that each request derives a different gfid.
     pub fn pointer(self, request: u64) -> Gfid {
         let mixed = request.rotate_left(32) ^ self.lo;
         Gfid {
@@ -101,7 +101,8 @@ impl Gfid {
         }
     }
 
-    /// Builds a gfid from its parts. `clock_us` is truncated to 50 bits.
+    /// Builds a gfid from a hash slot, a creation timestamp and random bits. `clock_us` is
+    /// truncated to 50 bits.
     pub fn new(slot: Slot, clock_us: u64, random: u64) -> Self {
         Gfid {
             hi: u64::from(slot.get()) << CLOCK_BITS | clock_us & CLOCK_MASK,
@@ -109,7 +110,7 @@ impl Gfid {
         }
     }
 
-    /// Returns the gfid's placement slot, which the volume's layout maps to a replica set.
+    /// Returns the gfid's hash slot, which the volume's layout maps to a replica set.
     pub fn slot(self) -> Slot {
         Slot::new((self.hi >> CLOCK_BITS) as u16)
     }
@@ -186,8 +187,8 @@ impl GfidGenerator {
         now.map_or(1, |since| since.as_micros() as u64 & CLOCK_MASK)
     }
 
-    /// Generates a gfid in `slot` for a single-set volume. The gfid is flagged so that its slot
-    /// does not determine its replica set.
+    /// Generates a gfid with the hash slot `slot` for a single-set volume. The gfid is flagged so
+    /// that the object stays in the first replica set, whichever set later owns the slot.
     pub fn generate(&self, slot: Slot) -> Gfid {
         let now_us = Self::clock_us() + self.offset_us.load(Ordering::Relaxed);
         let clock_us = self
@@ -199,9 +200,9 @@ impl GfidGenerator {
         Gfid::new(slot, clock_us, random_id() | KIND_UNPLACED)
     }
 
-    /// Generates a gfid that belongs to the replica set that currently owns `slot`. If this host's
-    /// clock is behind the layout's cut-over, the timestamp is advanced so that no earlier layout
-    /// applies.
+    /// Generates a gfid that maps to the replica set that currently owns the hash slot `slot`. A
+    /// gfid's timestamp selects the layout that applies to it, so the timestamp is advanced if this
+    /// host's clock is behind the time at which `layout` took effect.
     pub fn generate_in(&self, layout: &Layout, slot: Slot) -> Gfid {
         if let Some(cut_over_us) = layout.cut_over_us() {
             let now_us = Self::clock_us();
@@ -213,7 +214,8 @@ impl GfidGenerator {
         self.generate_placed(slot)
     }
 
-    /// Generates a gfid in `slot`, flagged so that the slot determines the object's replica set.
+    /// Generates a gfid with the hash slot `slot`, flagged so that the slot determines the object's
+    /// replica set.
     pub fn generate_placed(&self, slot: Slot) -> Gfid {
         let gfid = self.generate(slot);
         Gfid {
@@ -265,17 +267,18 @@ id64!(
 const STARTS_BITS: u32 = 24;
 
 impl Incarnation {
-    /// Returns the incarnation for the `nth` brick start (counted from 1) in the brickd process
-    /// `process`.
+    /// Returns the incarnation (instance id) for the `nth` brick start, counted from 1, in the
+    /// brickd process whose instance id is `process`.
     ///
-    /// The upper bits are those of the process. Proof of a process's death therefore covers exactly
-    /// its bricks' incarnations, even if it arrives after the next process has been seen.
+    /// The upper bits are copied from `process`. A late report that a process has died therefore
+    /// matches only the bricks that it started, never those of its successor.
     pub fn for_brick_start(process: Incarnation, nth: u32) -> Incarnation {
         let count = u64::from(nth) & ((1 << STARTS_BITS) - 1);
         Incarnation(process.0 >> STARTS_BITS << STARTS_BITS | count)
     }
 
-    /// Returns whether this brick incarnation was started by the brickd incarnation `process`.
+    /// Returns whether this brick instance was started by the brickd process whose instance id is
+    /// `process`.
     pub fn belongs_to(self, process: Incarnation) -> bool {
         self.0 >> STARTS_BITS == process.0 >> STARTS_BITS
     }

@@ -20,12 +20,12 @@ pub const SLOTS: u16 = 16384;
 pub struct Slot(u16);
 
 impl Slot {
-    /// Creates a slot from `value`, truncated to 14 bits.
+    /// Creates a hash slot from `value`, truncated to 14 bits.
     pub fn new(value: u16) -> Self {
         Slot(value % SLOTS)
     }
 
-    /// Returns the slot number, from 0 to 16383.
+    /// Returns the hash slot's number, from 0 to 16383.
     pub fn get(self) -> u16 {
         self.0
     }
@@ -40,8 +40,8 @@ pub fn name_hash(parent: Gfid, name: &[u8]) -> u64 {
     xxh3_64(&key)
 }
 
-/// Returns the slot of a directory entry: the top 14 bits of its name hash. An rsync temporary name
-/// is hashed as its final name.
+/// Returns the hash slot of a directory entry: the top 14 bits of its name hash. An rsync temporary
+/// name is hashed as its final name.
 pub fn name_slot(parent: Gfid, name: &[u8]) -> Slot {
     Slot((name_hash(parent, placement_name(name)) >> 50) as u16)
 }

@@ -17,15 +17,16 @@ pub struct Pointer {
     pub object: Gfid,
     /// The target's file type, as `S_IFMT` bits.
     pub file_type: u32,
-    /// The target's name in the directory [`Gfid::AWAY`] of its home set.
+    /// The target's name in the directory [`Gfid::REMOTE`] of its home set.
     pub remote_name: Vec<u8>,
     /// The target's home set, if it differs from the one that the layout assigns.
     pub home: Option<SetIndex>,
 }
 
 impl Pointer {
-    /// Encodes the pointer as symlink text: `<gfid> <type in octal> <name>`, with `@<set>` after
-    /// the type if `home` is set.
+    /// Encodes this cross-set pointer (a directory entry for an object in another replica set) as
+    /// symlink text: `<gfid> <type in octal> <name>`, with `@<set>` after the type if `home` is
+    /// set.
     pub fn to_text(&self) -> Vec<u8> {
         let home = self.home.map_or(String::new(), |set| format!("@{}", set.0));
         let mut text = format!("{} {:o}{home} ", self.object, self.file_type).into_bytes();
@@ -33,14 +34,16 @@ impl Pointer {
         text
     }
 
-    /// Encodes the value of [`HOME_XATTR`] for a migrated object: the index of its new replica set,
-    /// a space, and its name in that set.
+    /// Encodes the value of [`HOME_XATTR`], which redirects a cross-set directory entry after its
+    /// object has migrated: the index of the new replica set, a space, and the object's name in
+    /// that set.
     pub fn home_xattr_value(home: SetIndex, remote_name: &[u8]) -> Vec<u8> {
         [format!("{} ", home.0).as_bytes(), remote_name].concat()
     }
 
-    /// Returns the pointer redirected to the replica set and name in `text`, a value of
-    /// [`HOME_XATTR`]. Returns `None` if `text` is malformed.
+    /// Returns this cross-set pointer (a directory entry for an object in another replica set),
+    /// redirected to the set and name in `text`, a value of [`HOME_XATTR`]. Returns `None` if
+    /// `text` is malformed.
     pub fn with_home_xattr(self, text: &[u8]) -> Option<Self> {
         let at = text.iter().position(|byte| *byte == b' ')?;
         let home = std::str::from_utf8(&text[..at]).ok()?.parse().ok()?;
@@ -53,8 +56,8 @@ impl Pointer {
         })
     }
 
-    /// Parses the symlink text produced by [`Pointer::to_text`]. Returns `None` if `text` is
-    /// malformed.
+    /// Parses a cross-set pointer (a directory entry for an object in another replica set) from the
+    /// symlink text produced by [`Pointer::to_text`]. Returns `None` if `text` is malformed.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         let mut parts = text.splitn(3, |byte| *byte == b' ');
         let object = std::str::from_utf8(parts.next()?).ok()?.parse().ok()?;
@@ -74,9 +77,9 @@ impl Pointer {
     }
 }
 
-/// Builds the name under which a remote object is stored in the directory [`Gfid::AWAY`] of its
-/// home set: `<name>~<pointer id>.<set>`, where `set` is the replica set that holds the pointer.
-/// `name` is truncated to fit.
+/// Builds the storage name of an object whose directory entry is in another replica set:
+/// `<name>~<pointer id>.<set>`. `pointer` is the gfid of that entry and `set` is the set that holds
+/// it. `name` is truncated to fit. The object is stored under this name in [`Gfid::REMOTE`].
 pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     let unique = format!("~{:016x}.{set}", pointer.lo);
     let max_len = NAME_BYTES_MAX - unique.len();
@@ -85,10 +88,11 @@ pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     remote_name
 }
 
-/// Builds the name that a remote object gets in its next replica set when it migrates, from its
-/// current name `remote_name`. The name includes an incremented migration count and `attempt`, which
-/// distinguishes it from failed attempts. A late unlink of an old name therefore cannot remove an
-/// object that has migrated back.
+/// Builds the next storage name of a migrating object whose directory entry is in another replica
+/// set. `remote_name` is its current storage name.
+///
+/// The new name has an incremented migration count, and `attempt` distinguishes it from failed
+/// attempts. A late unlink of an old name therefore cannot remove an object that has migrated back.
 pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
     let (name, last, number) = split_remote_name(remote_name);
     let max_len = NAME_BYTES_MAX - number.len() - MIGRATION_TAG_BYTES;
@@ -96,8 +100,8 @@ pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
     [&name[..name.len().min(max_len)], this.as_bytes(), number].concat()
 }
 
-/// Returns whether the remote object name `remote_name` has a higher migration count than `than`, allowing
-/// for wraparound.
+/// Returns whether the storage name `remote_name` is from a later migration of an object between
+/// replica sets than `than`. Compares the migration counts in the names, allowing for wraparound.
 pub fn is_later_name(remote_name: &[u8], than: &[u8]) -> bool {
     let ahead = split_remote_name(remote_name)
         .1
@@ -105,8 +109,8 @@ pub fn is_later_name(remote_name: &[u8], than: &[u8]) -> bool {
     (1..u16::MAX / 2).contains(&ahead)
 }
 
-/// Splits a remote object's name into the user-visible name, the migration count, and the suffix
-/// that identifies the pointer.
+/// Splits the storage name of an object whose directory entry is in another replica set. Returns
+/// the user-visible name, the migration count, and the suffix that identifies that entry.
 fn split_remote_name(remote_name: &[u8]) -> (&[u8], u16, &[u8]) {
     let at = remote_name.iter().rposition(|byte| *byte == b'~');
     let (name, number) = remote_name.split_at(at.unwrap_or(remote_name.len()));
@@ -121,9 +125,9 @@ fn split_remote_name(remote_name: &[u8]) -> (&[u8], u16, &[u8]) {
 /// Length of the migration tag in a name: `~`, then the count and the attempt as 4 hex digits each.
 const MIGRATION_TAG_BYTES: usize = 9;
 
-/// Parses a remote object's name, as built by [`build_remote_name`], and returns the gfid of the pointer to
-/// the object and the index of the replica set that holds the pointer. Returns `None` if the name
-/// is malformed.
+/// Locates the directory entry of `object`, which is held by another replica set, from the object's
+/// storage name (see [`build_remote_name`]). Returns the entry's gfid and the index of that set, or
+/// `None` if the name is malformed.
 pub fn pointer_to(object: Gfid, remote_name: &[u8]) -> Option<(Gfid, u32)> {
     let at = remote_name.iter().rposition(|byte| *byte == b'~')?;
     let (number, set) = std::str::from_utf8(&remote_name[at + 1..])

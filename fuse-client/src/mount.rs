@@ -157,7 +157,7 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
         })
         .collect();
     let view = ViewWatch::start(name, hosts).map_err(|error| {
-        format!("cannot spawn the thread that watches the registry view: {error}")
+        format!("cannot spawn the thread that watches the cluster configuration: {error}")
     })?;
     let volume = match view.wait_first()? {
         Volume::Absent => {

@@ -22,8 +22,8 @@ impl Volume {
         set.bricks.split_at(replica.min(set.bricks.len()))
     }
 
-    /// Builds the volume's mapping of slots to replica sets, including its earlier layouts and
-    /// exceptions.
+    /// Builds the volume's mapping of hash slots to replica sets, including its earlier layouts and
+    /// the objects recorded as stored in another set.
     ///
     /// # Errors
     /// Fails unless each layout covers every slot exactly once.
@@ -71,8 +71,8 @@ impl Epoch {
 }
 
 impl Limits {
-    /// Returns the smaller of each pair of file system limits. A limit of 0 means unknown and is
-    /// ignored.
+    /// Combines two sets of file system limits (link count, xattr size, file size), taking the
+    /// smaller value of each. A limit of 0 means unknown and is ignored.
     #[must_use]
     pub fn intersect(self, other: Limits) -> Limits {
         fn smaller<T: Ord + Default>(one: T, other: T) -> T {
@@ -89,7 +89,7 @@ impl Limits {
     }
 }
 
-/// Converts the current slot ranges of `layout` to their registry representation.
+/// Converts the current hash slot ranges of `layout` to the protobuf form that the registry stores.
 pub fn to_ranges(layout: &Layout) -> Vec<registry::SlotRange> {
     let range = |range: &SlotRange| registry::SlotRange {
         first: range.first,

@@ -71,7 +71,8 @@ pub struct VersionSupport {
 }
 
 impl VersionSupport {
-    /// Returns the wire versions and the pool level that this release supports.
+    /// Returns the wire versions and the highest pool level (cluster feature level, like
+    /// GlusterFS's op-version) that this release supports.
     pub fn ours() -> Self {
         Self::from_handshake(OLDEST, Some(&ours()))
     }
@@ -127,8 +128,8 @@ pub fn negotiate(
     ))
 }
 
-/// Returns the release number, newest wire version and pool level that this binary announces in
-/// handshakes.
+/// Returns the release number, newest wire version and highest pool level (like GlusterFS's
+/// op-version) that this binary announces in handshakes.
 pub fn ours() -> Program {
     Program {
         release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -149,21 +150,24 @@ impl Hello {
         }
     }
 
-    /// Returns the wire versions and the pool level that the sender of this handshake supports.
+    /// Returns the wire versions and the highest pool level (like GlusterFS's op-version) that the
+    /// sender of this handshake supports.
     pub fn version_support(&self) -> VersionSupport {
         VersionSupport::from_handshake(self.wire_version, self.program.as_ref())
     }
 }
 
 impl Identity {
-    /// Returns the wire versions and the pool level that the identified peer supports.
+    /// Returns the wire versions and the highest pool level (like GlusterFS's op-version) that the
+    /// peer in this identity reply supports.
     pub fn version_support(&self) -> VersionSupport {
         VersionSupport::from_handshake(self.wire_version, self.program.as_ref())
     }
 }
 
 impl JoinRequest {
-    /// Returns the wire versions and the pool level that the inviting peer supports.
+    /// Returns the wire versions and the highest pool level (like GlusterFS's op-version) that the
+    /// sender of this invitation to join a pool supports.
     pub fn version_support(&self) -> VersionSupport {
         VersionSupport::from_handshake(self.wire_version, self.program.as_ref())
     }

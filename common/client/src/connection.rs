@@ -43,7 +43,7 @@ pub enum ConnectionError {
         source: io::Error,
     },
     /// The brick rejected the handshake, is not the expected brick, or violated the protocol.
-    #[error("{address} rejected the connection: {reason}")]
+    #[error("the connection to {address} was rejected: {reason}")]
     Refused {
         /// The remote address, as `HOST:PORT`.
         address: String,
@@ -196,13 +196,14 @@ impl Connection {
         let matches_request =
             (reply.slot, reply.seq) == (request.slot, request.seq) || reply.farewell;
         if frame.kind != Kind::Reply || !matches_request {
-            return Err(self.refused("the reply does not match the request".to_owned()));
+            return Err(self.refused("the brick's reply does not match the request".to_owned()));
         }
         Ok((reply, frame.payload))
     }
 
     /// Returns the page cache ids received in the handshake: first the brick's own, then those of
-    /// its in-sync replicas.
+    /// its in-sync replicas. An id changes when that brick loses its unsynced writes, as in a
+    /// reboot.
     pub fn page_caches(&self) -> &[PageCache] {
         &self.page_caches
     }
@@ -242,7 +243,7 @@ impl Connection {
             Err(source) => return Err(self.handshake_error(source)),
         };
         if kind != Kind::Hello {
-            return Err(self.refused("its first frame is not a handshake".to_owned()));
+            return Err(self.refused("the server's first frame is not a handshake".to_owned()));
         }
         let us = ("this client", &hello.version_support());
         if let Err(sentence) = wire::negotiate(us, (&self.address, &answer.version_support())) {
@@ -292,7 +293,8 @@ impl Connection {
     }
 }
 
-/// Returns whether `error` is the one that [`RetryingIo`] returns when the caller cancels the wait.
+/// Returns whether `error` is the `TimedOut` error with which [`RetryingIo`] reports that the
+/// caller cancelled the wait.
 fn is_cancelled(error: &FrameError) -> bool {
     matches!(error, FrameError::Io(error) if error.kind() == io::ErrorKind::TimedOut)
 }

@@ -3,9 +3,9 @@
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op;
 
-/// Returns the object whose home set must serve `op`. For an operation on a directory entry, that
-/// is the parent directory. Returns `None` if any replica set can serve `op`, or if it is a session
-/// operation.
+/// Returns the object by which `op` is routed: `op` goes to the replica set that stores this
+/// object. For an operation on a directory entry, that is the parent directory. Returns `None` if
+/// any replica set can serve `op`, or if it is a session operation.
 pub fn routing_target(op: &Op) -> Option<Gfid> {
     match op {
         Op::Lookup(op) => op.parent,

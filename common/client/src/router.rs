@@ -34,7 +34,7 @@ pub struct Router {
     closed: AtomicBool,
     /// Cached locations of files that are not in the replica set that the layout assigns.
     migrated: RwLock<HashMap<Gfid, SetIndex>>,
-    /// Whether `relocated` has ever had an entry. Lets readers skip the lock.
+    /// Whether `migrated` has ever had an entry. Lets readers skip the lock.
     has_migrated: AtomicBool,
 }
 
@@ -80,7 +80,8 @@ impl Router {
         while let Err(problem) = router.open_session(root, PER_SET_OPEN_TIMEOUT) {
             let mut others = (0..sets).map(SetIndex).filter(|set| *set != root);
             if others.any(|set| router.open_session(set, PER_SET_OPEN_TIMEOUT).is_ok()) {
-                tracing::warn!("the replica set that holds the root directory is down: {problem}");
+                tracing::warn!("mounting although the replica set that holds the root directory is down: \
+                     {problem}");
                 break;
             }
             if Instant::now() > until {
@@ -101,7 +102,8 @@ impl Router {
         Ok(())
     }
 
-    /// Returns whether root squashing applies to this mount, which maps root to the user `nobody`.
+    /// Returns whether root squashing (mapping root to the user `nobody`) applies to this mount by
+    /// the volume option `server.root-squash`.
     pub fn squashes_root(&self) -> bool {
         self.view.squashes_root()
     }
@@ -116,8 +118,8 @@ impl Router {
         &self.mount.open_table
     }
 
-    /// Caches the home set of an object as reported in a reply. `home` is the set index plus 1, or
-    /// 0 for the set that the layout assigns.
+    /// Caches which replica set stores the object `gfid`, as reported in a reply. `home` is the set
+    /// index plus 1, or 0 if the object is in the set that the volume's layout assigns to it.
     pub fn cache_home(&self, gfid: Gfid, home: u32) {
         let home = SetIndex::from_home(home);
         if gfid.is_in_every_set() || self.migrated_to(gfid) == home {
@@ -137,8 +139,8 @@ impl Router {
         };
     }
 
-    /// Returns the cached home set of a file that may have been migrated. `None` means that no
-    /// location is cached and the layout applies.
+    /// Returns the replica set to which the file `gfid` has migrated, according to this client's
+    /// cache. Returns `None` if no location is cached; the volume's layout then determines the set.
     pub fn migrated_to(&self, gfid: Gfid) -> Option<SetIndex> {
         if !self.has_migrated.load(Ordering::Acquire) {
             return None;
@@ -190,7 +192,7 @@ impl Router {
             let notified = self.on_session.get().map_or(Ok(()), |on| (on.0)(&session));
             notified
                 .map(|()| session)
-                .map_err(|error| format!("cannot spawn a thread: {error}"))
+                .map_err(|error| format!("cannot spawn the session's background thread: {error}"))
         });
         let session = opened.map_err(|problem| {
             tracing::error!(
@@ -236,8 +238,8 @@ impl Router {
         }
     }
 
-    /// Fetches the root directory's entries from the peers' caches, for use while the root's
-    /// replica set is down. See [`ViewWatch::root_entries`].
+    /// Fetches the root directory's entries from the copies that the servers cache, for use while
+    /// the root's replica set is down. See [`ViewWatch::root_entries`].
     pub fn root_entries(&self) -> Option<RootNames> {
         self.view.root_entries()
     }

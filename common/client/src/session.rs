@@ -205,11 +205,11 @@ impl Session {
             .name("opener".to_owned())
             .spawn(move || establish::open_when_serving(&weak))
             .map(drop)
-            .map_err(|error| format!("cannot spawn a thread: {error}"))
+            .map_err(|error| format!("cannot spawn the thread that opens the session: {error}"))
     }
 
     fn finish_open(self: &Arc<Self>) -> Result<(), String> {
-        keepalive::start(self).map_err(|error| format!("cannot spawn a thread: {error}"))?;
+        keepalive::start(self).map_err(|error| format!("cannot spawn the session's keepalive thread: {error}"))?;
         self.opened.store(true, Ordering::Release);
         self.route.wake();
         Ok(())
@@ -220,15 +220,16 @@ impl Session {
         self.opened.load(Ordering::Acquire)
     }
 
-    /// Returns whether no primary of the replica set has replied for longer than a failover takes.
-    /// A set that denies access to this client is not down, because applications must get EACCES.
+    /// Returns whether the replica set is considered down: no primary has replied for `DOWN_AFTER`,
+    /// which is longer than a failover takes. An access denial counts as a reply, so that
+    /// applications get EACCES.
     pub fn is_down(&self) -> bool {
         Duration::from_millis(self.route.silent_ms()) >= DOWN_AFTER
     }
 
-    /// Registers a callback that receives the files whose locks were lost when the session was
-    /// fenced. It runs before the session's next incarnation opens, so it must not wait for a reply
-    /// on this session. Only the first registered callback is used.
+    /// Registers a callback that receives the files whose locks were lost when the session expired
+    /// or the bricks lost it. The callback runs before the session is reopened, so it must not wait
+    /// for a reply on this session. Only the first registered callback is used.
     pub fn set_lost_locks_callback(&self, callback: impl Fn(&[Gfid]) + Send + Sync + 'static) {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
@@ -247,14 +248,14 @@ impl Session {
         }
     }
 
-    /// Returns whether this was the only client with a session on the replica set at the primary's
-    /// last reply.
+    /// Returns whether the primary's last reply reported that no other client has a session with
+    /// the replica set.
     pub fn is_sole_client(&self) -> bool {
         self.sole_client.load(Ordering::Relaxed)
     }
 
-    /// Waits until the session is open and returns its wire id, which may be passed to another
-    /// replica set.
+    /// Waits until the session is open and returns the id by which the bricks know it. The id may
+    /// be passed to another replica set.
     ///
     /// # Errors
     /// While the session is not open: [`FsError::SetDown`] and the errors of
@@ -270,8 +271,8 @@ impl Session {
         Ok(self.incarnation().id())
     }
 
-    /// Returns the number of the session's current incarnation, which increases each time the
-    /// session is fenced and reopened.
+    /// Returns the session's incarnation number, which increases each time the session is lost and
+    /// reopened under a new id.
     pub fn incarnation_number(&self) -> IncarnationNumber {
         self.incarnation().number()
     }
@@ -290,7 +291,8 @@ impl Session {
         );
         let waiting = WaitPolicy::until(Instant::now() + CLOSE_TIMEOUT);
         if let Err(error) = self.call_with_policy(call, &waiting) {
-            tracing::info!("cannot notify the primary that the session is closed: {error}");
+            tracing::info!("the primary did not confirm the session close; the session will expire instead: \
+                 {error}");
         }
         self.closing.store(true, Ordering::Release);
         self.route.wake();
@@ -310,8 +312,8 @@ impl Session {
             .clone()
     }
 
-    /// Returns the replica set from the latest registry view, and updates the cached primary from
-    /// it.
+    /// Returns this session's replica set as last reported by the registry (the cluster
+    /// configuration), and updates the cached primary from that report.
     fn refresh_set_view(&self) -> Result<Arc<SetView>, FsError> {
         let set = self.set_view().ok_or(FsError::NotConnected)?;
         self.route.update_primary(set.primary, &set.epoch);
@@ -325,8 +327,10 @@ impl Session {
     /// Checks whether a blocked request should keep waiting; `Ok` means that it should.
     ///
     /// # Errors
-    /// The errors of [`WaitPolicy::check`]; [`FsError::NotConnected`] if the session is closing;
-    /// [`FsError::SetDown`] if the replica set is down and `waiting` does not wait for such a set.
+    /// - [`FsError::NotConnected`] if the session is closing.
+    /// - [`FsError::SetDown`] if the replica set is down and `waiting` is set to give up in that
+    ///   case.
+    /// - The errors of [`WaitPolicy::check`].
     pub fn check_wait(&self, waiting: &WaitPolicy) -> Result<(), FsError> {
         if self.closing.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);

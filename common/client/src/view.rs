@@ -148,8 +148,8 @@ struct AddressOverride {
 }
 
 impl ViewWatch {
-    /// Spawns a thread that watches the registry for the volume `name`, contacting the `bootstrap`
-    /// hosts first.
+    /// Spawns a thread that watches the registry (the cluster configuration) for changes to the
+    /// volume `name`, contacting the `bootstrap` hosts first.
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
@@ -191,7 +191,8 @@ impl ViewWatch {
         })
     }
 
-    /// Blocks until the first registry view arrives, and returns the volume's state in it.
+    /// Blocks until the first registry view (a snapshot of the cluster configuration) arrives, and
+    /// returns the volume's state in it.
     ///
     /// # Errors
     /// Returns a message if no host sends a view within [`FIRST_VIEW_TIMEOUT`].
@@ -232,8 +233,8 @@ impl ViewWatch {
         }
     }
 
-    /// Blocks until the volume's layout in the registry view is at least `layout_version`, or until
-    /// `timeout` elapses.
+    /// Blocks until this client knows version `layout_version` or later of the volume's layout, or
+    /// until `timeout` elapses.
     pub fn wait_for_layout(&self, layout_version: u64, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
@@ -289,8 +290,8 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies a registry view received from a peer. Ignores a view older than the current one, and
-    /// rejects a view from another pool.
+    /// Applies a registry view (a snapshot of the cluster configuration) received from a peer.
+    /// Ignores a view older than the current one, and rejects a view from another pool.
     fn apply_view(&self, view: &View) -> Result<(), String> {
         let mut state = self.lock();
         if state.pool != 0 && state.pool != view.pool {
@@ -305,8 +306,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes `view` the current registry view, applying this client's peer address overrides, and
-    /// wakes waiting threads.
+    /// Makes `view` this client's current snapshot of the cluster configuration, substitutes the
+    /// overridden peer addresses, and wakes waiting threads.
     fn publish(&self, mut state: MutexGuard<'_, State>, view: View) {
         let hosts: HashMap<u64, Host> = view
             .peers
@@ -343,7 +344,8 @@ impl Shared {
         self.lock().view.is_some()
     }
 
-    /// Returns the address that `peer` advertises in the registry view.
+    /// Returns the address that `peer` advertises in the cluster configuration, or `None` if the
+    /// peer is unknown.
     fn advertised(&self, peer: u64) -> Option<Host> {
         let state = self.lock();
         state.view.as_ref()?.peers.get(&peer).map(advertised)
@@ -389,7 +391,8 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
     let layout = match volume.layout() {
         Ok(layout) => layout,
         Err(error) => {
-            tracing::error!("the registry view has an invalid layout for volume {name}: {error}");
+            tracing::error!("the cluster configuration has an invalid layout for volume {name}, so the \
+                 volume is treated as missing: {error}");
             return None;
         }
     };

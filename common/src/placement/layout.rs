@@ -35,14 +35,15 @@ impl SlotRange {
 }
 
 impl SetIndex {
-    /// Encodes an object's replica set for the `home` field of messages: the index plus 1, or 0 for
-    /// `None`, which means the set that the layout assigns.
+    /// Encodes an object's location for the `home` field of protocol messages: the replica set's
+    /// index plus 1. `None` becomes 0 and means that the object is in the set that the layout
+    /// assigns.
     pub fn to_home(set: Option<SetIndex>) -> u32 {
         set.map_or(0, |set| set.0 + 1)
     }
 
-    /// Decodes the `home` field of a message. Returns `None` for 0, which means the set that the
-    /// layout assigns.
+    /// Decodes the `home` field of a protocol message into the replica set that stores the object.
+    /// Returns `None` for 0, which means the set that the layout assigns.
     pub fn from_home(home: u32) -> Option<SetIndex> {
         home.checked_sub(1).map(SetIndex)
     }
@@ -81,18 +82,19 @@ pub struct PastLayout {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
     /// The slot belongs to no set.
-    #[error("slot {0} belongs to no replica set")]
+    #[error("hash slot {0} belongs to no replica set")]
     Gap(u32),
     /// The slot belongs to two ranges, or starts a range that ends before it.
-    #[error("slot {0} belongs to two replica sets")]
+    #[error("the range starting at hash slot {0} overlaps another range or ends before it starts")]
     Overlap(u32),
     /// The slot number is out of range.
-    #[error("slot {0} is out of range")]
+    #[error("hash slot {0} is out of range")]
     NoSuchSlot(u32),
 }
 
 impl Layout {
-    /// Builds a layout from slot ranges, given in any order.
+    /// Builds a layout (the mapping of hash slots to replica sets) from slot ranges, given in any
+    /// order.
     ///
     /// # Errors
     /// Fails unless the ranges cover every slot exactly once.
@@ -125,11 +127,11 @@ impl Layout {
         })
     }
 
-    /// Attaches the volume's earlier layouts, oldest first, which locate the objects created under
-    /// them.
+    /// Attaches the volume's earlier layouts, oldest first. They are needed because an object stays
+    /// where the layout at its creation placed it.
     ///
     /// # Errors
-    /// Fails unless each earlier layout covers every slot exactly once.
+    /// Fails unless each earlier layout covers every hash slot exactly once.
     pub fn with_history(self, former: Vec<PastLayout>) -> Result<Self, LayoutError> {
         for one in &former {
             Layout::new(one.ranges.iter().copied())?;
@@ -149,8 +151,8 @@ impl Layout {
         Layout { fenced, ..self }
     }
 
-    /// Returns whether the next layout is being prepared. No object is created in the meantime, so
-    /// that the cut-over time can be later than every existing gfid.
+    /// Returns whether object creation is blocked because the next layout is being prepared. The
+    /// block lets the new layout take effect at a time later than every existing gfid's timestamp.
     pub fn is_fenced(&self) -> bool {
         self.fenced
     }
@@ -172,14 +174,16 @@ impl Layout {
         Layout { misplaced, ..self }
     }
 
-    /// Returns how many more misplaced objects can be recorded before [`MISPLACED_MAX`] is reached.
+    /// Returns how many more misplaced objects (stored in a different replica set than their gfid
+    /// maps to) can be recorded before [`MISPLACED_MAX`] is reached.
     pub fn misplaced_capacity_left(&self) -> usize {
         MISPLACED_MAX.saturating_sub(self.misplaced.len())
     }
 
-    /// Returns whether an object stored in `set` may be misplaced because of clock skew: its gfid
-    /// maps to another set, but `set` owned its slot in an earlier layout. Objects already recorded
-    /// as misplaced yield `false`.
+    /// Returns whether an object stored in `set` may be in the wrong replica set because clock skew
+    /// gave its gfid a timestamp of the wrong layout. That is the case if the gfid maps to another
+    /// set, but `set` owned its hash slot in an earlier layout. Objects already recorded as
+    /// misplaced yield `false`.
     pub fn may_be_misplaced(&self, gfid: Gfid, set: SetIndex) -> bool {
         let had_its_slot = |former: &PastLayout| set_in(&former.ranges, gfid.slot()) == set;
         gfid.is_placed()
@@ -199,14 +203,14 @@ impl Layout {
         !self.former.is_empty()
     }
 
-    /// Returns the gfid timestamp from which this layout applies, or `None` if it is the volume's
-    /// first layout.
+    /// Returns the time at which this layout took effect, as a gfid timestamp in µs. Returns `None`
+    /// if it is the volume's first layout.
     pub fn cut_over_us(&self) -> Option<u64> {
         self.former.last().map(|former| former.until_us)
     }
 
-    /// Builds a layout that divides the slots evenly among `sets` replica sets. `sets` is clamped
-    /// between 1 and the number of slots.
+    /// Builds a layout that divides the hash slots evenly among `sets` replica sets. `sets` is
+    /// clamped between 1 and the number of slots.
     pub fn even(sets: u32) -> Self {
         let slots = u32::from(SLOTS);
         let sets = sets.clamp(1, slots);
@@ -226,7 +230,7 @@ impl Layout {
         }
     }
 
-    /// Builds a layout that assigns each slot to the replica set returned by `set_of`.
+    /// Builds a layout that assigns each hash slot to the replica set returned by `set_of`.
     pub fn from_fn(set_of: impl Fn(Slot) -> SetIndex) -> Self {
         let mut ranges: Vec<SlotRange> = Vec::new();
         for slot in 0..SLOTS {
@@ -251,7 +255,7 @@ impl Layout {
     }
 
     /// Returns the layout after adding `more` replica sets to the existing `sets`. Each existing
-    /// set keeps its lowest slots and hands an equal share to the new sets.
+    /// set keeps its lowest hash slots and gives the same fraction of its slots to the new sets.
     pub fn with_more_sets(&self, sets: u32, more: u32) -> Self {
         let mut reassigned: Vec<Slot> = Vec::new();
         for set in (0..sets).map(SetIndex) {
@@ -269,18 +273,20 @@ impl Layout {
         })
     }
 
-    /// Returns the current slot ranges, sorted by slot.
+    /// Returns the current ranges of hash slots with their replica sets, sorted by slot.
     pub fn ranges(&self) -> &[SlotRange] {
         &self.ranges
     }
 
-    /// Returns the replica set that currently owns `slot` and so stores the new objects in it.
+    /// Returns the replica set that currently owns the hash slot `slot`, and so stores new objects
+    /// with that slot.
     pub fn set_of(&self, slot: Slot) -> SetIndex {
         set_in(&self.ranges, slot)
     }
 
-    /// Returns the home set of `gfid`: the set that owned its slot when the object was created,
-    /// unless it is recorded as misplaced. Migrations are not taken into account.
+    /// Returns the replica set that the layout assigns to `gfid`: the set that owned its hash slot
+    /// when the object was created. An entry in the list of misplaced objects overrides this.
+    /// Migrations by a rebalance are not taken into account.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
         if !gfid.is_placed() {
             return SetIndex(0);
@@ -293,8 +299,9 @@ impl Layout {
         set_in(ranges.unwrap_or(&self.ranges), gfid.slot())
     }
 
-    /// Returns a slot that keeps new objects in the same replica set as `directory`. That is the
-    /// directory's own slot if its home set still owns it, and otherwise another slot of that set.
+    /// Returns a hash slot that places new objects in the same replica set as `directory`. That is
+    /// the directory's own slot if the directory's set still owns it, and otherwise another slot of
+    /// that set.
     pub fn slot_of(&self, directory: Gfid) -> Slot {
         let home = self.home_of(directory);
         match directory.is_placed() && self.set_of(directory.slot()) == home {
@@ -303,14 +310,15 @@ impl Layout {
         }
     }
 
-    /// Returns the slots that `set` currently owns.
+    /// Returns the hash slots that `set` currently owns.
     pub fn slots_of(&self, set: SetIndex) -> impl Iterator<Item = Slot> {
         let ranges = self.ranges.iter().filter(move |range| range.set == set);
         let slots = ranges.flat_map(|range| range.first..=range.last);
         slots.map(|slot| Slot::new(slot as u16))
     }
 
-    /// Picks one of the slots of `set` by `hash`. Returns `None` if the set owns no slots.
+    /// Picks one of the hash slots that `set` owns, selected by `hash`. Returns `None` if the set
+    /// owns no slots.
     pub fn slot_in(&self, set: SetIndex, hash: u64) -> Option<Slot> {
         let of_set = || self.ranges.iter().filter(|range| range.set == set);
         let count: u32 = of_set().map(SlotRange::len).sum();
@@ -324,7 +332,8 @@ impl Layout {
         None
     }
 
-    /// Returns the replica set of each slot range, in slot order. A set appears once per range.
+    /// Returns the replica set of each range of hash slots, in slot order. A set appears once per
+    /// range.
     pub fn sets(&self) -> impl Iterator<Item = SetIndex> {
         self.ranges.iter().map(|range| range.set)
     }

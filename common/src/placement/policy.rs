@@ -104,8 +104,8 @@ const CODE_INDEPENDENT: u32 = 1;
 const CODE_SLOTS: u32 = 2;
 
 impl Placement {
-    /// Encodes the placement as the wire code that is sent to clients. `parent_slot` is the parent
-    /// directory's slot.
+    /// Encodes the placement decision as the wire code that is sent to clients. `parent_slot`, the
+    /// parent directory's hash slot, is encoded as 0.
     pub fn code(self, parent_slot: Slot) -> u32 {
         match self {
             Placement::In(slot) if slot == parent_slot => CODE_HERE,
@@ -114,8 +114,8 @@ impl Placement {
         }
     }
 
-    /// Decodes a wire code produced by [`Placement::code`]. An invalid code yields `parent_slot`, the parent
-    /// directory's slot.
+    /// Decodes a wire code produced by [`Placement::code`]. An invalid code yields placement in
+    /// `parent_slot`, the parent directory's hash slot.
     pub fn from_code(code: u32, parent_slot: Slot) -> Placement {
         match code {
             CODE_INDEPENDENT => Placement::Independent,
@@ -128,8 +128,8 @@ impl Placement {
     }
 }
 
-/// Decides where to place a new object in `directory`: in a specific slot, or in an independently
-/// chosen replica set.
+/// Decides where to place a new object in `directory`: either in a given hash slot (and so in that
+/// slot's replica set), or in a replica set chosen independently of the directory.
 pub fn place_new(directory: &ParentInfo, kind: NewKind) -> Placement {
     let with_parent = match (directory.spill_over, directory.slot_bytes < SLOT_BYTES) {
         (Some(spill_over), _) => Placement::In(spill_over),
@@ -194,9 +194,9 @@ impl SetSelector {
         SetSelector { sets, free_upto }
     }
 
-    /// Chooses a slot for an independently placed object. The name hash `hash` picks two replica
-    /// sets, weighted by free space, and the one with fewer used bytes wins. Returns `None` if no
-    /// set has free space.
+    /// Chooses a hash slot for an object that is placed independently of its directory. The name
+    /// hash `hash` picks two replica sets, weighted by free space, and the slot comes from the one
+    /// with fewer used bytes. Returns `None` if no set has free space.
     pub fn choose_slot(&self, hash: u64, layout: &Layout) -> Option<Slot> {
         let free = self.free_upto.last().copied().filter(|free| *free > 0)?;
         let drawn = |hash: u64| {

@@ -30,8 +30,8 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Handles FUSE_FORGET: decrements the lookup count of `node` by `lookups`. No reply is sent.
     fn forget(&self, node: NodeId, lookups: u64);
 
-    /// Returns the tracker of in-flight RELEASE requests. The loop must register each RELEASE there
-    /// as soon as it is received.
+    /// Returns the tracker of in-flight RELEASE requests. The FUSE loop must register each RELEASE
+    /// there as soon as it is received.
     fn closes(&self) -> &Arc<PendingReleases>;
 }
 

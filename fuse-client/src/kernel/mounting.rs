@@ -132,7 +132,8 @@ pub(super) fn wait_for_unmount(device: &OwnedFd) {
             Ok(_) if fds[0].revents().is_empty() => {}
             Ok(_) => return,
             Err(error) => {
-                return tracing::error!("cannot poll /dev/fuse to detect an unmount: {error}");
+                return tracing::error!("cannot poll /dev/fuse to detect an unmount; treating the volume as \
+                     unmounted: {error}");
             }
         }
     }

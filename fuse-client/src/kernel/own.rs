@@ -2,7 +2,7 @@
 //! (`linux/fuse.h`, protocol 7.33 to 7.45).
 //!
 //! [`device`] reads a message, [`decode`] parses it into a typed request, the same thread serves it
-//! (`kernel/handler.rs`), and [`answer`] sends the reply, serialized by [`encode`].
+//! (`kernel/handler.rs`), and [`responder`] sends the reply, serialized by [`encode`].
 //!
 //! No request can stop the loop. A malformed request gets EIO and an unknown opcode ENOSYS. A panic
 //! in the handler is logged at ERROR level, and the request gets EIO from its dropped responder.
@@ -268,13 +268,13 @@ fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<(
             Received::Retry => continue,
             Received::Unmounted => {
                 return Err(io::Error::other(
-                    "the volume was unmounted before the handshake",
+                    "the volume was unmounted before the FUSE_INIT handshake",
                 ));
             }
         };
         let message = decode::decode(&buffer[..len.min(buffer.len())]).map_err(io::Error::other)?;
         let Body::Init(offer) = message.body else {
-            return Err(io::Error::other("the kernel's first request is not INIT"));
+            return Err(io::Error::other("the kernel's first FUSE request is not INIT"));
         };
         let out =
             init::negotiate(&offer, listing, crate::fs::page_bytes()).map_err(io::Error::other)?;

@@ -32,7 +32,8 @@ impl Pruner {
         message[32..].copy_from_slice(&node.0.to_ne_bytes());
         if rustix::io::write(device, &message) == Err(Errno::INVAL) {
             tracing::info!(
-                "inode-limit needs Linux 6.18; this kernel evicts inodes only under memory pressure"
+                "the inode-limit option cannot be enforced: it needs Linux 6.18 \
+                 (FUSE_NOTIFY_PRUNE); this kernel evicts inodes only under memory pressure"
             );
             self.0 = None;
         }

@@ -13,8 +13,9 @@ const MOUNTED: &[u8] = b"+";
 /// Maximum length of an error message read from the child.
 const REASON_BYTES_MAX: u64 = 64 << 10;
 
-/// Forks a daemon in a new session that runs `work`. The parent returns once `work` calls its
-/// callback to report a successful mount, or fails. The child never returns.
+/// Forks a daemon in a new session that runs `work`. `work` receives a callback with which it
+/// reports a successful mount. The parent returns after that report, or when `work` fails. The
+/// child never returns.
 ///
 /// Must be called before any thread is spawned.
 ///
@@ -70,7 +71,8 @@ fn child(
             None => Ok(()),
         });
         reported
-            .map_err(|error| format!("cannot detach the mount daemon from the terminal: {error}"))
+            .map_err(|error| format!("cannot detach the mount daemon from the terminal and report the mount to its \
+                 parent: {error}"))
     });
     let outcome = match rustix::process::setsid() {
         Ok(_) => work(mounted),

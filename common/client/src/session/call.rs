@@ -52,8 +52,8 @@ pub enum Requester {
 /// A condition that is checked before a call is first sent, and again before it is retried in a new
 /// session.
 pub trait Precondition: fmt::Debug + Sync {
-    /// Checks that the call may be sent. Runs with no mutex or slot held, so it may send requests
-    /// of its own.
+    /// Checks that the call may be sent. Runs with no mutex or request slot held, so it may send
+    /// requests of its own.
     ///
     /// # Errors
     /// The error with which the call fails.
@@ -114,8 +114,8 @@ pub struct CallReply {
 }
 
 impl CallReply {
-    /// Builds a reply from `results` that come from the peers' caches instead of from the replica
-    /// set's primary.
+    /// Builds a reply locally from `results` that were read from the servers' cached root directory
+    /// listing instead of from the replica set's primary.
     pub fn from_peer_cache(results: Vec<OpResult>) -> CallReply {
         CallReply {
             results,
@@ -147,14 +147,16 @@ impl CallReply {
 
 impl Session {
     /// Sends `call` to the primary and blocks until it replies, retrying across failovers. Errors
-    /// of individual operations are returned in the [`Replied`].
+    /// of individual operations are returned in the [`CallReply`].
     ///
     /// # Errors
     /// - [`FsError::Interrupted`] if the calling process is being killed.
     /// - [`FsError::TimedOut`] after `client.io-timeout`.
     /// - [`FsError::NotConnected`] if the volume is gone or the mount is ending.
-    /// - [`FsError::Io`] if the session was fenced and either the outcome of an [`Idempotency::NonIdempotent`]
-    ///   call is unknown or a lock that the call depends on was lost.
+    /// - [`FsError::Access`] if the bricks deny this client access.
+    /// - [`FsError::Io`] if a modification's outcome is unknown and a retry is unsafe (after a
+    ///   session loss or during a split-brain merge), or if a lock that the call depends on was
+    ///   lost.
     pub fn call(&self, call: Call<'_>) -> Result<CallReply, FsError> {
         let waiting = self.wait_policy(&call.caller);
         self.call_with_policy(call, &waiting)
@@ -247,8 +249,9 @@ impl Session {
                     };
                     if attempts.outcome_unknown && is_final {
                         tracing::warn!(
-                            "a modification was in flight when this client timed out and was \
-                             evicted; its outcome is unknown, so the application gets EIO"
+                            "a modification was in flight when the session was lost (this client \
+                             timed out and was evicted, or all replicas restarted); its outcome \
+                             is unknown, so the application gets EIO"
                         );
                         return Err(FsError::Io);
                     }
@@ -262,8 +265,8 @@ impl Session {
         }
     }
 
-    /// Sends `request` to the bricks of the replica set in turn, until one executes it or rejects
-    /// the session.
+    /// Sends `request` to the bricks of the replica set in turn, until one executes it or reports
+    /// that the session is expired or unknown. A `SessionOpen` that gets no reply is not resent.
     pub(super) fn send_until_processed(
         &self,
         incarnation: &SessionIncarnation,
@@ -314,9 +317,10 @@ impl Session {
                         attempts.outcome_unknown |= !reply.untouched;
                         if reply.merging && attempts.may_be_merged() {
                             tracing::warn!(
-                                "a modification was in flight to a brick that failed and is now \
-                                 being merged after a split-brain; its outcome is unknown, so the \
-                                 application gets EIO"
+                                "split-brain merge: a non-idempotent request was in flight to \
+                                 the replica whose changes are now being merged; its outcome is \
+                                 unknown and a retry could apply it twice, so the application \
+                                 gets EIO"
                             );
                             return Err(FsError::Io);
                         }
@@ -422,7 +426,7 @@ impl Session {
     }
 
     fn record_redirect(&self, brick: &BrickAddress, reply: &Reply, search: &mut BrickSearch) {
-        tracing::debug!("{brick} is not serving as primary: {}", reply.reason);
+        tracing::debug!("{brick} is not the primary or is not ready to serve the request: {}", reply.reason);
         self.route
             .record_redirect(reply.primary, reply.epoch.as_ref());
         search.failed(brick.brick, format!("{brick}: {}", reply.reason));
@@ -478,8 +482,9 @@ impl Attempts {
         }
     }
 
-    /// Returns whether a split-brain merge may already contain this non-idempotent request, so that
-    /// a retry could apply it twice.
+    /// Returns whether this request is non-idempotent and an earlier attempt may have been
+    /// executed. A split-brain merge could then carry its effect over, and a retry would apply it
+    /// twice.
     fn may_be_merged(&self) -> bool {
         self.outcome_unknown && self.is_non_idempotent
     }

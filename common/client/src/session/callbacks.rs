@@ -80,8 +80,9 @@ impl Session {
         Ok(())
     }
 
-    /// Records that a file may migrate to the replica set `to`, and returns the id of this mount's
-    /// session with that set. Returns 0 if the migration is declined or there is no such session.
+    /// Handles the primary's notice that the open file `gfid` may migrate to the replica set `to`.
+    /// Returns the id of this mount's session with `to`, which will take over the file's opens and
+    /// locks. Returns 0 if the migration is declined or there is no such session.
     fn accept_migration(&self, (gfid, to): (Gfid, SetIndex), handler: &dyn CallbackHandler) -> u64 {
         let target_session =
             (self.open_state.accept_migration(gfid, to)).then(|| handler.session_with(to));
@@ -123,8 +124,9 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
     }
 }
 
-/// Long-polls the primary and returns its latest callback. Returns `Some(None)` if the primary runs
-/// an older release without callbacks, and `None` if the poll failed.
+/// Long-polls the primary for a callback (a request from the primary to this client) and returns
+/// the latest one. `answered` is the response to the previous callback. Returns `Some(None)` if the
+/// primary runs an older release without callbacks, and `None` if the poll failed.
 fn poll_callback(
     session: &Session,
     channel: &mut Option<CallbackConnection>,

@@ -17,8 +17,8 @@ use super::{MountInfo, OPEN_ATTEMPT_TIMEOUT, Session, WaitPolicy};
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Session {
-    /// Opens a new incarnation of the session at the primary and re-registers the files that the
-    /// previous one had open.
+    /// Opens the session at the primary under a new id (a new incarnation), and re-registers the
+    /// files that were open under the previous id.
     ///
     /// A `SessionOpen` is sent only once per session id. If it gets no reply, a new id is used. A
     /// delayed duplicate could otherwise arrive after all bricks have restarted, and revive a
@@ -67,8 +67,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sends `ops` in an incarnation that is still being established, and returns their results.
-    /// Returns `None` if a `SessionOpen` was sent but got no reply.
+    /// Sends `ops` under a new session id (`incarnation`) that other calls do not use yet, and
+    /// returns their results. Returns `None` if a `SessionOpen` was sent but got no reply.
     fn send_setup_ops(
         &self,
         incarnation: &Arc<SessionIncarnation>,
@@ -99,14 +99,15 @@ impl Session {
             }
             Ok(SendOutcome::NotOpened) => Ok(None),
             Ok(SendOutcome::Expired | SendOutcome::UnknownSession) => {
-                Err("the primary rejected the new session".to_owned())
+                Err("the primary reports the newly opened session as expired or unknown".to_owned())
             }
             Err(error) => Err(waiting.last_error().unwrap_or_else(|| error.to_string())),
         }
     }
 
-    /// Replaces the fenced incarnation `old` with a new one and marks its locks as lost. Only the
-    /// first of several concurrent callers does the work.
+    /// Reopens the session under a new id after the primary reported `old` as expired or unknown,
+    /// and marks the locks held under `old` as lost. Only the first of several concurrent callers
+    /// does the work.
     pub(super) fn renew(
         &self,
         old: &Arc<SessionIncarnation>,
@@ -134,7 +135,7 @@ impl Session {
             self.caches.reset_loss_check();
         }
         let incarnation = self.establish(waiting).map_err(|problem| {
-            tracing::debug!("cannot renew the session: {problem}");
+            tracing::debug!("cannot reopen the lost session: {problem}");
             // Avoid ENOTCONN, which an application would take for a dead mount.
             self.check_wait(waiting).err().unwrap_or(FsError::Io)
         })?;
@@ -167,9 +168,9 @@ impl Session {
         } else {
             tracing::warn!(
                 "session {old:016x} ended and was replaced by session {new:016x}: this client \
-                 timed out, or all bricks that knew the session restarted; {lost_locks} locks are \
-                 lost: the locked files return EIO until they are closed, and so do all \
-                 modifications by the processes that held the locks"
+                 timed out, or all bricks that knew the session restarted. {lost_locks} locks are \
+                 lost: the locked files return EIO until they are closed. Until then, all \
+                 modifications by the processes that held the locks also fail with EIO"
             );
         }
     }
@@ -211,7 +212,7 @@ pub(super) fn open_when_serving(weak: &Weak<Session>) {
                 return;
             }
             Err(problem) => {
-                tracing::debug!("no brick of the replica set is serving yet: {problem}")
+                tracing::debug!("cannot open the session with the replica set yet, retrying: {problem}")
             }
         }
     }

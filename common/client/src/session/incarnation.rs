@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct IncarnationNumber(u64);
 
 impl IncarnationNumber {
-    /// Returns the number of the session's next incarnation.
+    /// Returns the next incarnation number, for when the session is reopened under a new id.
     pub fn next(self) -> IncarnationNumber {
         IncarnationNumber(self.0 + 1)
     }
@@ -57,7 +57,8 @@ pub struct SlotGuard {
 }
 
 impl SessionIncarnation {
-    /// Creates a session incarnation with a random id and no slots in use.
+    /// Creates a session incarnation (the session's state from one open until it is lost or
+    /// closed), with a random session id and no request slots in use.
     pub fn new(number: IncarnationNumber) -> Self {
         SessionIncarnation {
             id: SessionId::random(),
@@ -72,13 +73,13 @@ impl SessionIncarnation {
         self.id.0
     }
 
-    /// Returns the sequence number of this incarnation within its session.
+    /// Returns this incarnation's number, which increases each time the session is reopened.
     pub fn number(&self) -> IncarnationNumber {
         self.number
     }
 
-    /// Returns the abandoned requests that the next change must cancel. They may still be in
-    /// flight, and would otherwise overwrite it.
+    /// Returns the requests that this client abandoned without a reply. The next modifying request
+    /// asks the primary to cancel them, so that they cannot arrive late and overwrite its change.
     pub fn to_cancel(&self) -> Vec<SlotSeq> {
         let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         slots.to_cancel.clone()
@@ -92,8 +93,8 @@ impl SessionIncarnation {
         }
     }
 
-    /// Reserves a free request slot and assigns its next sequence number. Blocks until a slot is
-    /// free or `may_wait` returns an error.
+    /// Reserves a free request slot (as in NFSv4.1 sessions) and assigns its next sequence number.
+    /// Blocks until a slot is free or `may_wait` returns an error.
     pub fn take_slot(
         self: &Arc<Self>,
         may_wait: impl Fn() -> Result<(), FsError>,
@@ -138,12 +139,13 @@ impl Slots {
 }
 
 impl SlotGuard {
-    /// Returns the slot index and the request's sequence number in that slot.
+    /// Returns the index of the reserved request slot and the request's sequence number in that
+    /// slot.
     pub fn number(&self) -> (u32, u64) {
         (self.slot, self.seq)
     }
 
-    /// Frees the slot for immediate reuse because its request got a reply.
+    /// Marks the request as answered and frees its request slot for immediate reuse.
     pub fn answered(mut self) {
         self.answered = true;
     }

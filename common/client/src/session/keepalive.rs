@@ -34,8 +34,8 @@ pub fn start(session: &Arc<Session>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Spawns a keepalive thread for each brick that appears in the replica set, until the session
-/// closes.
+/// Runs until the session closes, spawning one keepalive thread for each current or newly added
+/// brick of the replica set.
 fn spawn_brick_threads(weak: &Weak<Session>) {
     let mut kept: Vec<BrickId> = Vec::new();
     while let Some(session) = alive(weak) {
@@ -100,8 +100,9 @@ fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     }
 }
 
-/// Sends one keepalive and handles the reply, renewing the session if it was fenced. Returns the
-/// session id and the connection for reuse, or `None` if the connection failed.
+/// Sends one keepalive to the brick at `address` and handles the reply, reopening the session if it
+/// is expired or unknown. `times` holds the latency histograms to report. Returns the session id
+/// and the connection for reuse, or `None` if the connection failed.
 fn send_keepalive(
     session: &Arc<Session>,
     set: &SetView,
@@ -159,7 +160,7 @@ fn send_keepalive(
             };
             let waiting = WaitPolicy::until(Instant::now() + REPLY_TIMEOUT * 5);
             if let Err(error) = session.renew(&incarnation, end, &waiting) {
-                tracing::debug!("cannot renew the session yet: {error}");
+                tracing::debug!("keepalive: cannot reopen the lost session yet: {error}");
             }
         }
         ReplyStatus::ReplyMalformed => {

@@ -129,14 +129,16 @@ pub enum Registration {
 }
 
 impl OpenState {
-    /// Creates the view of the mount's `table` for the session with replica set `set`.
+    /// Creates the handle through which the session with replica set `set` accesses `table`, the
+    /// mount-wide table of open files and locks.
     pub fn of(set: SetIndex, table: Arc<OpenTable>) -> Self {
         OpenState { set, table }
     }
 
     /// Records the primary's notice that an open file may migrate to the replica set `to`, and
-    /// returns whether the migration is accepted. Returns `false` if too many files are migrating,
-    /// or if `to` is this session's set, which cancels the migration.
+    /// returns whether the migration is accepted. It is declined if too many files are migrating. A
+    /// notice that names this session's own set cancels a pending migration and also returns
+    /// `false`.
     pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid) {
@@ -200,8 +202,9 @@ impl OpenState {
         held.stage = Stage::Registered;
     }
 
-    /// Closes a placeholder handle, but keeps the open registered until `until` because a real open
-    /// is expected. An unlink by another client cannot free the object in the meantime.
+    /// Closes a temporary handle of `gfid`, but keeps the open registered at the primary until
+    /// `until`, because an application is expected to open the file. An unlink by another client
+    /// cannot free the object in the meantime.
     pub fn close_expecting_open(&self, gfid: Gfid, until: Instant) {
         if let Some(held) = self.lock().held.get_mut(&gfid) {
             held.open_expected_until = Some(until);
@@ -227,8 +230,8 @@ impl OpenState {
         }
     }
 
-    /// Marks up to `max` objects that have had no handle for at least `age` as being released, and
-    /// returns them. The caller sends the releases.
+    /// Selects up to `max` objects that have had no open handle for at least `age`, marks them as
+    /// being released, and returns them. The caller sends the releases to the primary.
     pub fn take_idle(&self, max: usize, age: Duration) -> Vec<Gfid> {
         let mut taken = Vec::new();
         let mut state = self.lock();
@@ -247,9 +250,11 @@ impl OpenState {
         taken
     }
 
-    /// Marks `gfid` as being released if it is registered but has no handles, and returns whether
-    /// it did so. Blocks while another release of it is in flight, because a file unlinked during
-    /// that time would be kept as an orphan and keep its space.
+    /// Marks `gfid` as being released if its open is still registered at the primary but no handle
+    /// remains. Returns whether it did so.
+    ///
+    /// First waits for any release of `gfid` that is in flight. Otherwise an unlink could overtake
+    /// that release, and the primary would keep the file and its space as an open orphan.
     ///
     /// # Errors
     /// Returns the error with which `check_cancel` cancels the wait.
@@ -288,8 +293,8 @@ impl OpenState {
         self.table.changed.notify_all();
     }
 
-    /// Marks objects as registered again after their release failed. If the session was fenced in
-    /// the meantime, removes them instead, because the new incarnation has not registered them.
+    /// Marks objects as open at the primary again after their release failed. If the session was
+    /// lost in the meantime, removes them instead, because the reopened session does not hold them.
     pub fn abort_release(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         let lost = state.last_fenced(self.set);
@@ -323,10 +328,11 @@ impl OpenState {
             .is_some_and(|held| held.handles > 0)
     }
 
-    /// Records a lock on `gfid` that was granted in the session incarnation `incarnation`.
+    /// Records a lock on `gfid` that the primary has granted. `incarnation` identifies the instance
+    /// of the session in which it was granted.
     ///
     /// # Errors
-    /// [`FsError::Io`] if that incarnation has been fenced since, so that the lock is already lost.
+    /// [`FsError::Io`] if that instance has been lost since, and the lock with it.
     pub fn lock_granted(
         &self,
         gfid: Gfid,
@@ -370,7 +376,8 @@ impl OpenState {
     }
 
     /// Restores lock records that were removed for an unlock that then failed. If the session
-    /// incarnation `incarnation` has been fenced since, marks the locks as lost instead.
+    /// instance that held them (`incarnation`) has been lost since, marks the locks as lost
+    /// instead.
     pub fn restore_locks(&self, gfid: Gfid, locks: Vec<HeldLock>, incarnation: IncarnationNumber) {
         for lock in locks {
             // On failure the lock's `lost` flag is set, which notifies the handle.
@@ -378,9 +385,10 @@ impl OpenState {
         }
     }
 
-    /// Marks all locks in this replica set as lost because the session incarnation `incarnation` was
-    /// fenced, and returns a summary. Grants from that incarnation that arrive later are lost too.
-    /// Every lock of the mount, in any set, becomes a [`Suspect`].
+    /// Marks all locks in this replica set as lost because the session instance `incarnation` was
+    /// lost, and returns the lock count and the affected files. Late grants from that instance also
+    /// count as lost. The holders of the mount's locks in all sets are recorded as [`Suspect`]s,
+    /// since their other sessions may have expired too.
     pub fn lose_locks(&self, incarnation: IncarnationNumber) -> LostLockSummary {
         let mut state = self.lock();
         state.lost.insert(self.set, incarnation);
@@ -459,7 +467,8 @@ impl OpenTable {
     }
 
     /// Returns the current replica set of a file that migrated while it was open, or `None` for any
-    /// other file. The result takes precedence over the home set in replies, which may be stale.
+    /// other file. The result takes precedence over the location given in replies, which may be
+    /// stale.
     pub fn home(&self, gfid: Gfid) -> Option<SetIndex> {
         if !self.has_migrating.load(Ordering::Acquire) {
             return None;
@@ -469,8 +478,8 @@ impl OpenTable {
         held.migrated.then_some(held.set)
     }
 
-    /// Forgets the recorded location of a file that has left `set` unannounced, which means that
-    /// the mount held no open or lock on it there.
+    /// Forgets that `gfid` is located in `set`, after the file migrated away without a notice to
+    /// this mount. The missing notice means that the mount held no open or lock on the file there.
     pub fn forget_location(&self, gfid: Gfid, set: SetIndex) {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid).filter(|held| held.set == set) {

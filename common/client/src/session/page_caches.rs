@@ -28,8 +28,9 @@ struct State {
 }
 
 impl PageCaches {
-    /// Records the page cache ids of a brick that has served a request, and flags a possible loss
-    /// if its own id is new. `caches` lists the serving brick first, then its in-sync replicas.
+    /// Records the page cache ids reported by a brick that has served a request: first its own,
+    /// then those of its in-sync replicas. An id changes when the host or disk goes down, so an
+    /// unknown id of the serving brick flags a possible loss of unsynced writes.
     pub fn record_served(&self, caches: &[PageCache]) {
         let mut state = self.lock();
         // The backups' ids are recorded for a later failover. Any known id counts: another brick of
@@ -41,9 +42,10 @@ impl PageCaches {
         state.seen.extend(named);
     }
 
-    /// Records the page cache ids of replicas that have come in sync with the primary, and so have
-    /// all its writes. `caches` lists the primary first; the call is ignored unless the primary's
-    /// id is unchanged.
+    /// Records the page cache ids (which change when a host or disk goes down) of newly in-sync
+    /// replicas, so that a failover to one of them is not taken for a loss of unsynced writes.
+    /// `caches` lists the primary first. Does nothing unless the primary's id matches the one
+    /// recorded for it.
     pub fn record_joined(&self, caches: &[PageCache]) {
         let mut state = self.lock();
         let [primary, others @ ..] = caches else {
@@ -56,14 +58,16 @@ impl PageCaches {
         state.seen.extend(others);
     }
 
-    /// Clears the possible-loss flag. Called when no replica knows the session any more, so that
-    /// `judge` considers only requests served from now on.
+    /// Clears the flag that unsynced writes may have been lost. Called when no replica knows the
+    /// session any more, so that [`PageCaches::check_for_loss`] considers only requests served from
+    /// now on.
     pub fn reset_loss_check(&self) {
         self.lock().saw_new_cache = false;
     }
 
-    /// Returns whether unsynced writes may have been lost, and counts a loss if so. Call it after
-    /// the new primary has served a request.
+    /// Returns whether unsynced writes may have been lost, because a brick has served requests from
+    /// a page cache that this session had not seen before. Increments the loss count if so. Call it
+    /// after the new primary has served a request.
     pub fn check_for_loss(&self) -> bool {
         let saw_new_cache = self.lock().saw_new_cache;
         if saw_new_cache {

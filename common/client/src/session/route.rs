@@ -75,8 +75,8 @@ impl Default for BrickSearch {
 }
 
 impl BrickSearch {
-    /// Records that `brick` did not serve the request, so that it is skipped for the rest of this
-    /// round.
+    /// Records that `brick` did not serve the request, with the error `problem`. The brick is
+    /// skipped until all other bricks have been tried.
     pub fn failed(&mut self, brick: BrickId, problem: String) {
         self.problem = Some(problem);
         if !self.failed.contains(&brick) {
@@ -138,8 +138,8 @@ impl Route {
         search.backoff = (search.backoff * 3 / 2).min(BACKOFF_MAX);
     }
 
-    /// Updates the presumed primary from the registry view. The update is ignored unless `epoch` is
-    /// newer than the known epoch or no primary is known.
+    /// Makes `primary` the presumed primary, as reported by the registry or by a redirect. Does
+    /// nothing unless `epoch` is newer than the known epoch or no primary is known.
     pub fn update_primary(&self, primary: Option<BrickId>, epoch: &EpochRef) {
         let Some(primary) = primary else { return };
         let mut state = self.lock();
@@ -156,9 +156,9 @@ impl Route {
         self.update_primary((primary != 0).then_some(BrickId(primary)), &epoch);
     }
 
-    /// Records that `brick` replied to a keepalive as primary, unless a different presumed primary
-    /// is still responsive. In a split-brain both replicas claim to be primary, and the client must
-    /// stay with the one that has served its reads and writes.
+    /// Handles a keepalive reply in which `brick` acts as primary. Ignores it while a different
+    /// presumed primary is still responsive: in a split-brain both replicas act as primary, and the
+    /// client must stay with the one that has served its reads and writes.
     pub fn record_primary_claim(&self, brick: BrickId, epoch: Option<&EpochRef>) {
         let (presumed, silent_ms) = self.primary_and_silence();
         let other_answers = presumed.is_some_and(|primary| primary != brick);
@@ -198,10 +198,12 @@ impl Route {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Returns whether to stop waiting for the reply to a request sent to `brick` at `sent_at`,
-    /// under routing version `version`. That is the case if another brick has become primary, if
-    /// `brick` has since been switched to a relay, or if it is not the presumed primary and has
-    /// timed out.
+    /// Returns whether to stop waiting for the reply to a request sent to `brick` at `sent_at`.
+    /// `version` is the value of [`Route::version`] at that time. The wait ends in any of these
+    /// cases:
+    /// - Another brick has become primary.
+    /// - `brick` is now reached through a relay host instead of directly.
+    /// - `brick` is not the presumed primary and has not replied within [`PROBE_TIMEOUT`].
     pub fn should_abandon(&self, brick: BrickId, version: u64, sent_at: Instant) -> bool {
         if self.version() == version && sent_at.elapsed() < PROBE_TIMEOUT {
             return false;
@@ -211,7 +213,7 @@ impl Route {
         state.primary != Some(brick) || state.relayed.iter().any(is_relayed)
     }
 
-    /// Returns whether `brick` is currently reached through a relay.
+    /// Returns whether requests to `brick` are currently relayed through another brick's host.
     pub fn is_relayed(&self, brick: BrickId) -> bool {
         let state = self.lock();
         state.relayed.iter().any(|relayed| relayed.brick == brick)
@@ -241,8 +243,8 @@ impl Route {
         self.lock().relayed.retain(|relayed| relayed.brick != brick);
     }
 
-    /// Returns whether `brick` is relayed and another direct connection attempt is due. Restarts
-    /// the retry interval if so.
+    /// Returns whether `brick` is reached through a relay host and it is time to retry a direct
+    /// connection. Restarts the retry interval if so.
     pub fn is_direct_retry_due(&self, brick: BrickId) -> bool {
         let mut state = self.lock();
         let relayed = state

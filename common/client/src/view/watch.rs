@@ -20,8 +20,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Maximum size of a registry view. A pool with hundreds of volumes stays far below it.
 const VIEW_BYTES_MAX: usize = 64 << 20;
 
-/// Streams registry views into `shared` forever, moving to the next peer whenever a stream ends or
-/// fails.
+/// Streams registry views (snapshots of the cluster configuration) into `shared` forever, moving to
+/// the next peer whenever a stream ends or fails.
 pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
     let mut backoff = BACKOFF_INITIAL;
     loop {
@@ -30,7 +30,7 @@ pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
             match watch_host(shared, &host).await {
                 Ok(()) => received = true,
                 Err(problem) => {
-                    tracing::debug!("cannot get the registry view from {host}: {problem}");
+                    tracing::debug!("cannot watch the cluster configuration on {host}: {problem}");
                     shared.set_last_error(problem);
                 }
             }
@@ -43,8 +43,8 @@ pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
     }
 }
 
-/// Returns the hosts to try for the registry view: the bootstrap hosts first, then all other known
-/// peers.
+/// Returns the hosts to ask for the cluster configuration: the bootstrap hosts first, then all
+/// other known peers.
 fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
     let mut hosts = bootstrap.to_vec();
     for host in &shared.lock().hosts {
@@ -55,15 +55,15 @@ fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
     hosts
 }
 
-/// Applies the registry views streamed by `host` until the stream ends. Fails if the host sent no
-/// view or belongs to another pool.
+/// Applies the cluster configuration updates streamed by `host` until the stream ends. Fails if the
+/// host is unreachable, runs an incompatible release, sends no update or belongs to another pool.
 async fn watch_host(shared: &Shared, host: &Host) -> Result<(), String> {
     let mut pool = connect(host).await?;
     let identity = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await {
         Ok(Ok(identity)) => identity.into_inner(),
         Ok(Err(status)) => {
             return Err(format!(
-                "{host} does not respond like a brickd server: {}",
+                "{host} failed the identity query and may not be a brickd server: {}",
                 status.message()
             ));
         }
@@ -76,13 +76,13 @@ async fn watch_host(shared: &Shared, host: &Host) -> Result<(), String> {
         Ok(Ok(views)) => views.into_inner(),
         Ok(Err(status)) => {
             return Err(format!(
-                "cannot get the registry view from {host}: {}",
+                "cannot get the cluster configuration from {host}: {}",
                 status.message()
             ));
         }
         Err(_) => {
             return Err(format!(
-                "{host} accepts connections but does not send the registry view"
+                "{host} accepts connections but does not send the cluster configuration"
             ));
         }
     };
@@ -98,19 +98,19 @@ async fn watch_host(shared: &Shared, host: &Host) -> Result<(), String> {
             Ok(None) if received => return Ok(()),
             Ok(None) => {
                 return Err(format!(
-                    "{host} closed the stream before sending a registry view"
+                    "{host} closed the stream before sending the cluster configuration"
                 ));
             }
             Err(status) if received => {
                 tracing::debug!(
-                    "the registry view stream from {host} ended: {}",
+                    "the stream of cluster configuration updates from {host} ended: {}",
                     status.message()
                 );
                 return Ok(());
             }
             Err(status) => {
                 return Err(format!(
-                    "cannot get the registry view from {host}: {}",
+                    "cannot get the cluster configuration from {host}: {}",
                     status.message()
                 ));
             }

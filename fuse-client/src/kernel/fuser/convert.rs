@@ -40,8 +40,10 @@ pub fn open_args(flags: i32) -> OpenArgs {
 /// fuser does not distinguish flock from fcntl locks, so every lock is requested as a POSIX lock of
 /// the kernel's lock owner. A flock is owned by its open file and so keeps its semantics, but the
 /// two kinds conflict. Guessing the kind would be worse: two mounts that guess differently would
-/// both hold the lock. A whole-file lock is flagged as a possible flock, so that it also conflicts
-/// with flocks taken through the built-in loop.
+/// both hold the lock.
+///
+/// A whole-file lock is flagged as a possible flock, so that it also conflicts with flocks from
+/// mounts that use Mortar's built-in FUSE loop.
 pub fn lock_args(
     ino: INodeNo,
     fh: FileHandle,

@@ -59,8 +59,8 @@ const REQUIRED: u64 = HANDLE_KILLPRIV_V2 | SETXATTR_EXT;
 /// The kernel's FUSE protocol is too old for the built-in loop.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the kernel's FUSE protocol version is {major}.{minor}, but the built-in FUSE loop needs \
-     {MAJOR}.{MINOR_MIN} (Linux 5.12) or newer; mount with -o fuse-loop=fuser"
+    "the kernel's FUSE protocol {major}.{minor} lacks features that the built-in FUSE loop needs \
+     from {MAJOR}.{MINOR_MIN} (Linux 5.12); mount with -o fuse-loop=fuser"
 )]
 pub struct TooOld {
     major: u32,

@@ -104,8 +104,9 @@ impl RequestOrder {
         }
     }
 
-    /// Records that the calling thread, with index `reader`, is about to read from /dev/fuse and
-    /// may from now on hold an unrecorded message.
+    /// Records that the calling thread, with index `reader`, is about to read from /dev/fuse. Until
+    /// [`RequestOrder::end_read`], other threads must assume that it holds a request unknown to
+    /// them.
     pub fn begin_read(&self, reader: usize) {
         let reader = &self.readers[reader];
         if reader.thread.load(Ordering::Relaxed) == 0 {
@@ -116,8 +117,9 @@ impl RequestOrder {
         reader.sequence.store((round + 1) | 1, Ordering::SeqCst);
     }
 
-    /// Records that thread `reader` has returned from reading /dev/fuse. `message` is the request
-    /// ID with the append chunk, if the request is one; `None` means that no request was read.
+    /// Records that thread `reader` has returned from reading /dev/fuse. `message` holds the
+    /// request ID and, for a direct O_APPEND write, its inode and byte range. `None` means that no
+    /// request was read.
     pub fn end_read(&self, reader: usize, message: Option<(u64, Option<AppendChunk>)>) {
         if let Some((unique, chunk)) = message {
             let mut state = self.lock();
@@ -137,8 +139,9 @@ impl RequestOrder {
         reader.sequence.store((round | 1) + 1, Ordering::SeqCst);
     }
 
-    /// Blocks until all earlier append chunks of the same file have completed, then returns the
-    /// guard under which the already recorded chunk of request `unique` runs.
+    /// Blocks until `chunk`, one WRITE request of a direct append, may run: all earlier chunks of
+    /// the same file must have completed. Returns a guard that holds back the later chunks. Request
+    /// `unique` must already have been passed to [`RequestOrder::end_read`].
     ///
     /// # Errors
     /// The error of the immediately preceding chunk, if that chunk failed.
@@ -168,8 +171,8 @@ impl RequestOrder {
         }
     }
 
-    /// Blocks until every request that the kernel sent before request `unique` has been recorded by
-    /// its reader thread, or is known to be cancelled.
+    /// Blocks until every FUSE request that the kernel sent before request `unique` has been read
+    /// from /dev/fuse and registered in this tracker, or is known to be cancelled.
     pub fn wait_for_earlier(&self, unique: u64) {
         drop(self.lock_after_earlier(unique));
     }
@@ -205,8 +208,8 @@ impl RequestOrder {
         }
     }
 
-    /// Blocks until every reader thread has recorded any message that it had already read from
-    /// /dev/fuse at the time of this call.
+    /// Blocks until every request that a thread had already read from /dev/fuse at the time of this
+    /// call is registered in this tracker.
     pub fn wait_for_readers(&self) {
         for reader in &self.readers {
             let round = reader.sequence.load(Ordering::SeqCst);
@@ -220,12 +223,12 @@ impl RequestOrder {
         }
     }
 
-    /// Blocks until every request already queued in the kernel has been read and recorded (best
-    /// effort).
+    /// Blocks until every FUSE request already queued in the kernel has been read and registered in
+    /// this tracker (best effort).
     ///
-    /// While a request is pending, some reader is awake: the one woken for it, or another that took
-    /// it first. So the queue is empty once all readers are asleep. Under constant load that may
-    /// never be observed, but then the queue drains quickly, so the wait is bounded by a timeout.
+    /// A queued request always keeps some reader thread awake, so the queue is empty once all
+    /// readers are asleep. Under constant load they may never all sleep. The queue then drains
+    /// quickly, so the wait ends after a timeout.
     pub fn wait_for_queued(&self) {
         let began = Instant::now();
         let rounds = || -> Vec<u64> {
@@ -333,8 +336,8 @@ impl State {
 }
 
 impl AppendGuard {
-    /// Releases the guard with the append chunk's result, unblocking the file's next chunk. An
-    /// error also fails the chunks that follow contiguously.
+    /// Records the result of this WRITE request of a direct append, and lets the file's next one
+    /// run. An error also fails the waiting requests that continue the same append.
     pub fn finish(mut self, outcome: Result<(), FsError>) {
         self.outcome = outcome;
     }

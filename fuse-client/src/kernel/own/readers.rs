@@ -36,8 +36,8 @@ pub enum WorkerAction {
 }
 
 impl Readers {
-    /// Parks an idle worker thread until it may read from /dev/fuse, and takes a reader slot for
-    /// it. Returns [`WorkerAction::Exit`] instead after shutdown.
+    /// Blocks until fewer than [`READERS_MAX`] threads are reading /dev/fuse, then counts the
+    /// calling thread as a reader. Returns [`WorkerAction::Exit`] instead after shutdown.
     pub fn acquire_slot(&self) -> WorkerAction {
         let mut state = self.lock();
         while state.reading >= READERS_MAX && !state.is_shut_down {
@@ -52,8 +52,8 @@ impl Readers {
         WorkerAction::Read
     }
 
-    /// Releases the calling thread's reader slot after a read from /dev/fuse. Wakes a parked thread
-    /// if no reader is left.
+    /// Stops counting the calling thread as a reader of /dev/fuse after its read has returned.
+    /// Wakes a parked worker thread if no reader is left.
     pub fn release_slot(&self) {
         let mut state = self.lock();
         state.reading -= 1;

@@ -45,8 +45,9 @@ impl PendingReply {
         this
     }
 
-    /// Attaches the ordering guard of an append chunk (`None` for other requests). The guard is
-    /// released when the reply is sent, which lets the file's next chunk run.
+    /// Attaches the guard that keeps the WRITE requests of a direct append in order (`None` for
+    /// other requests). The guard is released when the reply is sent, which lets the next such
+    /// WRITE run.
     pub fn with_append_guard(self, guard: Option<AppendGuard>) -> Self {
         let mut this = self;
         this.append_guard = guard;

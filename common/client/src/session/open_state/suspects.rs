@@ -63,8 +63,8 @@ impl Suspects {
         self.update(|state| state.by_handle_and_owner.values().copied().collect())
     }
 
-    /// Removes `suspect` from the table, unless another session loss has replaced its entry since
-    /// the snapshot was taken.
+    /// Removes `suspect` from the table of holders of possibly lost locks. Does nothing if a later
+    /// session loss has replaced its entry since the caller read it.
     pub fn clear(&self, suspect: Suspect) {
         let key = (suspect.handle, suspect.owner);
         self.update(|state| {
@@ -74,8 +74,8 @@ impl Suspects {
         });
     }
 
-    /// Removes the suspect entry for `handle` and `owner` after that lock owner has closed its
-    /// descriptor.
+    /// Removes the possibly-lost-lock entry for `handle` and `owner` after that lock owner has
+    /// closed its descriptor.
     pub fn closed(&self, handle: u64, owner: u64) {
         if !self.is_empty() {
             self.update(|state| state.by_handle_and_owner.remove(&(handle, owner)));

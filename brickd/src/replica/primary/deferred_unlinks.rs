@@ -1,6 +1,6 @@
-//! Deferred cleanup in a volume of several replica sets: unlinks the remote targets of deleted
-//! pointers, and removes pointers that a crash left hidden behind a local object. See
-//! [`super::plan::Ask`].
+//! Deferred cleanup in a volume of several replica sets. A pointer is a directory entry for an
+//! object in another set (see `plan/remote.rs`). This module unlinks the targets of deleted
+//! pointers, and removes pointers that a crash left hidden behind a local object.
 //!
 //! A deleted pointer is kept as an orphan until the target's set has durably unlinked the target.
 //! That unlink is requested only after the pointer's removal is durable on all replicas: a power
@@ -53,9 +53,12 @@ enum Replied {
 }
 
 impl Replica {
-    /// Spawns a background task that completes interrupted renames and migrations, and unlinks the
-    /// remote targets of deleted pointers. While sessions still reclaim their opens after a
-    /// failover, the task only completes renames, because other renames wait for them.
+    /// Spawns a background task for unfinished work that involves other replica sets. The task
+    /// completes interrupted renames and migrations, and unlinks remote files whose directory entry
+    /// in this set was deleted.
+    ///
+    /// While `reclaim` says that clients are still reclaiming their open files after a failover,
+    /// the task only completes renames, because other renames wait for them.
     pub(in crate::replica) fn spawn_deferred_unlinks(self: &Arc<Self>, reclaim: Reclaim) {
         if self.layout().is_none() {
             return;
@@ -100,7 +103,8 @@ impl Replica {
         if let Err(reason) = self.run_internal_step(&fsync) {
             return debug!(
                 ?reason,
-                "deferred unlinks postponed: cannot fsync the removal of their pointers"
+                "cannot fsync the removal of directory entries that pointed to other replica \
+                 sets; their files will be unlinked there later"
             );
         }
         let layout = self.layout();
@@ -112,7 +116,8 @@ impl Replica {
                 if let Err(reason) = self.run_internal_step(&Step::Free(FreeStep { gfid })) {
                     return debug!(
                         ?reason,
-                        "deferred unlinks postponed: cannot remove a stale orphan record"
+                        "cannot cancel the pending remote unlink of a file whose directory entry \
+                         still exists; will retry"
                     );
                 }
                 continue;
@@ -137,7 +142,8 @@ impl Replica {
                     Err(reason) => {
                         return debug!(
                             ?reason,
-                            "deferred unlinks postponed: cannot free a deleted pointer"
+                            "cannot remove the local record of a pending unlink in another \
+                             replica set; will retry"
                         );
                     }
                 }
@@ -145,8 +151,9 @@ impl Replica {
         }
     }
 
-    /// Unlinks the targets of the deleted `pointers` in replica set `home`, then frees the pointers
-    /// whose targets are gone. Returns whether that set replied for all of them.
+    /// Unlinks files in replica set `home` whose directory entries in this set were deleted.
+    /// `pointers` holds those entries, each with its own gfid; an entry is freed once its file is
+    /// unlinked. Returns whether `home` replied for all of them.
     fn unlink_remote_targets(
         self: &Arc<Self>,
         home: SetIndex,
@@ -198,8 +205,8 @@ impl Replica {
                 libc::EAGAIN => {}
                 errno => {
                     let name = String::from_utf8_lossy(&pointer.remote_name);
-                    warn!(errno, %name, "deferred unlink failed: another replica set still stores the deleted \
-                         object");
+                    warn!(errno, %name, "another replica set failed to unlink a file whose directory entry was \
+                         deleted; it still uses space there, and the unlink will be retried");
                 }
             }
         }
@@ -207,10 +214,11 @@ impl Replica {
     }
 
     /// Runs `ops` on replica set `set`, continuing after failures, and then makes them durable with
-    /// one fsync. `fsync_target` maps the index of the last successful operation to the object to fsync.
+    /// one fsync. `fsync_target` is given the index of the last successful operation and returns
+    /// the object to fsync.
     ///
-    /// Returns the results for a prefix of `ops`, which is empty if the fsync fails. The caller
-    /// must retry the rest.
+    /// Returns one result per operation, up to where the set stopped replying, or no results if the
+    /// fsync fails. The caller must retry the operations that have no result.
     pub(super) fn run_remote_ops_durably(
         &self,
         set: SetIndex,
@@ -246,7 +254,8 @@ impl Replica {
                 debug!(
                     ?answer,
                     set = set.0,
-                    "fsync on another replica set failed; its operations may not be durable"
+                    "fsync on another replica set failed or got no reply; the unlinks or \
+                     directory entry updates just sent to it will be retried"
                 );
                 Vec::new()
             }
@@ -257,9 +266,10 @@ impl Replica {
         read_pointer(&*self.store, number).ok()?
     }
 
-    /// Removes all pointers that are hidden by a local object of the same name, a state that only a
-    /// crash leaves behind. Also schedules the recovery of interrupted renames and migrations.
-    /// Called when this replica becomes primary.
+    /// Cleans up after a crash when this replica becomes primary. Removes each cross-set pointer
+    /// (an entry for an object in another replica set) that is hidden by a local object of the same
+    /// name. Also schedules the recovery of interrupted renames and migrations, and restricts the
+    /// mode of the internal directories.
     pub(in crate::replica) fn remove_hidden_pointers(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
@@ -275,12 +285,13 @@ impl Replica {
                     self.remove_hidden_pointer(directory, &name);
                 }
             }
-            Err(failure) => debug!(%failure, "cannot scan for hidden pointers"),
+            Err(failure) => debug!(%failure, "cannot scan for entries that point to another replica set and were left behind \
+                 by an interrupted rename or migration; the next primary will retry"),
         }
     }
 
-    /// Resets the internal directories to `INTERNAL_DIR_MODE`. Releases up to 0.2.0 created them readable
-    /// by every user of the host.
+    /// Makes the brick's internal directories for cross-set entries accessible to their owner only.
+    /// Releases up to 0.2.0 created them readable by every user of the host.
     fn restrict_internal_dirs(self: &Arc<Self>) {
         for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
             let found = self.store.object(gfid);
@@ -293,17 +304,19 @@ impl Replica {
                 if let Err(reason) = self.run_internal_step(&Step::Setattr(chmod)) {
                     debug!(
                         ?reason,
-                        "cannot chmod an internal directory; the next primary will retry"
+                        "cannot restrict an internal directory of the brick to mode 0700; the \
+                         next primary will retry"
                     );
                 }
             }
         }
     }
 
-    /// Removes the pointer `name` in `directory` if a local object of the same name still hides it.
+    /// Removes the cross-set pointer (an entry for an object in another replica set) `name` from
+    /// `directory` if a local object of the same name still hides it.
     ///
-    /// Holds the entry's conflict key from the check to the removal, because a rename or migration
-    /// hides its new pointer briefly before it removes the local object.
+    /// Locks the name from the check to the removal, because a running rename or migration also
+    /// hides its new pointer briefly.
     pub(super) fn remove_hidden_pointer(self: &Arc<Self>, directory: Gfid, name: &Bytes) {
         let mut held = Keys::for_entry(directory, name);
         loop {
@@ -320,7 +333,8 @@ impl Replica {
             }
             if let Err(reason) = self.run_internal_step_locked(&step, guard) {
                 // The next primary retries.
-                debug!(?reason, "cannot remove a hidden pointer");
+                debug!(?reason, "cannot remove an entry that points to another replica set and was left \
+                     behind by an interrupted rename or migration; the next primary will retry");
             }
             return;
         }
@@ -337,8 +351,8 @@ impl Replica {
         })
     }
 
-    /// Returns the directory and name of every pointer that is hidden by a local object of the same
-    /// name.
+    /// Returns the directory and name of every cross-set pointer (an entry for an object in another
+    /// replica set) that is hidden by a local object of the same name.
     fn hidden_pointers(&self) -> Result<Vec<(Gfid, Bytes)>, BrickError> {
         let mut names = Vec::new();
         for dir in self.list_all_entries(Gfid::POINTERS)? {
@@ -364,8 +378,9 @@ impl Replica {
         self.list_all_entries_as(directory, directory)
     }
 
-    /// Lists all entries of `directory`, in the hash order of directory `order_of`. A pointer
-    /// directory is listed in the order of the directory it belongs to.
+    /// Lists all entries of `directory`, ordered by the name hashes that they would have in
+    /// directory `order_of`. The two differ when `directory` is the internal directory for those
+    /// entries of `order_of` that point to other replica sets.
     fn list_all_entries_as(
         &self,
         directory: Gfid,

@@ -45,8 +45,9 @@ pub struct PlacementHints {
 }
 
 impl Replica {
-    /// Attaches a placement hint to every directory in `results`, and records the files that `ops`
-    /// created for the file size statistics.
+    /// Attaches a placement hint to every directory in `results`; it tells clients in which replica
+    /// set to create the directory's new objects. Also records the files that `ops` created,
+    /// because their sizes influence later hints.
     pub(super) fn attach_placement_hints(
         self: &Arc<Self>,
         layout: &Layout,
@@ -68,9 +69,10 @@ impl Replica {
         }
     }
 
-    /// Gathers the placement inputs for `object`, or returns `None` unless it is a visible
-    /// directory whose home is this set. A child of the root is reported as `Depth::Deeper`,
-    /// because its entry may be in another set.
+    /// Collects the facts that decide in which replica set new children of directory `object` are
+    /// created. Returns `None` unless `object` is a client-visible directory of this set. Every
+    /// directory but the root is reported as `Depth::Deeper`, because only the client knows whether
+    /// it is a child of the root.
     fn placement_inputs(self: &Arc<Self>, layout: &Layout, object: &Object) -> Option<ParentInfo> {
         let set = SetIndex(self.setting().set);
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR && !object.elsewhere;
@@ -135,7 +137,8 @@ impl Replica {
     }
 }
 
-/// Computes the placement hint for `directory` in its wire format.
+/// Computes the hint that tells clients in which replica set to create new files and subdirectories
+/// of `directory`.
 fn begins(directory: ParentInfo) -> data::Begins {
     let top = ParentInfo {
         depth: match directory.depth {

@@ -71,7 +71,7 @@ pub enum PlanError {
     #[error(transparent)]
     Brick(BrickError),
     /// Not a failure: planning can only finish after this prerequisite has been carried out.
-    #[error("the operation has an unmet prerequisite")]
+    #[error("the operation needs a preparatory change or a reply from another replica set first")]
     Prerequisite(Box<Prerequisite>),
 }
 
@@ -220,8 +220,8 @@ struct Stamp {
 }
 
 impl Planned {
-    /// Fills in the timestamps that must equal the time of the change. Called once, after `time`
-    /// has been assigned.
+    /// Sets the planned timestamps that mean "now", such as the mtime of a truncate, to `time`.
+    /// Called once, when the primary assigns the change its time.
     pub fn stamp(&mut self, time: Time) {
         if let Work::Disk(Step::Setattr(step)) = &mut self.work {
             if self.stamp.atime {
@@ -244,7 +244,8 @@ impl Planned {
         self.freed.is_some() || orphan
     }
 
-    /// Returns the first step to order, or `None` if the operation changes nothing.
+    /// Returns the first step that the replicas must apply for this operation, or `None` if the
+    /// operation changes nothing.
     pub fn step(&self) -> Option<&Step> {
         match &self.work {
             Work::Disk(step) | Work::MemoryOnly(step) => Some(step),
@@ -318,11 +319,9 @@ impl Planned {
 /// it.
 ///
 /// # Errors
-/// [`PlanError::Refused`] is the operation's result; nothing is ordered. Read-only operations fail
-/// with EINVAL, since they belong in [`read()`]. On EAGAIN for a blocking `SetLock`, the caller
-/// releases the conflict keys, registers the waiter with
-/// [`crate::replica::clients::memory::Memory::wait_begin`], and plans again when a lock on that
-/// object is released.
+/// [`PlanError::Refused`] carries the errno for the client; nothing is replicated. Read-only
+/// operations fail with EINVAL, since they belong in [`read()`]. A blocking `SetLock` that
+/// conflicts fails with EAGAIN; the caller waits and plans it again.
 pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
         Err(PlanError::Prerequisite(first)) => Ok(Plan::Prerequisite(*first)),
@@ -391,8 +390,8 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     Ok(check_keys(planned, context))
 }
 
-/// Returns whether an operation that failed with ENOSPC would get past that error with more free
-/// disk space. Returns `false` if it exceeds a volume limit, since freeing space cannot help then.
+/// Returns whether more free disk space would cure the ENOSPC with which `op` failed. Returns
+/// `false` if the cause is a fixed limit of the volume, such as the total xattr size.
 pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
     let unlimited = Space {
         bytes_left: u64::MAX,
@@ -409,8 +408,8 @@ pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
     )
 }
 
-/// Returns whether `op` is read-only. Such operations are executed by [`read()`] and take no
-/// conflict keys.
+/// Returns whether `op` is read-only. Such operations are executed by [`read()`], without being
+/// serialized against changes.
 pub fn is_read(op: &Op) -> bool {
     matches!(
         op.op,
@@ -430,8 +429,9 @@ pub fn is_read(op: &Op) -> bool {
     )
 }
 
-/// Returns `planned` as ready if the held conflict keys cover all its steps; otherwise requests the
-/// missing keys.
+/// Returns `planned` as ready if the operation holds the conflict keys (the primary's locks on
+/// objects and names) that its steps need. Otherwise returns the keys to acquire before planning
+/// again.
 fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
     let steps = planned.step().into_iter().chain(&planned.next_steps);
     let needed = steps.fold(Keys::none(), |keys, step| {

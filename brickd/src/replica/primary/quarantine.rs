@@ -83,21 +83,23 @@ impl PointerTarget {
 }
 
 impl Replica {
-    /// Passes the sum of the epoch numbers of all replica sets to the quarantine scheduler. A
-    /// change in the sum triggers an early scan for missing pointers.
+    /// Records the sum of the epoch numbers of all the volume's replica sets. A new sum may mean
+    /// that a set was restored or lost, so it triggers an early scan for objects that have lost
+    /// their directory entry.
     pub fn set_epochs_of_volume(&self, sum: u64) {
         lock(&self.quarantine.schedule).epochs(sum);
     }
 
-    /// Returns the number of objects in this set whose pointer is missing, whether or not they
-    /// could be moved into the quarantine directory.
+    /// Returns the number of objects in this replica set that have lost their directory entry in
+    /// another set, whether or not they could be moved into the quarantine directory.
     pub fn quarantined(&self) -> u64 {
         let stranded = lock(&self.quarantine.stranded).len() as u64;
         self.quarantine.visible_count.load(Ordering::Relaxed) + stranded
     }
 
-    /// Spawns the next quarantine pass (scan, confirm or count) in the background, if one is due
-    /// and none is running.
+    /// Spawns the next background pass that finds, quarantines or counts objects that have lost
+    /// their directory entry in another replica set. Does nothing if no pass is due or one is
+    /// running.
     pub(in crate::replica) fn spawn_quarantine_pass(self: &Arc<Self>) {
         let (state, began_ms) = (&self.quarantine, now_ms());
         let Some(layout) = self
@@ -117,7 +119,8 @@ impl Replica {
                 QuarantinePass::Scan => {
                     let scanned = replica.scan_for_missing_pointers(&layout);
                     let (suspects, coverage) = scanned.unwrap_or_else(|failure| {
-                        debug!(%failure, "quarantine scan failed: cannot list the targets of remote pointers");
+                        debug!(%failure, "quarantine: cannot read the brick to scan for objects that have \
+                             lost their directory entry; will retry");
                         (BTreeSet::new(), Coverage::Partial)
                     });
                     lock(&state.schedule).scan_finished((began_ms, now_ms()), suspects, coverage);
@@ -128,16 +131,17 @@ impl Replica {
             };
             let counting_ms = now_ms();
             if let Err(failure) = done.and_then(|()| replica.count_quarantined()) {
-                debug!(%failure, "quarantine pass failed: cannot list its objects");
+                debug!(%failure, "quarantine: cannot list the objects that are quarantined or about to be; \
+                     will retry");
             }
             lock(&state.schedule).count_finished((counting_ms, now_ms()));
             state.is_busy.store(false, Ordering::Release);
         });
     }
 
-    /// Checks the pointers of all objects that are linked from other replica sets, and restores
-    /// quarantined objects whose pointer has reappeared. Returns the names of the objects newly
-    /// found without a pointer, and whether the scan was complete.
+    /// Checks, for each local object whose directory entry is in another replica set, that the
+    /// entry still exists. Restores quarantined objects whose entry has reappeared. Returns the
+    /// names of the objects newly found without an entry, and whether the scan was complete.
     fn scan_for_missing_pointers(
         &self,
         layout: &Layout,
@@ -226,8 +230,9 @@ impl Replica {
                 }
                 Some(false) => {
                     let path = self.store.path_of(gfid).unwrap_or_default();
-                    warn!(path, %gfid, "an object's directory entry is missing and it cannot be quarantined; it \
-                         is kept on the brick");
+                    warn!(path, %gfid, "quarantine: an object has lost its directory entry, but clients could \
+                         not locate it in the quarantine directory; it stays at this path on the \
+                         brick");
                     lock(&self.quarantine.stranded).insert(remote.name);
                 }
                 None => {}
@@ -236,11 +241,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether clients could safely access `remote` in the quarantine directory, or `None`
-    /// if a replica set does not reply.
+    /// Returns whether clients would find `remote` by its gfid after a move to the quarantine
+    /// directory, or `None` if a replica set does not reply.
     ///
-    /// Clients locate an object by its gfid. They would confuse it with a duplicate in a restored
-    /// set, and would look for a misplaced object in the wrong set.
+    /// They would not if they look for that gfid in another set, or if a set restored from a backup
+    /// has a duplicate of the object.
     fn can_be_quarantined(&self, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
         let this = SetIndex(self.setting().set);
         if remote.is_directory || !layout.has_migrated() {
@@ -272,9 +277,9 @@ impl Replica {
         Ok(entries.filter_map(PointerTarget::from_entry).collect())
     }
 
-    /// Queries the replica sets for the pointer of each of `remotes`, and returns whether it
-    /// exists. A directory's pointer keeps its gfid when it moves to another set, so it counts as
-    /// missing only if no set has it.
+    /// Checks whether each of `remotes` still has its directory entry in another replica set. The
+    /// entry of a directory may have been renamed into any set, so it counts as missing only if no
+    /// set has it.
     fn check_pointers(
         &self,
         layout: &Layout,
@@ -378,7 +383,8 @@ impl Replica {
             .request_one_op(SetIndex(0), OpKind::Create(create))?
             .errno;
         if errno != 0 {
-            warn!(errno, "cannot create the quarantine directory");
+            warn!(errno, "cannot create the quarantine directory for objects that have lost their \
+                 directory entry");
         }
         self.find_quarantine_dir()?.ok()
     }

@@ -117,7 +117,7 @@ enum SkipReason {
     #[error("the file was opened during its migration")]
     OpenedMeanwhile,
     /// The target set cannot accept any file at present.
-    #[error("the target replica set is not accepting files: {0}")]
+    #[error("a replica set that the migration needs is full or unavailable: {0}")]
     TargetUnavailable(FsError),
     #[error(transparent)]
     Brick(#[from] BrickError),
@@ -209,7 +209,7 @@ impl Replica {
                 set,
                 to = to.0,
                 bytes,
-                "rebalance: migrating files to a replica set with more free space"
+                "rebalance: migrating files to a less full replica set"
             );
         }
         self.set_rebalance_detail(&format!("migrating files to replica set {}", to.0));
@@ -241,7 +241,8 @@ impl Replica {
             for number in 1..pace.concurrent_files() {
                 let thread = std::thread::Builder::new().name(format!("rebalance-{number}"));
                 if let Err(error) = thread.spawn_scoped(scope, worker) {
-                    debug!(%error, "cannot spawn a rebalance thread; continuing with fewer");
+                    debug!(%error, "rebalance: cannot spawn a worker thread; migrating fewer files in \
+                         parallel");
                 }
             }
             worker();
@@ -250,7 +251,8 @@ impl Replica {
         match (outcome.ended, outcome.migrated, outcome.last_skip) {
             (Some(round), ..) => round,
             (None, 0, None) => self.report_rebalance_done(
-                "nothing left to migrate: the remaining files are small or have hard links",
+                "nothing left to migrate: the remaining files are too small, too large or have \
+                 hard links",
             ),
             (
                 None,
@@ -259,7 +261,7 @@ impl Replica {
                     SkipReason::Transient(FsError::Busy | FsError::Again)
                     | SkipReason::OpenedMeanwhile,
                 ),
-            ) => self.report_rebalance_waiting("waiting for files that are in use"),
+            ) => self.report_rebalance_waiting("waiting to retry files that are in use or temporarily cannot be migrated"),
             (None, 0, Some(stays)) => self.report_rebalance_waiting(&format!(
                 "waiting for files that cannot be migrated now: {stays}"
             )),
@@ -267,12 +269,13 @@ impl Replica {
         }
     }
 
-    /// Runs one rebalance worker: migrates files from `queue` to set `to` until the queue is empty,
-    /// and adds the results to `outcome`. `rate` computes the throughput in bytes per second from
-    /// the bytes left.
+    /// Runs one rebalance worker: migrates files from `queue` to replica set `to` until the queue
+    /// is empty, and adds the results to `outcome`. `rate` maps the bytes left to the throughput so
+    /// far, in bytes per second.
     ///
     /// # Errors
-    /// The result of the round, if it must end early because no further file can be migrated.
+    /// Returns `Err` to end the round for all workers: rebalancing has stopped, a replica is out of
+    /// sync, the brick has failed, or another set is full or unavailable.
     fn run_migration_worker(
         self: &Arc<Self>,
         queue: &MigrationQueue,
@@ -285,7 +288,8 @@ impl Replica {
             let migrated = match (self.may_rebalance(), self.both_sets_in_sync(to)) {
                 (false, _) => Err(Round::Idle),
                 (true, false) => {
-                    Err(self.report_rebalance_waiting("waiting until all replicas are in sync"))
+                    Err(self.report_rebalance_waiting("waiting until all replicas of the source and target replica sets are in \
+                         sync"))
                 }
                 (true, true) => Ok(self.migrate_file_throttled(&file, to, &mut verifier)),
             };

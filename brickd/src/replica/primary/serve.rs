@@ -174,9 +174,9 @@ impl Replica {
         }
     }
 
-    /// Returns the reason to refuse a connection, or an empty string to accept it. A client too old
-    /// to understand layout changes is refused once the layout has changed or files have migrated,
-    /// because it would miss files.
+    /// Returns the reason to refuse a connection, or an empty string to accept it. Refuses a client
+    /// of a release that does not support layout changes if the layout has changed or files have
+    /// migrated, because it would miss files.
     fn connection_refusal(&self, hello: &Hello) -> &'static str {
         let layout = self.layout();
         let has_grown = layout.is_some_and(|it| it.has_changed() || it.has_migrated());
@@ -281,7 +281,7 @@ impl Replica {
         }
         let changes = !request.ops.iter().all(plan::is_read);
         if changes && request.slot >= SLOTS_PER_SESSION {
-            let reason = "the request's session slot is out of range";
+            let reason = "the request's slot number exceeds the size of the session's slot table";
             return Err(NotServed::new(ReplyStatus::ReplyMalformed, reason));
         }
         self.cancel_abandoned(request, session);
@@ -314,9 +314,11 @@ impl Replica {
     }
 
     /// Executes the operations of a request in order, stopping at the first failure. Returns their
-    /// results, and whether any result reflects local state and so requires a valid lease.
+    /// results, and whether the primary must check its lease before replying, because a result was
+    /// read from local state.
     ///
-    /// `failed_at` is the index and errno at which an earlier transmission of the request failed.
+    /// `failed_at` is the index and errno of the operation at which an earlier transmission of the
+    /// request failed.
     fn execute_ops(
         self: &Arc<Self>,
         req: &RequestContext<'_>,
@@ -331,7 +333,7 @@ impl Replica {
         let mut needs_lease = false;
         for (index, op) in request.ops.iter().enumerate() {
             let result = if let Some(errno) = failed_at.filter(|stop| stop.0 == index as u32) {
-                debug!(%session, slot = request.slot, seq = request.seq, "retransmitted request: replaying its recorded error");
+                debug!(%session, slot = request.slot, seq = request.seq, "retransmitted request: returning the same error as for its first execution");
                 data::Result {
                     errno: errno.1,
                     ..Default::default()
@@ -365,8 +367,9 @@ impl Replica {
         Ok((results, needs_lease))
     }
 
-    /// Tells the core of a backup when a client last reached the primary, as reported in its
-    /// keepalive. A backup that cannot reach the primary then knows that its own link is at fault.
+    /// On a backup, records when a client last reached the primary, as its keepalive reports. If
+    /// the backup cannot reach the primary itself, it then knows that the primary is alive and the
+    /// network is at fault.
     fn record_primary_contact(&self, alive: &KeepAlive) {
         let mut core = self.lock_core();
         let primary = core.primary().map_or(0, |primary| primary.0);
@@ -407,13 +410,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Waits briefly until this replica knows layout `version`, and fails with `ReplyNotReady`
-    /// otherwise. A request based on a newer layout cannot be validated yet.
+    /// Waits briefly until this replica has received `version` of the volume's layout, on which a
+    /// request is based. Fails with `ReplyNotReady` on timeout or shutdown.
     fn wait_for_layout(&self, version: u64) -> Result<(), NotServed> {
         let deadline_ms = now_ms() + READY_TIMEOUT.as_millis() as u64;
         while self.layout_version() < version {
             if now_ms() >= deadline_ms || self.is_stopped() {
-                let reason = "this host has not yet received the volume's latest layout";
+                let reason = "the brick has not yet received the required version of the volume's layout";
                 return Err(NotServed::new(ReplyStatus::ReplyNotReady, reason));
             }
             self.wait_for_core_change(Duration::from_millis(5));
@@ -452,8 +455,8 @@ impl Replica {
     }
 
     /// Builds the basic context for planning an operation of `caller`, without information about
-    /// other replica sets or split-brain merges. `held` is the set of conflict keys already
-    /// acquired.
+    /// other replica sets or split-brain merges. `held` is the conflict keys (the primary's locks
+    /// on objects and names) that the operation has acquired.
     pub(super) fn base_plan_context<'a>(
         &'a self,
         caller: &'a Caller,
@@ -510,7 +513,7 @@ fn error_of(error: &PlanError) -> FsError {
 }
 
 fn brick_failed(failure: &crate::brick::BrickError) -> NotServed {
-    tracing::error!(%failure, "cannot read from the brick");
+    tracing::error!(%failure, "brick I/O failed while serving a request; the client is told to retry");
     NotServed::new(ReplyStatus::ReplyNotReady, failure.to_string())
 }
 

@@ -9,8 +9,9 @@ use mortar_common::placement::{Layout, SetIndex, Slot};
 pub struct OverflowSlot(Option<(Slot, u64)>);
 
 impl OverflowSlot {
-    /// Returns the slot of `set` that takes the overflow of full slots. After that slot has grown
-    /// by `SLOT_BYTES`, switches to the set's emptiest slot.
+    /// Returns the hash slot of replica set `set` that receives new objects whose usual hash slot
+    /// is full. Keeps the same slot until it has grown by `SLOT_BYTES`, then switches to the set's
+    /// emptiest slot. `bytes_of` returns the bytes stored in a slot.
     pub fn slot(&mut self, layout: &Layout, set: SetIndex, bytes_of: impl Fn(Slot) -> u64) -> Slot {
         if let Some((slot, limit)) = self.0
             && bytes_of(slot) < limit

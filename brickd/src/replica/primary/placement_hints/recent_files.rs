@@ -34,8 +34,9 @@ struct DirectoryStats {
 }
 
 impl RecentFiles {
-    /// Returns the mean size of the files recently created in `directory`. Returns 0 if there are
-    /// too few, or if the next file must be placed locally as a sample.
+    /// Returns the mean size of the files recently created in `directory`, or 0 if there are too
+    /// few. Also returns 0 after a run of files placed in other replica sets, so that the next file
+    /// is placed here, where its size can be measured.
     pub fn mean_bytes(&self, directory: Gfid) -> u64 {
         let recent = self
             .get(directory)
@@ -96,7 +97,8 @@ impl RecentFiles {
     }
 }
 
-/// Returns the table index of `directory`. Skips the low bits of the gfid, which encode its kind.
+/// Returns the index of `directory` in the statistics table. Ignores the gfid's low 8 bits, which
+/// only encode the kind of gfid.
 fn index_of(directory: Gfid) -> u64 {
     (directory.lo >> 8) % DIRECTORIES_MAX
 }

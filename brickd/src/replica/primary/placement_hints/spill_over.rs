@@ -33,9 +33,9 @@ pub struct SpillOver {
 }
 
 impl Replica {
-    /// Returns a slot of another replica set in which to place new objects while this set is nearly
-    /// full. Returns `None` if this set has enough space or no target is known. The cached target
-    /// is refreshed in the background.
+    /// Returns a hash slot of another replica set in which to place new objects while this set is
+    /// nearly full. Returns `None` if this set has enough space or no other set is known to have
+    /// any. The answer is cached and refreshed in the background.
     pub(super) fn spill_over_slot(self: &Arc<Self>, layout: &Layout) -> Option<Slot> {
         let (cache, now) = (&self.placement_hints.spill_over, now_ms());
         if now >= cache.checked_ms.load(Ordering::Relaxed) + CHECK_INTERVAL_MS {
@@ -62,8 +62,8 @@ impl Replica {
         *lock(&cache.slot)
     }
 
-    /// Queries the other replica sets and returns a slot of the one with the most free space, or
-    /// `None` if all are nearly full or unreachable.
+    /// Queries the other replica sets and returns one of the hash slots of the set with the most
+    /// free space, or `None` if all are nearly full or unreachable.
     fn find_spill_over_slot(&self, layout: &Layout) -> Option<Slot> {
         let this = self.setting().set;
         let others = layout.sets().filter(|set| *set != SetIndex(this));

@@ -70,8 +70,8 @@ fn is_private(parent: Gfid, name: &[u8]) -> bool {
     parent == Gfid::ROOT && name == PRIVATE_DIR.as_bytes()
 }
 
-/// Looks up `name` in the directory `parent` on the local brick, without following pointers.
-/// Returns `None` if there is no such entry.
+/// Looks up `name` in the directory `parent` on the local brick. Returns `None` if there is no such
+/// entry, or if the entry points to another replica set.
 pub(super) fn lookup(
     store: &dyn Store,
     parent: Gfid,
@@ -98,11 +98,10 @@ pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
     }
 }
 
-/// Computes the privileges that a regular file loses when it is modified; other file types lose
-/// none.
+/// Computes the privileges that `object` loses when it is modified. Only regular files lose any.
 ///
-/// Returns `mode` without setuid and, if group-executable, without setgid (`None` if unchanged),
-/// and whether there is a file capability to drop.
+/// Returns the new mode (`None` if unchanged) and whether there is a file capability to drop. The
+/// new mode is `mode` without setuid and, if group-executable, without setgid.
 pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool) {
     if !is_file(object) {
         return (None, false);
@@ -118,8 +117,9 @@ pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool
 }
 
 impl Context<'_> {
-    /// Validates the name of a new directory entry. Reserved names fail with EPERM, unless a user
-    /// created the entry while the volume had only one replica set.
+    /// Validates the name of a new directory entry. Names that Mortar reserves in the root
+    /// directory fail with EPERM. A name that is reserved only in volumes of several replica sets
+    /// is allowed if a user's entry already has it.
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
@@ -165,7 +165,8 @@ impl Context<'_> {
     }
 
     /// Returns the local object at `name` in `parent`. Fails with ENOENT if there is no entry,
-    /// EXDEV if the entry is a pointer, and ESTALE if `expected` is given and differs.
+    /// EXDEV if the entry points to another replica set, and ESTALE if `expected` is given and is
+    /// not the object's gfid.
     pub(super) fn local_entry(
         &self,
         parent: Gfid,
@@ -184,8 +185,9 @@ impl Context<'_> {
         Ok((gfid, object))
     }
 
-    /// Validates the gfid that a client chose for a new object: it must be unused and, in a
-    /// single-set volume, in the slot that `name` hashes to. Fails with EINVAL otherwise.
+    /// Validates the gfid that a client chose for a new object. It must be unused and, in a volume
+    /// of one replica set, must encode the hash slot of `parent` and `name`. Fails with EINVAL
+    /// otherwise.
     pub(super) fn check_new_gfid(
         &self,
         gfid: Gfid,
@@ -229,8 +231,8 @@ impl Context<'_> {
         }
     }
 
-    /// Fails with ENOSPC if using `bytes` bytes and `objects` inodes would cut into any replica's
-    /// reserve.
+    /// Fails with ENOSPC if using `bytes` bytes and `objects` inodes would cut into the reserved
+    /// free space of any in-sync replica.
     pub(super) fn check_space(&self, bytes: u64, objects: u64) -> Result<(), PlanError> {
         if bytes > self.space.bytes_left || objects > self.space.objects_left {
             return Err(FsError::NoSpace.into());
@@ -238,8 +240,9 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Fails with ENOSPC if there is no space for a pointer. Pointers may use part of the reserve,
-    /// so that directories in a full set can still get new files in other sets.
+    /// Fails with ENOSPC if there is no space for a cross-set pointer (an entry for an object in
+    /// another replica set). Pointers may use part of the reserved free space, so that a directory
+    /// in a full set can still get new files, stored in other sets.
     pub(super) fn check_space_for_pointer(&self) -> Result<(), PlanError> {
         self.check_space(METADATA_BYTES, 1).or_else(|full| {
             let fits = reserve_fits_pointer(self.store.free_space(SpaceClass::Heal)?);
@@ -259,8 +262,8 @@ impl Context<'_> {
         value
     }
 
-    /// Fails with ENOTCONN unless the caller's session is open, which it must be to hold opens or
-    /// locks.
+    /// Fails with ENOTCONN unless the caller's session is established. Only such a session may open
+    /// or lock files.
     pub(super) fn check_session(&self) -> Result<(), PlanError> {
         if self.query_state(|memory| memory.session_status(self.session) == SessionStatus::Known) {
             Ok(())

@@ -103,8 +103,8 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     Ok(planned.created().using_bytes(bytes).using_inodes(objects))
 }
 
-/// Returns the unnamed file `gfid` if an earlier attempt of this create, whose reply cache entry
-/// was lost, already created it. Fails with EINVAL if another object has that gfid.
+/// Returns the unnamed (`O_TMPFILE`) file `gfid` if an earlier attempt of this create already
+/// created it, or `None` if the gfid is unused. Fails with EINVAL if another object has that gfid.
 fn existing_unnamed_file(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, PlanError> {
     match context.object(gfid) {
         Ok(found) if is_file(&found) && found.nlink == 0 => Ok(Some(found)),
@@ -116,8 +116,8 @@ fn existing_unnamed_file(gfid: Gfid, context: &Context<'_>) -> Result<Option<Obj
 
 /// Plans a create whose name already refers to the local object `found`.
 ///
-/// Succeeds if `found` comes from an earlier attempt whose reply cache entry was lost, or if it is
-/// a regular file and the create is not exclusive. Fails otherwise.
+/// Succeeds if an earlier attempt of the same create made `found`, or if this is a non-exclusive
+/// create of a regular file and `found` is one. Fails otherwise.
 fn plan_existing_local(
     op: &Create,
     context: &Context<'_>,
@@ -154,8 +154,9 @@ fn plan_existing_local(
     Ok(if is_retry { planned.created() } else { planned })
 }
 
-/// Plans a create whose name is already a pointer to a remote object. Succeeds only for a retry of
-/// the same create or a non-exclusive create of a regular file.
+/// Plans a create whose name already exists as `at`, an entry that points to another replica set.
+/// Succeeds only for a retry of the same create, or for a non-exclusive create of an existing
+/// regular file.
 fn plan_existing_remote(
     op: &Create,
     context: &Context<'_>,

@@ -38,7 +38,8 @@ pub enum ForwardingAction {
 }
 
 impl Context<'_> {
-    /// Returns the forwarding record of `object`, if there is one.
+    /// Returns the forwarding record of `object`, which names the replica set to which the object
+    /// is migrating or has migrated, or `None` if there is no record.
     pub(super) fn forwarding_record(
         &self,
         object: Gfid,
@@ -46,8 +47,9 @@ impl Context<'_> {
         self.pointer_in(Gfid::FORWARDING, object.to_string().as_bytes())
     }
 
-    /// Plans creating a forwarding record with the gfid `record_gfid` for an object that is about to
-    /// migrate. `pointer` gives the object's new location.
+    /// Plans creating the record that redirects requests for an object once it has migrated to
+    /// another replica set. `pointer` gives the object's new location, and `record_gfid` is the
+    /// record's own gfid.
     pub(super) fn plan_forwarding_record(
         &self,
         record_gfid: Gfid,
@@ -65,8 +67,9 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![]))
     }
 
-    /// Returns the action that resolves the forwarding record of `object`, or `None` if it has no
-    /// record.
+    /// Returns how to finish the migration of `object` to another replica set: redirect its
+    /// directory entry if the object has left, or abort if it is still here. Returns `None` if no
+    /// migration is recorded for it.
     ///
     /// # Errors
     /// Any error from the brick.
@@ -128,8 +131,9 @@ impl Context<'_> {
     }
 }
 
-/// Plans redirecting a pointer to the replica set to which its target has migrated. Ignores
-/// outdated updates.
+/// Plans updating a cross-set pointer (an entry for an object in another replica set) after its
+/// object has migrated to a new set. Ignores the update if the pointer already reflects a later
+/// migration.
 pub(super) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
     let pointer_id = context.gfid_or_previous(op.pointer)?;
     context.object(pointer_id)?;

@@ -29,9 +29,12 @@ use super::unlink::without_links;
 use super::{Context, PlanError, Planned};
 use crate::replica::clients::session_state::SessionStatus;
 
-/// Plans one phase of a file's migration on the source set: creates the hidden pointer or, if
-/// `op.goes` is set, unlinks the local file. Fails with EAGAIN if the file cannot migrate now, and
-/// with ESTALE if the name does not refer to it.
+/// Plans one of the two phases of a file's migration on the source replica set. The first records
+/// the file's future location, invisibly to clients. The second (`op.goes`) unlinks the local file,
+/// which puts that location into effect.
+///
+/// Fails with EAGAIN if the file cannot migrate now, and with ESTALE if `op.name` no longer refers
+/// to it.
 pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, PlanError> {
     let (parent, gfid) = (
         context.gfid_or_previous(op.parent)?,

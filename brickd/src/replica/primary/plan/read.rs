@@ -20,11 +20,10 @@ pub const READ_BYTES_MAX: u32 = 1 << 20;
 /// The maximum size of a readdir page in bytes, which keeps the reply within the frame size limit.
 const PAGE_BYTES_MAX: u32 = 1 << 20;
 
-/// Executes a read-only operation and appends any file data to `payload`. The context's caller,
-/// limits and conflict keys are not used.
+/// Executes a read-only operation on the local brick and appends any file data to `payload`.
 ///
 /// # Errors
-/// [`PlanError::Refused`] is the operation's result. Mutating operations fail with EINVAL.
+/// [`PlanError::Refused`] carries the errno for the client. Mutating operations fail with EINVAL.
 pub fn read(
     op: &Op,
     context: &Context<'_>,
@@ -90,8 +89,9 @@ fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {
     }
 }
 
-/// Builds the reply to another replica set's getattr on a pointer: the target object and its name
-/// in its home set. For a pointer directory, returns the directory's own attributes.
+/// Serves a getattr on a cross-set pointer (an entry for an object in another replica set). Returns
+/// the target's gfid, type and location, and its internal name there. If `pointer_id` is an
+/// internal directory instead, returns that directory's attributes.
 fn describe_pointer(pointer_id: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
     let pointer = match read_pointer(context.store, pointer_id) {
         Err(PlanError::Refused(FsError::NotFound)) => Err(FsError::Stale)?,
@@ -166,7 +166,8 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
     Ok(reply_with(object, Some(result::Ok::Readdir(listed))))
 }
 
-/// Merges the directory's pointers into `local`, a readdir page of its local entries, in hash order.
+/// Merges the entries of `directory` that point to other replica sets into `local`, a readdir page
+/// of its local entries, in hash order.
 fn with_pointers(
     local: ReadDirPage,
     page: &ReadDir,

@@ -112,8 +112,8 @@ pub(super) struct PointerEntry {
 }
 
 impl PointerEntry {
-    /// Returns the attributes of the pointer's target that are known locally: gfid, file type and
-    /// home set.
+    /// Returns what this entry records about its object in another replica set: the gfid, the file
+    /// type and, if recorded, which set stores it.
     pub fn object(&self) -> Object {
         Object {
             gfid: Some(self.pointer.object),
@@ -128,7 +128,8 @@ impl PointerEntry {
         is_dir_mode(self.pointer.file_type)
     }
 
-    /// Returns the step that unlinks the pointer. Its target is unlinked once that step is durable.
+    /// Returns the step that removes this entry, which points to another replica set. A file that
+    /// loses its entry is unlinked in that set later, once the step is durable.
     pub fn unlink_step(&self, name: &Bytes) -> Step {
         Step::Unlink(UnlinkStep {
             shown_in: self.shown_in,
@@ -136,8 +137,8 @@ impl PointerEntry {
         })
     }
 
-    /// Returns the step that unlinks a pointer hidden behind a local object, without updating the
-    /// timestamps of the directory that clients see.
+    /// Like [`Self::unlink_step`], but leaves the parent directory's timestamps unchanged. Used for
+    /// an entry that clients cannot see, such as one hidden by a local object of the same name.
     pub fn hidden_unlink_step(&self, name: &Bytes) -> Step {
         Step::Unlink(self.base_unlink_step(name))
     }
@@ -152,14 +153,15 @@ impl PointerEntry {
         }
     }
 
-    /// Returns whether removing this entry requires a deferred unlink of the target. That is the
-    /// case for the pointer's last link, unless the target is a directory, which is removed
-    /// beforehand.
+    /// Returns whether the object must be unlinked in its own replica set after this entry, which
+    /// points to it, is removed. False for a directory, which is removed before its entry, and if
+    /// an unfinished rename has given the entry a second name.
     pub fn needs_deferred_unlink(&self) -> bool {
         self.is_last && !self.is_dir()
     }
 
-    /// Returns the pointer if removing this entry requires a deferred unlink of its target.
+    /// Returns the location of the entry's object if that object must be unlinked in its own
+    /// replica set after the entry is removed.
     pub fn deferred_unlink(&self) -> Option<Pointer> {
         self.needs_deferred_unlink().then(|| self.pointer.clone())
     }
@@ -169,18 +171,20 @@ pub(super) fn is_dir_mode(mode: u32) -> bool {
     mode & libc::S_IFMT == libc::S_IFDIR
 }
 
-/// Returns the gfid of the internal directory that holds the pointers of `directory`.
+/// Returns the gfid of the internal directory that stores those entries of `directory` that point
+/// to other replica sets.
 pub fn pointer_dir_of(directory: Gfid) -> Gfid {
     directory.pointer(0)
 }
 
-/// Returns whether `gfid` is a pointer or an internal directory, which clients never see.
+/// Returns whether `gfid` belongs to the bookkeeping for cross-set entries, which clients never
+/// see: a symlink that points to another replica set, or an internal directory.
 pub fn is_internal(gfid: Gfid) -> bool {
     matches!(gfid, Gfid::REMOTE | Gfid::POINTERS) || gfid.is_pointer()
 }
 
-/// Returns whether only replica sets may send `op`, because it is an internal operation or
-/// addresses an internal object.
+/// Returns whether `op` is forbidden to clients and may come only from a replica set's primary,
+/// because it is an internal operation or addresses an internal object.
 pub fn is_internal_op(op: &Op) -> bool {
     let Some(op) = &op.op else { return false };
     let named = match op {
@@ -208,8 +212,8 @@ impl Context<'_> {
         })
     }
 
-    /// Returns whether the object `gfid` belongs in this replica set. `home` is a message's encoded
-    /// home set, which overrides the layout unless it is 0.
+    /// Returns whether the object `gfid` belongs in this replica set. `home` is the set that the
+    /// request names for the object, in wire encoding; if it is 0, the layout decides.
     pub(super) fn has_home_here(&self, gfid: Gfid, home: u32) -> bool {
         let this = self.others.as_ref().map(|others| SetIndex(others.this));
         match SetIndex::from_home(home) {
@@ -218,8 +222,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns this replica set as the explicit home of the local object `gfid`, or `None` if the
-    /// layout already assigns the object here.
+    /// Returns this replica set's index if the layout maps the locally stored object `gfid` to
+    /// another set, as it does after a migration. Returns `None` if the layout is right.
     pub(super) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
         let others = self
             .others
@@ -228,8 +232,8 @@ impl Context<'_> {
         Some(SetIndex(others.this))
     }
 
-    /// Looks up `name` in the directory `parent`. A local object takes precedence over a pointer,
-    /// and internal objects count as absent.
+    /// Looks up `name` in the directory `parent`, including entries that point to other replica
+    /// sets. A local object takes precedence over such an entry. Internal objects count as absent.
     pub(super) fn dentry(&self, parent: Gfid, name: &[u8]) -> Result<Dentry, PlanError> {
         if let Some(object) = lookup(self.store, parent, name)? {
             let gfid = gfid_of(&object)?;
@@ -242,8 +246,8 @@ impl Context<'_> {
         Ok(at.map_or(Dentry::Absent, Dentry::Remote))
     }
 
-    /// Returns the pointer named `name` in the directory `parent`, even if a local object hides it,
-    /// as can happen after a crash.
+    /// Returns the cross-set pointer (an entry for an object in another replica set) named `name`
+    /// in the directory `parent`, even if a local object of the same name hides it from clients.
     pub(super) fn pointer_at(
         &self,
         parent: Gfid,
@@ -259,8 +263,8 @@ impl Context<'_> {
         }))
     }
 
-    /// Reads the pointer named `name` in the internal directory `dir`. Returns `None` if there
-    /// is no such entry.
+    /// Reads the cross-set pointer (a symlink that locates an object in another replica set) named
+    /// `name` in the internal directory `dir`. Returns `None` if there is no such entry.
     pub(super) fn pointer_in(
         &self,
         dir: Gfid,
@@ -280,8 +284,9 @@ impl Context<'_> {
         }))
     }
 
-    /// Checks that no pointer is hidden behind the local entry `name`, which is about to be
-    /// removed. Otherwise returns unlinking that pointer as a prerequisite.
+    /// Checks that removing the local entry `name` will not expose a leftover entry of the same
+    /// name that points to another replica set. If there is one, returns a `Prerequisite` error,
+    /// which makes the caller unlink it and plan again.
     pub(super) fn clear_hidden_pointer(&self, parent: Gfid, name: &Bytes) -> Result<(), PlanError> {
         match self.pointer_at(parent, name)? {
             Some(hidden) => {
@@ -291,8 +296,8 @@ impl Context<'_> {
         }
     }
 
-    /// Returns another replica set's reply to `request`. If the request has not been sent yet, returns
-    /// it as a prerequisite.
+    /// Returns another replica set's reply to `request`. If the request has not been sent yet,
+    /// returns a `Prerequisite` error, which makes the caller send it and plan again.
     pub(super) fn remote_reply(&self, request: RemoteRequest) -> Result<data::Result, PlanError> {
         let others = self.others.as_ref().ok_or(FsError::Stale)?;
         match others.replies.iter().find(|(sent, _)| *sent == request) {
@@ -301,8 +306,8 @@ impl Context<'_> {
         }
     }
 
-    /// Checks that the pointer's remote target exists. If the pointer is dangling, returns
-    /// unlinking it as a prerequisite.
+    /// Checks that the object to which the entry `at` points still exists in its replica set. If
+    /// not, returns a `Prerequisite` error, which makes the caller unlink the entry and plan again.
     pub(super) fn clear_if_dangling(
         &self,
         at: &PointerEntry,
@@ -316,24 +321,26 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the gfid of the internal directory for the pointers of `directory`. If it is
-    /// missing, returns its creation as a prerequisite.
+    /// Returns the gfid of the internal directory for those entries of `directory` that point to
+    /// other replica sets. If it is missing, returns a `Prerequisite` error, which makes the caller
+    /// create it and plan again.
     pub(super) fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
         let dir = pointer_dir_of(directory);
         self.ensure_pointers_subdir(&directory.to_string(), dir)?;
         Ok(dir)
     }
 
-    /// Ensures that the subdirectory `name` of [`Gfid::POINTERS`] exists with the gfid `dir`. If
-    /// it is missing, returns its creation as a prerequisite.
+    /// Checks that the internal directory `.mortar-pointers/NAME` exists with the gfid `dir`. If
+    /// not, returns a `Prerequisite` error, which makes the caller create it and plan again.
     pub(super) fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
         let pointers = Bytes::from_static(POINTERS_DIR.as_bytes());
         self.ensure_internal_dir(Gfid::ROOT, pointers, Gfid::POINTERS)?;
         self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
     }
 
-    /// Returns the gfid of the directory for objects whose entries are in other replica sets. If it
-    /// is missing, returns its creation as a prerequisite.
+    /// Returns the gfid of the internal directory that holds local objects whose directory entries
+    /// are in other replica sets. If it is missing, returns a `Prerequisite` error, which makes the
+    /// caller create it and plan again.
     pub(super) fn ensure_remote_dir(&self) -> Result<Gfid, PlanError> {
         let this = self.others.as_ref().map_or(0, |others| others.this);
         self.ensure_internal_dir(
@@ -367,8 +374,9 @@ impl Context<'_> {
         Err(Prerequisite::Local(Box::new(Step::Create(dir))).into())
     }
 
-    /// Returns the gfid for a new pointer to `object`, derived from the current request, and the
-    /// name that `object` gets in its home set.
+    /// Generates the identifiers for a new entry `name` that points to `object` in another replica
+    /// set. Returns the entry's own gfid and the object's internal name in that set. A
+    /// retransmitted request gets the same identifiers.
     pub(super) fn new_pointer(&self, object: Gfid, name: &[u8]) -> (Gfid, Bytes) {
         let (request, this) = match &self.others {
             Some(others) => (others.origin.stable_hash(), others.this),
@@ -382,15 +390,16 @@ impl Context<'_> {
         )
     }
 
-    /// Returns `directory` if a change to its pointers should update its timestamps. Returns `None`
-    /// while the pool may contain older releases, which would not update them.
+    /// Returns `directory` if its timestamps should be updated when one of its entries that point
+    /// to other replica sets changes. Returns `None` while some peers may run an older release,
+    /// whose replicas would not update them.
     pub(super) fn shown_in(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
-    /// Plans creating a pointer under the name of an existing local object, which hides it from
-    /// clients.
+    /// Plans creating an entry that points to another replica set, under the name of an existing
+    /// local object. Clients see the entry only once that object is removed.
     pub(super) fn plan_hidden_pointer(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -401,7 +410,8 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), Vec::new()))
     }
 
-    /// Plans creating a pointer with the gfid `pointer_id` under an unused name in `parent`.
+    /// Plans creating an entry in `parent`, under the unused `name`, that points to an object in
+    /// another replica set. `pointer_id` is the entry's own gfid.
     pub(super) fn plan_pointer(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -431,9 +441,9 @@ impl Context<'_> {
         })
     }
 
-    /// Plans a create whose object is placed in another replica set: creates the object there, then
-    /// a pointer here. `step` is the equivalent local create; `remote_session` is the client's
-    /// session with that set.
+    /// Plans a create whose object belongs in another replica set: creates the object there, then a
+    /// directory entry here that points to it. `step` is the equivalent local create;
+    /// `remote_session` is the client's session with that set.
     pub(super) fn create_remote(
         &self,
         step: CreateStep,
@@ -471,8 +481,9 @@ impl Context<'_> {
     }
 }
 
-/// Plans creating an object whose directory entry is in another replica set, which has already
-/// validated the operation. Idempotent, since the reply to an earlier attempt may have been lost.
+/// Plans creating an object on behalf of another replica set, which holds the directory entry and
+/// has already validated the operation. Idempotent, since the reply to an earlier attempt may have
+/// been lost.
 pub(super) fn create_pointer_target(
     op: &MakeAway,
     context: &Context<'_>,
@@ -510,8 +521,8 @@ pub(super) fn create_pointer_target(
         .using_inodes(DIRECTORY_OBJECTS))
 }
 
-/// Returns the step that unlinks a pointer which a crash left hidden behind the local entry `name`,
-/// or `None` if there is no such pointer.
+/// Returns the step that unlinks the cross-set pointer (an entry for an object in another replica
+/// set) `name` in `parent`, if a local object of the same name hides it. Returns `None` otherwise.
 ///
 /// # Errors
 /// Any error from the brick.
@@ -525,10 +536,11 @@ pub fn hidden_pointer_removal(
     Ok(hidden.map(|at| at.hidden_unlink_step(name)))
 }
 
-/// Reads the pointer with the gfid `pointer_id`. Returns `None` if the symlink is not a valid pointer.
+/// Reads and parses the symlink `pointer_id`, which records the location of an object in another
+/// replica set. Returns `None` if its text is malformed.
 ///
 /// # Errors
-/// Any error from the brick; ENOENT if the pointer does not exist.
+/// Any error from the brick; ENOENT if the symlink does not exist.
 pub fn read_pointer(store: &dyn Store, pointer_id: Gfid) -> Result<Option<Pointer>, PlanError> {
     pointer_of(store, pointer_id, &store.object(pointer_id)?)
 }
@@ -548,8 +560,9 @@ fn pointer_of(
     Ok(Some(moved.ok_or(FsError::Io)?))
 }
 
-/// Rewrites a pointer's readdir entry to describe the remote target. Returns `None` if the pointer
-/// is invalid or has been removed.
+/// Converts the readdir entry of a cross-set pointer (a symlink that locates an object in another
+/// replica set) into an entry for that object. Returns `None` if the pointer is malformed or has
+/// been removed.
 pub(super) fn resolve_readdir_entry(
     store: &dyn Store,
     mut entry: data::DirEntry,
@@ -569,7 +582,8 @@ pub(super) fn resolve_readdir_entry(
     Ok(Some(entry))
 }
 
-/// Returns whether the local directory `directory` has any entries that are pointers.
+/// Returns whether the local directory `directory` has any entries that point to other replica
+/// sets.
 pub(super) fn has_pointers(directory: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
     if context.others.is_none() {
         return Ok(false);

@@ -18,7 +18,7 @@ pub struct RemoteObject {
 }
 
 impl RemoteObject {
-    /// Returns the remote object that `pointer` refers to.
+    /// Returns the gfid and location of the object in another replica set that `pointer` refers to.
     pub fn of(pointer: &Pointer) -> Self {
         RemoteObject {
             object: pointer.object,
@@ -26,7 +26,7 @@ impl RemoteObject {
         }
     }
 
-    /// Returns the replica set that stores the object: its explicit home, or else the one that
+    /// Returns the replica set that stores the object: `self.home` if set, otherwise the one that
     /// `layout` assigns.
     pub fn home_set(self, layout: &Layout) -> SetIndex {
         self.home.unwrap_or_else(|| layout.home_of(self.object))
@@ -76,11 +76,11 @@ impl RemoteRequest {
         }
     }
 
-    /// Returns the object that must be locked while this request is in flight, or `None` if the
-    /// request needs no mutual exclusion.
+    /// Returns the object that the sender must lock while this request is in flight, or `None` if
+    /// no lock is needed.
     ///
-    /// An rmdir of a remote directory also removes its pointer. Meanwhile no other operation may
-    /// rename that pointer or remove it as dangling.
+    /// Removing a directory in another replica set leaves its local entry dangling for a moment.
+    /// The lock keeps other operations from renaming or cleaning up that entry meanwhile.
     pub fn object_to_lock(&self) -> Option<Gfid> {
         match self {
             RemoteRequest::Rename(arrive) => arrive.gfid,
@@ -156,5 +156,5 @@ impl RemoteRequest {
     }
 }
 
-/// The reply to an [`RemoteRequest`].
+/// The reply to a [`RemoteRequest`].
 pub type RemoteResult = Result<data::Result, FsError>;

@@ -71,8 +71,8 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     resolved.build_plan(touched, context)
 }
 
-/// Plans a rename whose source is a pointer or whose destination directory is in another replica
-/// set. Returns `None` if neither applies and the local rename path should handle it.
+/// Plans a rename whose source entry points to another replica set, or whose destination directory
+/// is in another set. Returns `None` if neither applies and the local rename path should handle it.
 fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     let from_parent = context.gfid_or_previous(op.from_parent)?;

@@ -1,9 +1,9 @@
 //! The destination side of a rename between directories in different replica sets. See
-//! [`super::departure`] for the protocol.
+//! [`super::rename_source`] for the protocol.
 //!
 //! The new entry is normally a pointer. If the name already exists, the pointer is first staged in
-//! the directory [`Gfid::STAGED_POINTERS`] and then replaces the existing entry. If the renamed object is
-//! stored in this set, it gets an ordinary directory entry instead.
+//! the directory [`Gfid::STAGED_POINTERS`] and then replaces the existing entry. If the renamed
+//! object is stored in this set, it gets an ordinary directory entry instead.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
@@ -42,8 +42,8 @@ pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Pla
     Ok(planned.into())
 }
 
-/// Fails with ESTALE if a delayed rename would replace an object other than the one its caller saw.
-/// `existing` is the object currently at the destination name.
+/// Fails with ESTALE if the rename would overwrite an object other than the one that its client saw
+/// at the destination name (`op.replaces`). `existing` is the object that is there now.
 fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsError> {
     let is_other = existing.is_some() && existing != op.gfid && existing != op.replaces;
     match is_other && op.replaces.is_some() && op.how() == RenameMode::RenameReplace {
@@ -52,10 +52,12 @@ fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsEr
     }
 }
 
-/// Fails the rename with `error` and removes the staged pointer, if there is one.
+/// Fails an incoming cross-set rename with `error` and undoes its preparation. `staged` is the new
+/// entry, if it was already created in the staging directory.
 ///
-/// The target's link in its home set is removed first, and not by a deferred unlink: a pointer that
-/// is unlinked but not yet freed would be mistaken for a completed rename.
+/// The extra link in the object's own replica set is removed first, not in the background. A
+/// background unlink would keep `staged` on disk, and a retry would mistake that for a completed
+/// rename.
 fn abort_rename(
     error: FsError,
     staged: Option<&PointerEntry>,
@@ -82,7 +84,8 @@ fn abort_rename(
     Ok(planned)
 }
 
-/// Plans a cross-set rename whose object is stored in this set: moves it from [`Gfid::REMOTE`] to the
+/// Plans an incoming cross-set rename of an object that this replica set already stores. Moves the
+/// object from [`Gfid::REMOTE`], the directory for objects whose entry is in another set, to the
 /// destination directory.
 fn rename_local_object(
     op: &Arrive,
@@ -188,7 +191,8 @@ fn create_pointer(
     Ok(planned.created().into())
 }
 
-/// Plans replacing the existing destination entry with the staged pointer.
+/// Plans the last step of an incoming cross-set rename that overwrites a name: moves `staged`, the
+/// new entry prepared in the staging directory, over the existing entry in `parent`.
 fn replace_with_staged(
     op: &Arrive,
     parent: Gfid,

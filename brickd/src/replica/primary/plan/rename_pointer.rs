@@ -10,8 +10,8 @@ use super::remote_request::RemoteObject;
 use super::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local};
 use super::{CommitPoint, Context, Plan, PlanError, Planned, Work};
 
-/// Plans renaming the pointer `at` within this replica set, replacing any existing destination
-/// entry if `how` allows it.
+/// Plans renaming `at`, an entry that points to another replica set, between directories of this
+/// set. Replaces any existing destination entry if `how` allows it.
 pub(super) fn move_pointer(
     op: &Rename,
     how: RenameMode,
@@ -77,8 +77,8 @@ pub(super) fn check_cross_set_mode(how: RenameMode) -> Result<(), PlanError> {
     }
 }
 
-/// Checks that a rename may replace the destination pointer `old`. If its target is a directory,
-/// removes that directory in its home set after all other checks.
+/// Checks that a rename may overwrite `old`, an entry that points to another replica set. If `old`
+/// is a directory and the checks pass, has that set remove the directory first.
 pub(super) fn check_replaced(
     op: &Rename,
     how: RenameMode,
@@ -129,7 +129,8 @@ fn rename(
     Planned::disk(Step::Rename(step), Vec::new())
 }
 
-/// Returns the step that removes a renamed pointer's old link, once its new link exists.
+/// Returns the step that removes the old name of `at`, an entry that points to another replica set,
+/// after a rename has linked it under the new name.
 fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
     Step::Unlink(UnlinkStep {
         parent: Some(at.dir),
@@ -140,10 +141,10 @@ fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
     })
 }
 
-/// Plans renaming the pointer `at` over a local object.
+/// Plans renaming `at`, an entry that points to another replica set, over a local object.
 ///
-/// The pointer is first linked under the new name, hidden behind the object. Removing the object
-/// then reveals the pointer atomically. The old link is removed last.
+/// The entry is first linked under the new name, where the local object hides it. Removing the
+/// object then reveals the entry atomically. The old name is removed last.
 fn replace_local(
     op: &Rename,
     how: RenameMode,

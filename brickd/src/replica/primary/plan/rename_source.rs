@@ -41,8 +41,9 @@ pub(super) struct RenameIntent {
 }
 
 impl RenameIntent {
-    /// Encodes the intent as a symlink target: numbers and gfids, then the old and the new name.
-    /// The separator is `/`, which names cannot contain.
+    /// Serializes the rename intent as a symlink target: the request's identifiers, the rename mode
+    /// and the gfids, then the old and the new name. These three parts are separated by `/`, which
+    /// names cannot contain.
     fn to_text(&self) -> Vec<u8> {
         let Origin {
             session,
@@ -117,7 +118,8 @@ impl RenameIntent {
 }
 
 impl Context<'_> {
-    /// Returns the intent of the pending cross-set rename of `object`, if there is one.
+    /// Returns the on-disk intent record of an unfinished rename of `object` into another replica
+    /// set, if there is one.
     pub(super) fn rename_intent(&self, object: Gfid) -> Result<Option<RenameIntent>, PlanError> {
         if self.others.is_none() {
             return Ok(None);
@@ -131,8 +133,8 @@ impl Context<'_> {
         Ok(Some(intent))
     }
 
-    /// Checks that `object` has no pending cross-set rename, so that its entries may be changed.
-    /// Otherwise returns completing that rename as a prerequisite.
+    /// Checks that `object` has no unfinished rename into another replica set. If it has, returns a
+    /// `Prerequisite` error, which makes the caller complete that rename and plan again.
     pub(super) fn check_no_pending_rename(&self, object: Gfid) -> Result<(), PlanError> {
         match self.rename_intent(object)? {
             Some(_) => Err(Prerequisite::CompleteRename(object).into()),
@@ -182,8 +184,8 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
     }
 }
 
-/// Plans the completion of a pending cross-set rename that another request started. Does nothing if
-/// the object has no rename intent.
+/// Plans completing an unfinished rename into another replica set that a different request started.
+/// Does nothing if the object has no such rename.
 pub(super) fn complete_rename(op: &EndMove, context: &Context<'_>) -> Result<Plan, PlanError> {
     let object = context.gfid_or_previous(op.gfid)?;
     match context.rename_intent(object)? {
@@ -230,7 +232,8 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     Ok(planned.into())
 }
 
-/// Adds the objects that the destination set changed to the reply, with the renamed `object` first.
+/// Adds the attributes that the rename's destination set returned in `arrived` to the client's
+/// reply, with the renamed `object` first.
 fn add_remote_objects(planned: &mut Planned, object: Gfid, arrived: Answered) {
     planned.remote_objects = arrived.objects;
     planned
@@ -293,8 +296,9 @@ fn with_remote_name(pointer: Gfid, name: &[u8], set: u32) -> (Gfid, Bytes) {
     )
 }
 
-/// Plans the removal of the source entry once the destination entry exists. A local directory is
-/// instead moved to [`Gfid::AWAY`] under the name `remote_name`.
+/// Plans removing the source entry of a cross-set rename, once the destination entry exists. A
+/// directory stored in this set cannot be unlinked, so it is moved to the internal directory
+/// [`Gfid::REMOTE`] as `remote_name`.
 fn remove_source_entry(
     op: &Rename,
     object: Gfid,
@@ -333,8 +337,9 @@ impl Context<'_> {
         self.ensure_pointers_subdir("leaving", Gfid::RENAME_INTENTS)
     }
 
-    /// Ensures that the staging directory exists for pointers that will replace an existing entry.
-    /// If it is missing, returns its creation as a prerequisite.
+    /// Checks that the staging directory exists, in which a cross-set rename prepares a new entry
+    /// before it overwrites an existing one. If not, returns a `Prerequisite` error, which makes
+    /// the caller create it and plan again.
     pub(super) fn ensure_staging_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("arriving", Gfid::STAGED_POINTERS)
     }

@@ -89,8 +89,9 @@ pub fn returned_gfid(reply: &Answered) -> Option<Gfid> {
     reply.objects.first().and_then(|object| object.gfid)
 }
 
-/// Returns the objects whose attributes belong in the reply to a retransmitted operation.
-/// Corresponds to [`Planned::touched`], but is derived from `op` and its reply cache entry.
+/// Returns the gfids of the objects whose attributes belong in the reply to a retransmitted
+/// operation: the object in its reply cache entry `recorded`, then the parent directories or the
+/// copy source that `op` names.
 fn touched_by(op: &Op, previous: Option<Gfid>, recorded: &Recorded) -> Vec<Gfid> {
     let mut touched = Vec::from_iter(recorded.gfid);
     match &op.op {

@@ -22,8 +22,9 @@ pub struct Space {
     pub others_fit_pointer: bool,
 }
 
-/// Returns whether a replica may use its reserve for a new pointer. `for_heal` is the replica's
-/// free space that is available to heals.
+/// Returns whether a nearly full replica may still use its reserved space for an entry that points
+/// to another replica set. `for_heal` is the free space that heals may use; a fixed amount of it
+/// must remain.
 pub fn reserve_fits_pointer(for_heal: DiskSpace) -> bool {
     for_heal.bytes > KEPT_FOR_HEALS.bytes && for_heal.objects > KEPT_FOR_HEALS.objects
 }

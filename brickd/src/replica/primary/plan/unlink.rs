@@ -29,8 +29,8 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
     Ok(unlink_local(parent, &op.name, gfid, object, context))
 }
 
-/// Checks that the entry `dentry` may be removed. If its object has a pending cross-set rename,
-/// returns completing that rename as a prerequisite.
+/// Checks that the object of `dentry` has no unfinished rename into another replica set. If it has,
+/// returns a `Prerequisite` error, which makes the caller complete that rename and plan again.
 fn check_removable(parent: Gfid, dentry: &Dentry, context: &Context<'_>) -> Result<(), PlanError> {
     match dentry.object().filter(|_| !is_internal(parent)) {
         Some(object) => context.check_no_pending_rename(object),
@@ -86,9 +86,10 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(rmdir_local(parent, &op.name, gfid, object))
 }
 
-/// Checks a directory that contains only pointers: if its first pointer is dangling, returns
-/// unlinking it as a prerequisite. Mounts do not show dangling pointers, so users could not empty
-/// the directory otherwise.
+/// Lets rmdir remove dangling entries, which point to objects that no longer exist in another
+/// replica set. Mounts do not show them, so users cannot. If `directory` has no local entries and
+/// its first remote entry is dangling, returns a `Prerequisite` error, which makes the caller
+/// unlink that entry and plan again.
 fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
         return Ok(());
@@ -139,8 +140,9 @@ fn unlink_pointer(op: &Unlink, at: &PointerEntry, parent: Gfid) -> Result<Planne
     Ok(planned)
 }
 
-/// Plans an rmdir whose entry is a pointer. The directory is first removed in its home set, which
-/// checks that it is empty and thereby prevents new entries; then the pointer is unlinked.
+/// Plans an rmdir of a directory that is stored in another replica set. That set removes the
+/// directory first, if it is empty, so that nothing can be created in it meanwhile. Then the local
+/// entry `at` is unlinked.
 fn rmdir_pointer(
     op: &RmDir,
     at: &PointerEntry,
@@ -162,8 +164,9 @@ fn rmdir_pointer(
     Ok(planned)
 }
 
-/// Requests the removal of the remote directory that `at` points to, as a prerequisite. Succeeds if
-/// the directory is already gone.
+/// Has another replica set remove the directory that the entry `at` points to. Returns a
+/// `Prerequisite` error until the caller has sent the request. Succeeds if the directory is already
+/// gone.
 pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(), PlanError> {
     match context.remote_reply(RemoteRequest::RemoveDirectory(at.pointer.clone())) {
         Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Ok(()),
@@ -171,8 +174,9 @@ pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(
     }
 }
 
-/// Fails with ENOTEMPTY if the local directory `gfid` has any entries or pointers. If an empty
-/// pointer directory remains, returns its removal as a prerequisite.
+/// Fails with ENOTEMPTY if the local directory `gfid` has any entries, including ones that point to
+/// other replica sets. If the internal directory for such entries is empty but still exists,
+/// returns a `Prerequisite` error, which makes the caller remove it and plan again.
 pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());

@@ -18,9 +18,9 @@ use crate::replica::Replica;
 use crate::replica::primary::plan::is_internal;
 
 impl Replica {
-    /// Searches the whole brick for objects that the layout maps to another replica set, and
-    /// records their real location in the registry. Returns `Partial` if the search must be
-    /// repeated.
+    /// Searches the brick for objects that clients cannot find because, through clock skew during
+    /// add-brick, the layout maps them to another replica set. Records their real location in the
+    /// cluster registry. Returns `Partial` if the search must be repeated.
     pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
         // Read the version first: if the layout changes in between, the registry rejects the stale
         // version.
@@ -41,8 +41,9 @@ impl Replica {
                 misplaced.pop();
                 warn!(
                     set = self.setting().set,
-                    "too many misplaced objects to record: copy the files that the mount cannot \
-                     open from a brick of this replica set into a new directory of the volume"
+                    "clock skew during add-brick left more objects in the wrong replica set than \
+                     the registry can record: copy the files that the mount cannot open from a \
+                     brick of this replica set into a new directory of the volume"
                 );
                 break;
             }
@@ -51,13 +52,14 @@ impl Replica {
             match self.ports.record_misplaced(version, &misplaced) {
                 Ok(()) => warn!(
                     count = misplaced.len(),
-                    "objects misplaced by clock skew were recorded in the registry and are \
-                     reachable again"
+                    "objects that clock skew during add-brick left in the wrong replica set are \
+                     reachable again: their location is now in the registry"
                 ),
                 Err(refusal) => {
                     debug!(
                         refusal,
-                        "cannot record misplaced objects in the registry; will retry"
+                        "cannot record in the registry where objects are that clock skew left in \
+                         the wrong replica set; they stay unreachable until a retry succeeds"
                     );
                     coverage = Coverage::Partial;
                 }
@@ -99,8 +101,9 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Returns whether the pointer to `file` exists and names no home set, so that clients locate
-    /// the file by the layout. Returns `None` if the pointer's set does not reply.
+    /// Returns whether the directory entry of `file`, which is in another replica set, exists and
+    /// does not record which set stores the file. Clients then locate the file by the layout.
+    /// Returns `None` if the entry's set does not reply.
     fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
         let text = self.request_one_op(set, OpKind::Readlink(ReadLink { gfid }))?;

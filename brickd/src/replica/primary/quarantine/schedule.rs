@@ -44,15 +44,17 @@ pub struct Schedule {
 
 impl Schedule {
     /// Updates the sum of the epoch numbers of all replica sets, and makes a scan due if it has
-    /// changed. Restoring or abandoning a set changes the sum.
+    /// changed. A change may mean that a set was restored from a backup or given up, and has lost
+    /// directory entries.
     pub fn epochs(&mut self, sum: u64) {
         if std::mem::replace(&mut self.epochs, sum) != sum {
             self.scan_ms = 0;
         }
     }
 
-    /// Returns the pass that is due at `now_ms`, if any. No scan starts until the suspects of the
-    /// previous one are rechecked. `quarantined` is the current number of quarantined objects.
+    /// Returns the quarantine pass that is due at `now_ms`, if any. No scan starts until the
+    /// objects that the previous one found without a directory entry have been rechecked.
+    /// `quarantined` is the current number of quarantined objects.
     pub fn next(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;
@@ -68,7 +70,7 @@ impl Schedule {
     }
 
     /// Records a finished scan and schedules the next passes. `suspects` names the objects found
-    /// without a pointer.
+    /// without a directory entry, which are rechecked before they are quarantined.
     pub fn scan_finished(
         &mut self,
         (began_ms, now_ms): (u64, u64),

@@ -23,23 +23,25 @@ type PointerUpdate = (Repoint, [Box<Step>; 2]);
 const REPOINT_BATCH: usize = 64;
 
 impl Replica {
-    /// Schedules a background pass over all forwarding records.
+    /// Schedules a background pass that updates the directory entries, held by other replica sets,
+    /// of files that have migrated out of this set.
     pub(in crate::replica::primary) fn schedule_forwarding(&self) {
         self.relocations
             .has_forwarding_records
             .store(true, Ordering::Release);
     }
 
-    /// Returns whether there may be unprocessed forwarding records of migrated files.
+    /// Returns whether a file that migrated out of this replica set may still need its directory
+    /// entry in another set updated, or its aborted migration cleaned up.
     pub(in crate::replica::primary) fn has_forwarding_records(&self) -> bool {
         self.relocations
             .has_forwarding_records
             .load(Ordering::Acquire)
     }
 
-    /// Processes the forwarding records of migrated files: updates their pointers in other replica
-    /// sets to the new home. Records that cannot be resolved yet are retried later. Only one thread
-    /// at a time runs this.
+    /// Tells other replica sets the new location of files that migrated out of this set and whose
+    /// directory entries they hold. Each such file has a forwarding record here; records that
+    /// cannot be resolved yet are retried later. Only one thread at a time runs this.
     pub(in crate::replica::primary) fn process_forwarding_records(self: &Arc<Self>) {
         if !self
             .relocations
@@ -52,7 +54,8 @@ impl Replica {
             Ok(records) => records,
             Err(failure) => {
                 self.schedule_forwarding();
-                return debug!(%failure, "cannot list the forwarding records of migrated files");
+                return debug!(%failure, "rebalance: cannot list the migrated files whose directory entries in other \
+                     replica sets need updating; will retry");
             }
         };
         let objects = records.iter().filter_map(|record| {
@@ -69,8 +72,9 @@ impl Replica {
         }
     }
 
-    /// Resolves the forwarding records of `objects`: updates the remote pointer of each migrated
-    /// file, or cleans up an aborted migration. Returns whether all the records were removed.
+    /// Finishes the migrations of `objects`: updates each file's directory entry in another replica
+    /// set, or cleans up if the migration was aborted. Then removes the file's forwarding record,
+    /// which held its new location. Returns whether all the records were removed.
     fn resolve_forwarding_records(self: &Arc<Self>, objects: &[Gfid]) -> bool {
         let mut steps = Vec::new();
         let mut updates: BTreeMap<SetIndex, Vec<PointerUpdate>> = BTreeMap::new();
@@ -89,7 +93,8 @@ impl Replica {
                     of_set.push((repoint, [done, unnamed]));
                 }
                 Err(error) => {
-                    debug!(%error, %object, "cannot evaluate the forwarding record of a migrated file");
+                    debug!(%error, %object, "rebalance: cannot read the record of a file's migration to another \
+                         replica set; will retry");
                     all_removed = false;
                 }
             }
@@ -107,7 +112,8 @@ impl Replica {
                         debug!(
                             errno,
                             set = set.0,
-                            "another replica set failed to update its pointer to a migrated file"
+                            "rebalance: another replica set failed to update a directory entry \
+                             with the new location of a migrated file; will retry"
                         );
                         all_removed = false;
                     }
@@ -116,7 +122,8 @@ impl Replica {
         }
         for step in steps {
             if let Err(reason) = self.run_internal_step(&step) {
-                debug!(?reason, "removal of a forwarding record postponed");
+                debug!(?reason, "rebalance: cannot remove the record of a finished or aborted file \
+                     migration; will retry");
                 all_removed = false;
             }
         }

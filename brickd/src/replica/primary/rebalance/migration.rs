@@ -101,7 +101,7 @@ impl CopyMode {
 }
 
 /// Maps each local session that has the file open to the same client's session with the target set,
-/// or to `Throttled` if the client did not report one.
+/// or to `None` if the client did not report one.
 type TargetSessions = HashMap<SessionId, Option<SessionId>>;
 
 impl Replica {
@@ -192,8 +192,9 @@ impl Replica {
         is_sound()
     }
 
-    /// Returns whether the remote pointer of `file` resolves to this replica set. If not, the local
-    /// file is an incomplete migration copy, or the pointer has not been updated yet.
+    /// Returns whether the directory entry of `file`, which another replica set holds, points to
+    /// this set. If not, the local file is an incomplete migration copy, or the entry has not been
+    /// updated yet.
     fn pointer_resolves_here(&self, file: &Candidate) -> Result<bool, SkipReason> {
         let internal_name = pointer::pointer_to(file.gfid, &file.name);
         let (number, set) = internal_name.ok_or(SkipReason::Transient(FsError::Stale))?;
@@ -223,8 +224,9 @@ impl Replica {
         Ok(is_here && name_matches && has_left)
     }
 
-    /// Asks every client that has the file open for its session with the target set, and adds the
-    /// replies to `target_sessions`. Fails with `Busy` if a client reports none.
+    /// Asks each client that has the file open for the id of its session with the migration's
+    /// target replica set, so that its opens and locks can be transferred. Adds the replies to
+    /// `target_sessions`. Fails with `Busy` if a client reports none.
     fn collect_target_sessions(
         &self,
         file: &Migration,
@@ -244,9 +246,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Creates the file on the target set under the internal name `internal_name` and copies all its data,
-    /// while applications may still write to it. `named_durably` says that the pointer to the new
-    /// copy is already durable.
+    /// Creates the file on the target replica set as `internal_name` and copies all its data, while
+    /// applications may still write to it. `named_durably` tells that set that the directory entry
+    /// for the new copy is already durable.
     fn copy_whole_file(
         &self,
         file: &Migration,
@@ -296,7 +298,8 @@ impl Replica {
     }
 
     /// Copies the ranges written during the migration, in repeated passes, until few are left.
-    /// Returns the ranges left for the cutover, or fails with `Busy` if the writers stay ahead.
+    /// Returns the ranges left for the cutover, or fails with `Busy` if applications write faster
+    /// than the passes copy.
     fn catch_up(&self, file: &Migration) -> Result<DirtyRanges, SkipReason> {
         for _ in 0..CATCH_UPS_MAX {
             let is_small = self.store.object(file.gfid)?.size <= SINGLE_FSYNC_BYTES_MAX;
@@ -426,11 +429,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether set `home` holds a complete copy of the local file `original` with a newer
-    /// ctime, or `Throttled` if that set does not reply.
+    /// Returns whether replica set `home` holds a complete migrated copy of the local file
+    /// `original` with a newer ctime, or `None` if that set does not reply.
     ///
-    /// If so, the migration was not aborted: it completed, and this set was later restored from a
-    /// backup taken during it.
+    /// Such a copy must be kept: its migration completed, and `original` exists only because this
+    /// set was later restored from a backup.
     pub(in crate::replica::primary) fn copy_is_newer(
         &self,
         original: &Object,
@@ -515,8 +518,9 @@ impl Replica {
         }
     }
 
-    /// Sleeps in proportion to `work`, to leave disk and network time to applications, and adds
-    /// both durations to `paced`. Fails if rebalancing is disabled or the replica stops.
+    /// Sleeps in proportion to `work`, the time just spent migrating, to leave disk and network
+    /// time to applications. Adds `work` and the sleep to `paced`, so that neither is throttled
+    /// again. Fails if rebalancing is disabled or the replica stops.
     fn throttle_migration(&self, work: Duration, paced: &Cell<Duration>) -> Result<(), SkipReason> {
         let wanted = *lock(&self.relocations.settings);
         let wanted = wanted.ok_or(SkipReason::Transient(FsError::Interrupted))?;
@@ -529,8 +533,9 @@ impl Replica {
     }
 }
 
-/// Translates the opens and locks in `holders` to the clients' sessions with the target set. Fails
-/// if `target_sessions` has no mapping for a session, or if there are too many locks.
+/// Rewrites a migrating file's opens and locks (`holders`) to use each client's session with the
+/// target replica set. Returns the sessions that have the file open, and the locks. Fails if
+/// `target_sessions` lacks a session, or if there are too many locks.
 fn translate_holders(
     holders: Holders,
     target_sessions: &TargetSessions,

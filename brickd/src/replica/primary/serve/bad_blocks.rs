@@ -14,8 +14,9 @@ use crate::steps::{BLOCK_BYTES, partial_blocks};
 const PIECE_BYTES: u64 = 1 << 20;
 
 impl Replica {
-    /// Returns a file range that this brick must read to apply `step` but cannot: a partially
-    /// overwritten block or the source of a range copy. Returns `None` if it finds none.
+    /// Looks for a bad block in the data that the brick must read to apply `step`: a partially
+    /// overwritten block, or the source of a range copy. Returns the file and the unreadable range,
+    /// or `None` if it finds none.
     pub(super) fn unreadable_input(&self, step: &Step) -> Option<(Gfid, Range<u64>)> {
         let store = &*self.store;
         let is_bad = |gfid, range: &Range<u64>| {

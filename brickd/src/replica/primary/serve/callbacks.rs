@@ -65,9 +65,12 @@ struct Callback {
 }
 
 impl CallbackChannels {
-    /// Serves a client's long poll. Records that it has handled the callbacks up to `acked`, and
-    /// its session with a migration's target set. Then blocks until there is a new callback, `timeout`
-    /// elapses or `keep_waiting` returns false, and returns the latest callback.
+    /// Serves the long poll through which a client receives callbacks. Blocks until there is a new
+    /// callback, `timeout` elapses or `keep_waiting` returns false, and returns the latest
+    /// callback.
+    ///
+    /// `acked` is the last callback that the client has handled. If that announced a file
+    /// migration, `target_session` is the client's session with the target replica set.
     fn long_poll(
         &self,
         session: SessionId,
@@ -192,8 +195,8 @@ fn live_channel(
 }
 
 impl Replica {
-    /// Returns the reply to a keepalive: at once for a plain one, and for a long poll when a
-    /// callback is pending or the poll times out.
+    /// Returns the reply to a keepalive. A plain keepalive is answered at once. One that long-polls
+    /// for callbacks blocks until there is a callback for the client or the poll times out.
     pub(super) fn serve_keepalive(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
         if alive.attend_ms == 0 {
             return data::Result::default();
@@ -229,8 +232,9 @@ impl Replica {
         self.callbacks.notify_migration(session, gfid, to)
     }
 
-    /// Calls back the client whose lock conflicts with the lock request `op`, so that it flushes
-    /// its pending closes. Returns whether the request is worth retrying.
+    /// Calls back the client whose lock conflicts with the lock request `op`, so that it sends its
+    /// pending closes, which may release the lock. Returns whether `op` is worth retrying: the
+    /// conflict is gone, or that client has replied.
     pub(super) fn call_back_lock_holder(
         &self,
         op: &Op,

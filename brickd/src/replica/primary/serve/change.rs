@@ -39,8 +39,8 @@ impl Replica {
     /// Executes mutating operation `index` of a request, or replays its result from the reply
     /// cache. `previous` is the object returned by the preceding operation.
     ///
-    /// Returns the result, and `true` if it reflects local state, which requires a valid lease,
-    /// rather than a change that every replica has.
+    /// Returns the result, and whether the primary must check its lease before replying. It must
+    /// unless all in-sync replicas have just acknowledged the change.
     pub(super) fn execute_mutation(
         self: &Arc<Self>,
         op: &Op,
@@ -76,9 +76,9 @@ impl Replica {
         done
     }
 
-    /// Rebuilds the result of an already executed operation from its reply cache entry, after
-    /// repeating any fsync or notification that a failover may have lost. The flag is always
-    /// `true`: the result requires a valid lease.
+    /// Rebuilds the result of an already executed operation from its reply cache entry. First
+    /// repeats any fsync or dentry invalidation that a failover may have lost. The returned flag is
+    /// always `true`: the primary must check its lease before replying.
     fn replay_result(
         self: &Arc<Self>,
         op: &Op,
@@ -279,9 +279,9 @@ impl Replica {
         }
     }
 
-    /// Builds the planner's view of the volume's other replica sets, or returns `None` if there is
-    /// no `layout` (a single set). `replies` holds the replies already received from them for this
-    /// operation.
+    /// Collects what the planner needs to know about the volume's other replica sets. Returns
+    /// `None` if there is only one set (`layout` is `None`). `replies` holds the replies already
+    /// received from other sets for the operation `origin`.
     pub(in crate::replica::primary) fn other_sets<'a>(
         &self,
         layout: Option<&'a Layout>,
@@ -307,7 +307,8 @@ impl Replica {
             // has no entry and is freed.
             (None, RemoteRequest::Create(_)) => Ok(Err(FsError::SetDown)),
             (None, _) => {
-                let reason = "the replica set that holds the object did not reply";
+                let reason = "another replica set that this operation needs did not reply or could not \
+                     make its change durable";
                 Err(NotServed::new(ReplyStatus::ReplyNotReady, reason))
             }
         }
@@ -327,9 +328,9 @@ impl Replica {
         }
     }
 
-    /// Sends the request `ask` to the object's home set and returns the result or errno of its
-    /// first operation. Returns `None` if the outcome is unknown: the set did not reply, or the
-    /// following fsync failed.
+    /// Sends `remote_request` to the replica set that must execute it, and returns the result or
+    /// errno of its first operation. Returns `None` if the outcome is unknown: the set did not
+    /// reply, or the fsync after that operation failed.
     pub(in crate::replica::primary) fn request_home_set(
         &self,
         ask: &RemoteRequest,
@@ -355,8 +356,8 @@ impl Replica {
         is_durable.then(|| Ok(first.clone()))
     }
 
-    /// Fsyncs the recently created pointers to file `gfid` in other replica sets, so that the
-    /// file's directory entries are as durable as its data.
+    /// Fsyncs the recently created directory entries of file `gfid` that other replica sets hold,
+    /// so that its names are as durable as its data.
     fn sync_pointers(&self, gfid: Gfid) -> Result<(), NotServed> {
         let young = self.lock_session_state().unsynced_pointers(gfid);
         if young.is_empty() {
@@ -376,7 +377,8 @@ impl Replica {
                 .request_set(set, ops, OTHER_SET_TIMEOUT)
                 .is_none()
             {
-                let reason = "the replica set that holds the file's directory entry did not reply";
+                let reason = "cannot fsync the file's directory entry: the replica set that holds it did \
+                     not reply";
                 return Err(NotServed::new(ReplyStatus::ReplyNotReady, reason));
             }
         }
@@ -384,8 +386,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Orders `step` and blocks until all in-sync replicas have applied it. Releases the conflict
-    /// keys in `guard` after the local apply.
+    /// Assigns `step` the next sequence number, replicates it, and blocks until all in-sync
+    /// replicas have applied it. Releases `guard`, which holds off conflicting operations, once the
+    /// step is applied locally.
     pub(super) fn order_step(
         self: &Arc<Self>,
         step: Step,
@@ -465,8 +468,8 @@ impl Replica {
     }
 }
 
-/// Returns the file that `op` creates on behalf of another replica set, if that set has already
-/// made its pointer durable.
+/// Returns the gfid of the file that `op` creates for another replica set, if that set's directory
+/// entry for the file is already durable.
 fn named_durably(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::MakeAway(make)) if make.named_durably => make.step.as_ref()?.gfid,

@@ -1,5 +1,5 @@
 //! Renames into a directory of another replica set: detects them, and completes interrupted ones.
-//! See `departure` in [`plan`].
+//! See `plan/rename_source.rs` for the protocol.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -66,9 +66,11 @@ impl Replica {
         home.is_none_or(|home| home == SetIndex(self.setting().set))
     }
 
-    /// Returns the reply cache entry of the operation `origin`, if it has been executed. A
-    /// cross-set rename creates that entry in the change that removes the old name, so a retry
-    /// finds either the name or the entry.
+    /// Returns the reply cache entry of the operation `origin`, or `None` if it has not been
+    /// executed or a later request has superseded it.
+    ///
+    /// A cross-set rename caches its reply atomically with the removal of the old name, so a retry
+    /// finds one or the other.
     pub(super) fn cached_outcome(&self, origin: Origin) -> Option<Recorded> {
         let Origin {
             session,
@@ -88,7 +90,8 @@ impl Replica {
     /// retry at different times.
     pub(super) fn back_off_for_rename(&self) -> NotServed {
         std::thread::sleep(BACKOFF_STEP * (self.setting().set % BACKOFF_LEVELS));
-        let reason = "a rename to another replica set is in progress";
+        let reason = "the operation must wait: a rename or file migration between replica sets is in \
+             progress";
         NotServed::new(ReplyStatus::ReplyNotReady, reason)
     }
 
@@ -99,8 +102,9 @@ impl Replica {
             .store(true, Ordering::Release);
     }
 
-    /// Completes all cross-set renames that have a rename intent in this set, if a pass has been
-    /// scheduled. The clients that started them may be gone.
+    /// Completes all unfinished renames from this replica set into another, since the clients that
+    /// started them may be gone. Does nothing unless `schedule_rename_completion` or a failover has
+    /// requested it.
     pub(in crate::replica::primary) fn complete_pending_renames(self: &Arc<Self>) {
         if !self
             .deferred_unlinks
@@ -112,7 +116,8 @@ impl Replica {
         let intents = match self.list_all_entries(Gfid::RENAME_INTENTS) {
             Ok(intents) => intents,
             Err(failure) => {
-                return debug!(%failure, "cannot list the pending renames to other replica sets");
+                return debug!(%failure, "cannot list the unfinished renames into other replica sets; they stay \
+                     unfinished for now");
             }
         };
         for intent in intents {
@@ -124,7 +129,7 @@ impl Replica {
                 let reason = not_served.reason;
                 debug!(
                     reason,
-                    "completion of a rename to another replica set postponed"
+                    "cannot complete an unfinished rename into another replica set; will retry"
                 );
                 self.schedule_rename_completion();
             }
@@ -132,8 +137,8 @@ impl Replica {
     }
 }
 
-/// Returns whether `op` is one for which EAGAIN means that it is blocked by a pending cross-set
-/// rename: an incoming rename or an rmdir.
+/// Returns whether `op` is the destination half of a cross-set rename, or an rmdir. These fail with
+/// EAGAIN when an unfinished cross-set rename blocks them.
 pub(super) fn can_block_on_rename(op: &Op) -> bool {
     matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_)))
 }

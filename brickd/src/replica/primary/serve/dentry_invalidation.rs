@@ -44,9 +44,9 @@ impl Replica {
             .may_be_stale(op, req.session, now_ms())
     }
 
-    /// Notifies the home sets of the remote files that `planned` has unlinked or renamed, so that
-    /// other mounts cannot open them through stale dentries. Adds the files' new attributes (link
-    /// counts) to the reply. If a set cannot be notified, sleeps for the dentry TTL instead.
+    /// Notifies other replica sets that `planned` has unlinked or renamed files that they store, so
+    /// that they reject opens through other mounts' stale dentries. Adds the files' new link counts
+    /// to the reply. If a set cannot be notified, sleeps until cached dentries have expired.
     pub(super) fn send_dentry_invalidations(&self, planned: &mut Planned, request: &Request) {
         let removed_at = Instant::now();
         let by = SessionId(request.session);
@@ -107,10 +107,10 @@ impl Replica {
         }
     }
 
-    /// Notifies the home set of `target` that session `by` has removed or renamed a directory entry
-    /// of the file, following the file if it migrates. `name` is the file's internal name in that
-    /// set, or empty for a rename. Returns the set's reply, or `None` if it may not have been
-    /// notified.
+    /// Notifies the replica set that stores the file `target` that session `by` has removed or
+    /// renamed one of its directory entries. Retries at the new location if the file has migrated.
+    /// `name` is the file's internal name in that set, or empty for a rename. Returns the set's
+    /// reply, or `None` if it may not have been notified.
     fn send_dentry_invalidation(
         &self,
         target: &RemoteObject,
@@ -146,7 +146,8 @@ impl Replica {
         None
     }
 
-    /// Returns a deleted pointer to `object` whose deferred unlink is still pending, if any.
+    /// Returns the location of `object` in another replica set, if its directory entry here has
+    /// been deleted and the unlink in that set is still pending.
     fn pending_unlink_of(&self, object: Gfid) -> Option<Pointer> {
         let deleted = self.lock_session_state().deferred_unlinks();
         let deleted = deleted
@@ -196,8 +197,9 @@ impl Replica {
         self.order_step(step(&lost), Origin::default(), Some(guard))
     }
 
-    /// Records a replicated dentry invalidation on this replica: the pending unlink, if any, and
-    /// the session that caused it.
+    /// Records on this replica that a local file's directory entry in another replica set was
+    /// removed or renamed. Notes the link that will be unlinked, if any, and the session that made
+    /// the change, so that other sessions' opens through stale dentries fail.
     pub(in crate::replica) fn record_dentry_invalidation(&self, lost: &LostName) {
         let gfid = lost.gfid.unwrap_or_default();
         if !lost.away.is_empty() {

@@ -29,8 +29,9 @@ use crate::replica::core::WaitFor;
 use crate::replica::primary::order::Origin;
 
 impl Replica {
-    /// Makes the requests stale that the client has abandoned before `request`. One that is already
-    /// running stops when it next acquires its conflict keys, so it cannot overtake `request`.
+    /// Cancels the earlier requests that `request` lists as abandoned by the client, so that they
+    /// cannot take effect after it. One that is already running stops at its next cancellation
+    /// check.
     pub(super) fn cancel_abandoned(&self, request: &Request, session: SessionId) {
         for it in request.abandoned.iter().take(SLOTS_PER_SESSION as usize) {
             let mut table = self.lock_session_state();
@@ -38,7 +39,8 @@ impl Replica {
         }
     }
 
-    /// Fails if the client has abandoned the request of `origin` and sent a later change.
+    /// Fails if the request that contains the operation `origin` is obsolete, because its client
+    /// has abandoned it or has reused its session slot for a later request.
     pub(super) fn check_not_cancelled(&self, origin: Origin) -> Result<(), NotServed> {
         let (session, table) = (SessionId(origin.session), self.lock_session_state());
         match table.cached_result(session, origin.slot, origin.seq, origin.index) {
@@ -47,9 +49,9 @@ impl Replica {
         }
     }
 
-    /// Starts `request` in its session slot, and rejects an outdated sequence number. If an earlier
-    /// transmission of the request failed, returns the index of the failed operation and its errno,
-    /// to be replayed.
+    /// Registers `request` in its slot of the session's reply cache (as in NFSv4.1), and rejects an
+    /// outdated sequence number. If an earlier transmission of the request failed, returns the
+    /// index of the failed operation and its errno, to be returned again.
     pub(super) fn begin_slot(
         &self,
         request: &Request,
@@ -130,6 +132,6 @@ pub(super) fn requires_durability(op: &Op) -> bool {
 pub(super) fn stale_sequence_error() -> NotServed {
     NotServed::new(
         ReplyStatus::ReplyMalformed,
-        "the request's sequence number is outdated",
+        "the request is obsolete: the client has abandoned it or has sent a later one in its place",
     )
 }

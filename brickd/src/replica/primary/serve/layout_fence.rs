@@ -21,8 +21,11 @@ use crate::replica::{Replica, lock};
 pub struct NewestCreate(Mutex<Option<u64>>);
 
 impl Replica {
-    /// Returns the layout with which to plan `op`, or `None` in a volume of one replica set. For a
-    /// create, waits briefly while the layout is fenced, and records the new gfid's timestamp.
+    /// Returns the layout with which to plan `op`, or `None` in a volume of one replica set.
+    ///
+    /// A create waits briefly while a layout change has paused creates, and fails if the pause
+    /// lasts. The timestamp in its gfid is recorded, because the next layout must take effect after
+    /// that time.
     pub(super) fn layout_for(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
         let Some(gfid) = created_by(op).filter(|gfid| gfid.is_placed()) else {
             return Ok(self.layout());
@@ -45,14 +48,15 @@ impl Replica {
             self.wait_for_layout(version + 1).map_err(|_| {
                 NotServed::new(
                     ReplyStatus::ReplyNotReady,
-                    "creates are paused while bricks are added to the volume",
+                    "creates are paused while the volume's layout is being changed",
                 )
             })?;
         }
     }
 
-    /// Waits until this replica knows the fenced layout `layout_version`, then returns the latest
-    /// gfid timestamp (µs) of the creates it has started, if any.
+    /// Returns the latest timestamp (µs) in the gfid of any create that this replica has started; a
+    /// new layout must take effect after it. First waits for `layout_version`, the version that
+    /// pauses creates, so that no later create can follow.
     ///
     /// # Errors
     /// Fails if that layout version does not arrive in time.
@@ -63,8 +67,8 @@ impl Replica {
     }
 }
 
-/// Returns the gfid of the new object if `op` is a client's create. A create on behalf of another
-/// set is ignored, because that set has accounted for it.
+/// Returns the gfid of the new object if `op` is a client's create. Returns `None` for a create on
+/// behalf of another replica set, which has already recorded the gfid's timestamp.
 fn created_by(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::Create(create)) => create.gfid,

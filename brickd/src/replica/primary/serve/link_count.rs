@@ -12,11 +12,12 @@ use crate::replica::{Replica, now_ms};
 const NOT_COUNTED: u32 = 1;
 
 impl Replica {
-    /// Corrects `nlink` in `results`: subtracts links with a pending deferred unlink, and reports 1
-    /// for a directory whose subdirectories cannot be counted locally.
+    /// Corrects `nlink` in `results`. Subtracts links whose directory entry another replica set has
+    /// already deleted. Reports 1 (unknown) for the root and for directories that may have
+    /// subdirectories in other sets.
     ///
-    /// `unlink_count` is the count of completed deferred unlinks from before the results were read,
-    /// and detects races with them.
+    /// `unlink_count` is the counter of completed cross-set unlinks, read before `results`; it
+    /// reveals unlinks that completed meanwhile.
     pub(super) fn fix_link_counts(
         &self,
         layout: &Layout,
@@ -40,8 +41,8 @@ impl Replica {
         }
     }
 
-    /// Returns the link count of object `gfid` minus its pending deferred unlinks, or `None` if the
-    /// object no longer exists.
+    /// Returns the link count of object `gfid`, without the links whose directory entry another
+    /// replica set has already deleted. Returns `None` if the object cannot be read.
     fn effective_link_count(&self, gfid: Gfid) -> Option<u32> {
         // An unlink updates the disk before the session state. It holds the object's key
         // throughout.
@@ -56,8 +57,8 @@ impl Replica {
     }
 
     /// Returns whether `object` is a local directory whose on-disk link count may be wrong for
-    /// clients. That count omits subdirectories that are pointers and, for the root, includes the
-    /// brick's internal directories.
+    /// clients. That count omits subdirectories stored in other replica sets and, for the root,
+    /// includes the brick's internal directories.
     fn has_unreliable_link_count(&self, layout: &Layout, object: &Object) -> bool {
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
         let is_there = object.nlink > 0 && !object.elsewhere;

@@ -17,11 +17,12 @@ use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{self, Plan, Planned};
 
 impl Replica {
-    /// Sets the `home` field of every object in `results` that is stored in this replica set. If
-    /// the last operation failed because its object has migrated, adds the new home to that result.
+    /// Tells the client where objects are stored, since after migrations the layout may be wrong.
+    /// Sets `home` to this replica set for every local object in `results`. If the last operation
+    /// failed because its object has migrated, adds the new location to that result.
     ///
-    /// Other sets fill in `home` for their own objects, unless they do not yet know that files may
-    /// migrate. In that case the layout is still correct.
+    /// Objects of other sets keep the `home` that their set reported. It is unset only if the
+    /// layout is still right for them.
     pub(super) fn attach_home_sets(
         &self,
         layout: &Layout,
@@ -42,10 +43,12 @@ impl Replica {
         }
     }
 
-    /// Creates the pointer or forwarding record that will lead to a file after its migration.
+    /// Durably records the future location of a file that is about to migrate to another replica
+    /// set. The record takes effect when the local file is unlinked.
     ///
     /// # Errors
-    /// [`FsError::Again`] if the file cannot migrate now, or if this replica cannot order changes.
+    /// [`FsError::Again`] if the file cannot migrate now, or if this replica cannot replicate
+    /// changes.
     pub(in crate::replica::primary) fn prepare_migration(
         self: &Arc<Self>,
         relocate: Relocate,
@@ -71,9 +74,8 @@ impl Replica {
     /// Performs the cutover of a migration: runs `finish_copy` to complete the target set's copy,
     /// then redirects the file's directory entry to that copy.
     ///
-    /// Holds the conflict keys throughout, so no client can change, open, lock or rename the file.
-    /// Calling the target set under these keys cannot deadlock, because no client knows of the copy
-    /// yet.
+    /// Blocks all changes, opens, locks and renames of the file throughout. Calling the target set
+    /// meanwhile cannot deadlock, because no client knows of the copy yet.
     ///
     /// # Errors
     /// The errors of `finish_copy`, or [`FsError::Again`] if the file cannot migrate now.
@@ -107,8 +109,8 @@ impl Replica {
         }
     }
 
-    /// Orders the `planned` steps that durably redirect a migrated file's directory entry to the
-    /// target set. Clients may modify the target copy only after that.
+    /// Replicates the `planned` steps that durably redirect a migrated file's directory entry to
+    /// the target replica set. Clients may modify the target's copy only after that.
     fn commit_migration(self: &Arc<Self>, planned: &Planned) -> Result<(), NotServed> {
         let fsync = planned.dir_to_sync.map(|parent| {
             Step::Fsync(FsyncStep {
@@ -128,8 +130,8 @@ impl Replica {
     }
 }
 
-/// Returns whether `object` in a reply is stored in `set` and its `home` field is still unset.
-/// `is_stored` tests whether a gfid exists on the local brick.
+/// Returns whether `object` in a reply is stored in replica set `set` but does not yet say so in
+/// its `home` field. `is_stored` tests whether a gfid exists on the local brick.
 fn needs_home_field(
     set: SetIndex,
     layout: &Layout,

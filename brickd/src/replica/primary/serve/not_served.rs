@@ -54,7 +54,8 @@ impl From<NotServing> for NotServed {
             NotServing::NotPrimary(_) => NotServed::new(ReplyStatus::ReplyNotPrimary, ""),
             NotServing::Wait => NotServed::new(
                 ReplyStatus::ReplyNotReady,
-                "the replica set is changing state",
+                "the replica set is temporarily not ready: it is recovering, adding a replica, \
+                 renewing its lease or overloaded",
             ),
             NotServing::Awaits(awaited) => NotServed::new(
                 ReplyStatus::ReplyNotReady,

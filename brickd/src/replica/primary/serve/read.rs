@@ -45,8 +45,8 @@ impl Replica {
         Ok(result)
     }
 
-    /// Serves a read that hit a local bad block from the other in-sync replicas, and repairs the
-    /// block. The result is EIO if they cannot read it either.
+    /// Serves a read that hit a bad block on the local disk: fetches the data from another in-sync
+    /// replica and repairs the block. The result is EIO if no replica can read it.
     fn read_bad_range(
         self: &Arc<Self>,
         gfid: Gfid,

@@ -57,7 +57,7 @@ pub use self::root_names::DIRECTORY as ROOT_NAMES;
 /// Delay before retrying a brick that failed to start.
 const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Polling interval while waiting for a brick's previous incarnation to finish shutting down.
+/// Polling interval while waiting for a stopped brick to finish closing.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs all bricks on this host.
@@ -107,8 +107,8 @@ pub struct BrickHost {
 enum ReconcileOutcome {
     /// All bricks match the registry, except those that failed to start.
     Complete,
-    /// A brick is waiting for its previous incarnation to shut down, or all bricks are waiting for
-    /// other peers to report the pool generation.
+    /// A brick cannot start until its previous instance has closed, or no brick can start until
+    /// other peers confirm that the pool was not recovered without this host.
     Pending,
 }
 
@@ -169,7 +169,7 @@ impl BrickHost {
         for (name, task) in tasks {
             let (host, thread) = (Arc::clone(&host), std::thread::Builder::new());
             if let Err(error) = thread.name(name.to_owned()).spawn(move || task(&host)) {
-                error!(name, %error, "cannot spawn a background thread");
+                error!(name, %error, "cannot spawn a background thread of the brick host");
             }
         }
         host
@@ -199,8 +199,8 @@ impl BrickHost {
             .get_or_init(|| unreachable!("links are set in start"))
     }
 
-    /// Returns the running local replica that `hello` addresses, or a refusal message if that brick
-    /// is not running here or belongs to another volume.
+    /// Returns the running local replica that the connection handshake `hello` addresses, or an
+    /// error message if that brick is not running here or belongs to another volume.
     pub fn replica(&self, hello: &Hello) -> Result<Arc<Replica>, String> {
         let brick = BrickId(hello.to_brick);
         let replica = self
@@ -209,14 +209,14 @@ impl BrickHost {
             .cloned()
             .ok_or_else(|| format!("brick {brick} is not running on this host"))?;
         if replica.setting().volume.0 != hello.volume[..] {
-            return Err(format!("brick {brick} belongs to another volume"));
+            return Err(format!("brick {brick} does not belong to the requested volume"));
         }
         Ok(replica)
     }
 
-    /// Returns the peer to relay a client's connection to, when `hello` addresses a brick on
-    /// another host and a brick of the same replica set runs here. Returns `None` otherwise, or if
-    /// the connection is already relayed.
+    /// Returns the peer to which this host should proxy a client connection, if the handshake
+    /// `hello` addresses a brick on another host and a brick of the same replica set runs here.
+    /// Returns `None` otherwise, or if the connection has already been relayed once.
     pub fn relay_target(&self, hello: &Hello) -> Option<ConnectTarget> {
         if hello.role() != Role::Client || hello.relayed {
             return None;
@@ -281,7 +281,8 @@ impl BrickHost {
     /// Completes shutdown: notifies the other peers so that their replicas take over immediately,
     /// then stops the `halted` replicas and waits for their bricks to close.
     ///
-    /// The local registry must already be stopped, because the peers treat its vote as gone.
+    /// The local Raft node must already be stopped, because the notified peers assume that it no
+    /// longer votes.
     pub fn finish_shutdown(&self, halted: Vec<Arc<Replica>>) {
         self.links().broadcast_goodbye(Goodbye {
             brick: 0,
@@ -314,7 +315,7 @@ impl BrickHost {
         }
     }
 
-    /// Starts, stops and reconfigures the local bricks to match the registry `view`.
+    /// Starts, stops and reconfigures the local bricks to match `view`, a snapshot of the registry.
     fn reconcile_bricks(self: &Arc<Self>, view: &View) -> ReconcileOutcome {
         self.links()
             .set_peers(self.me(), view.peers.values().cloned());
@@ -369,8 +370,8 @@ impl BrickHost {
         outcome
     }
 
-    /// Returns the bricks that should be running on this host according to `view`, each with its
-    /// volume.
+    /// Returns the bricks that should be running on this host according to the registry `view`,
+    /// each with its volume.
     fn desired_bricks<'a>(&self, view: &'a View) -> Vec<(&'a Volume, &'a reg::Brick)> {
         let started = view
             .volumes

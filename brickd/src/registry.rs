@@ -170,8 +170,8 @@ impl Registry {
         self.inner.data_dir()
     }
 
-    /// Returns this peer's applied registry view. Needs no quorum, so it may lag behind the
-    /// leader's.
+    /// Returns this peer's local copy of the registry (peers, volumes, epochs). Needs no quorum, so
+    /// it may be stale.
     pub fn view(&self) -> Arc<View> {
         self.inner.instance().applied.view()
     }
@@ -181,8 +181,9 @@ impl Registry {
         self.inner.instance().applied.subscribe()
     }
 
-    /// Returns whether `registry recover` on another peer has superseded this peer's pool
-    /// generation. View subscribers are woken when the status changes.
+    /// Returns whether this peer's registry is obsolete because `registry recover` on another peer
+    /// has restarted the pool without it. Subscribers to registry updates are woken when the status
+    /// changes.
     pub fn generation_status(&self) -> GenerationStatus {
         let node = self.inner.node();
         node.map_or(GenerationStatus::Current, |node| {
@@ -190,8 +191,8 @@ impl Registry {
         })
     }
 
-    /// Returns the ids of peers that run a different generation of this pool after a `registry
-    /// recover`, and so must be probed again.
+    /// Returns the ids of peers that a `registry recover` has left in a separate Raft cluster
+    /// (another generation of this pool). They must be probed again to rejoin.
     pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         let node = self.inner.node();
         node.map_or_else(BTreeSet::new, |node| {
@@ -209,8 +210,8 @@ impl Registry {
         PeerId(self.inner.identity().peer)
     }
 
-    /// Returns this peer's record from the view, or one built from the local settings if it has
-    /// none.
+    /// Returns this peer's record in the registry, or a record built from the local settings if it
+    /// is not registered.
     pub fn local(&self) -> Peer {
         self.inner.local()
     }
@@ -221,13 +222,14 @@ impl Registry {
     }
 
     /// Submits `command` to the Raft leader and returns its outcome. Creates a single-peer pool
-    /// first if this peer is in none. On return the local view includes the change, unless it
-    /// failed to catch up in time. A retried proposal is never applied twice.
+    /// first if this peer is in none. Waits, with a timeout, until the local copy of the registry
+    /// includes the change. Internal retries never apply the command twice.
     ///
     /// # Errors
-    /// Within about 2 s: [`RegistryError::NoQuorum`] or [`RegistryError::NoLeader`] if nothing was
-    /// changed, [`RegistryError::Unknown`] if the result is unknown. A command that the state
-    /// machine rejects is not an error: the reason is in the outcome.
+    /// After about 2 s (10 s for slow disks or a detach): [`RegistryError::NoQuorum`] or
+    /// [`RegistryError::NoLeader`] if nothing was changed, [`RegistryError::Unknown`] if the result
+    /// is unknown. A command that the state machine rejects is not an error: the reason is in the
+    /// outcome.
     pub async fn propose(&self, command: Command) -> Result<Outcome, RegistryError> {
         self.run(|inner| async move { inner.propose(command, always()).await })
             .await
@@ -263,7 +265,8 @@ impl Registry {
         self.run_blocking(|inner| async move { inner.barrier().await })
     }
 
-    /// Stops the Raft node and closes the database. The view stays readable.
+    /// Stops the Raft node and closes the database. The in-memory copy of the registry stays
+    /// readable.
     pub async fn shutdown(&self) {
         let stopped = self.run(|inner| async move {
             inner.stop().await;
@@ -300,7 +303,7 @@ impl Registry {
 
     fn handle(&self) -> Result<Handle, RegistryError> {
         let runtime = self.threads.0.as_ref().map(Runtime::handle).cloned();
-        runtime.ok_or_else(|| RegistryError::stopped("its runtime has shut down"))
+        runtime.ok_or_else(|| RegistryError::stopped("the registry's tokio runtime has shut down"))
     }
 }
 
@@ -358,7 +361,8 @@ impl Inner {
                 // The identity was lost, so this is a new peer and must not reuse the old peer's
                 // log.
                 tracing::info!(
-                    "peer identity changed: discarding the Raft log of former peer {:016x}",
+                    "this host has a new peer identity: discarding the registry's Raft log, \
+                     which belongs to its former identity {:016x}",
                     pool.peer
                 );
                 inner.reset_instance(None, State::default()).await?;
@@ -496,7 +500,7 @@ impl Inner {
             .await
             .is_err()
         {
-            tracing::info!("registry database was closed by its thread exiting during shutdown");
+            tracing::info!("registry shutdown: the task that closes the database panicked or was cancelled");
         }
     }
 }

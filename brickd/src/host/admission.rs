@@ -36,7 +36,8 @@ pub struct CallerIdentity {
 }
 
 impl CallerIdentity {
-    /// Returns the peer and brick IDs that the sender of `hello` claims.
+    /// Returns the peer and brick IDs that the sender states in its handshake `hello`. They are not
+    /// verified.
     pub fn of(hello: &Hello) -> Self {
         CallerIdentity {
             peer: PeerId(hello.from_peer),
@@ -98,14 +99,14 @@ pub fn may(
     match role {
         Role::Unspecified => stranger("the connection handshake specifies no role"),
         Role::Client => check_mount_access(volume, from, view),
-        _ if !is_member => stranger("the connecting peer is not a member of this pool"),
+        _ if !is_member => stranger("the connecting peer is not in this host's list of pool members"),
         Role::Link | Role::Watch => Ok(()),
         Role::Stream | Role::Tail | Role::Peer => {
             let mut bricks = view.volumes.values().flat_map(|volume| &volume.bricks);
             match bricks.any(|brick| brick.id == who.brick.0 && brick.peer == who.peer.0) {
                 true => Ok(()),
                 false => stranger(&format!(
-                    "brick {} does not belong to the connecting peer",
+                    "brick {} is not registered as a brick of the connecting peer",
                     who.brick
                 )),
             }
@@ -147,9 +148,9 @@ fn check_admin_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied
     )))
 }
 
-/// Checks whether a host may use claims (named locks and groups in the registry). Administrators
-/// may, and so may any host allowed to mount a volume, because services run where volumes are
-/// mounted.
+/// Checks whether a host may use the registry's named locks and groups ("claims"). Access is
+/// granted to any host that may administer the pool or mount a volume, because services run where
+/// volumes are mounted.
 fn check_claim_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied> {
     let mut volumes = view.volumes.values();
     if volumes.any(|it| check_mount_access(&it.id, from, view).is_ok()) {
@@ -159,8 +160,8 @@ fn check_claim_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied
 }
 
 impl BrickHost {
-    /// Checks whether the sender of `hello` may open a data connection with the requested role.
-    /// Denials are logged with rate limiting.
+    /// Checks whether the sender of the handshake `hello` may open a data connection in the role it
+    /// requests (client, peer link, replication). Denials are logged with rate limiting.
     ///
     /// # Errors
     /// Returns the reason for the denial.

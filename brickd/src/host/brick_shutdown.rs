@@ -21,8 +21,8 @@ impl BrickHost {
         while self.any_brick_still_open() {
             if Instant::now() > deadline {
                 warn!(
-                    "a brick is still in use at shutdown: its next start will be treated as \
-                     crash recovery"
+                    "a brick is still in use at shutdown and cannot be closed cleanly: its next \
+                     start will be treated as crash recovery"
                 );
                 return;
             }

@@ -21,8 +21,8 @@ use super::{BrickHost, lock};
 pub(super) struct Routers(Mutex<HashMap<VolumeId, Arc<Router>>>);
 
 impl Routers {
-    /// Closes, in the background, the sessions of all volumes that are not in `view`. An empty view
-    /// closes all sessions.
+    /// Closes, in the background, this host's client sessions to volumes that are no longer in the
+    /// registry `view`. An empty view closes all sessions.
     pub fn close_stale(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let mut routers = lock(&self.0);
@@ -38,9 +38,8 @@ impl Routers {
 }
 
 impl BrickHost {
-    /// Sends idempotent operations to another replica set of a volume and returns their results, or
-    /// `None` if the set does not reply within the timeout. Implements
-    /// [`crate::replica::Ports::ask`].
+    /// Sends idempotent operations to replica set `set` of a volume and returns their results.
+    /// Returns `None` if no session can be opened, or if the call fails or times out.
     pub(super) fn call_replica_set(
         &self,
         (volume, name): (VolumeId, &str),
@@ -53,7 +52,7 @@ impl BrickHost {
             Err(problem) => {
                 warn!(
                     volume = name,
-                    problem, "cannot open sessions to the volume's other replica sets"
+                    problem, "cross-set request failed: cannot open a client connection to the volume"
                 );
                 return None;
             }

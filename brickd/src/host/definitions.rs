@@ -28,8 +28,8 @@ pub(super) enum DefinitionStatus {
 }
 
 impl BrickHost {
-    /// Keeps the volume definition stored in each running brick up to date, until shutdown. Runs on
-    /// its own thread so that a slow disk cannot delay a failover.
+    /// Keeps each running brick's on-disk copy of the volume definition in line with the registry,
+    /// until shutdown. Runs on its own thread so that a slow disk cannot delay a failover.
     pub(super) fn run_definition_writer(&self) {
         // Registry generation and index at which each brick was last found up to date.
         let mut checked: HashMap<BrickId, (u64, u64)> = HashMap::new();
@@ -46,7 +46,8 @@ impl BrickHost {
                     match self.store_definition(&volume.name, brick) {
                         Ok(()) => drop(checked.insert(id, stamp)),
                         Err(error) => {
-                            debug!(brick.path, %error, "cannot store the volume definition in the brick")
+                            debug!(brick.path, %error, "cannot update the brick's on-disk copy of the volume \
+                                 definition; will retry")
                         }
                     }
                 }
@@ -54,9 +55,9 @@ impl BrickHost {
         }
     }
 
-    /// Stores the volume definition in `brick` if `replica` is about to switch to a new layout.
-    /// Must be called before the switch: a new replica set receives objects immediately, and after
-    /// a registry restore only the old bricks record that the set exists.
+    /// Writes the volume definition to `brick` if `replica` is about to switch to a new layout.
+    /// Call this before the switch: an added replica set receives objects immediately, and if the
+    /// registry is later restored from an older backup, this copy is the only record of that set.
     pub(super) fn store_before_layout(
         &self,
         volume: &Volume,
@@ -92,9 +93,9 @@ impl BrickHost {
         open.store_definition(&serde_json::to_vec(&current)?)
     }
 
-    /// Updates the registry from the volume definition stored in `brick`, if the volume was
-    /// restored from a backup and the brick's definition is newer. Must be called before the brick
-    /// starts, because an outdated definition would hide files.
+    /// Updates the registry from the volume definition stored in `brick`, if the registry was
+    /// restored from a backup and the brick's definition is newer. Call this before the brick
+    /// starts: an outdated definition may lack replica sets and so hide their files.
     pub(super) fn reconcile_definition(
         &self,
         volume: &Volume,
@@ -104,8 +105,9 @@ impl BrickHost {
             Some(Ok(stored)) if definition::is_later(&stored, volume) => stored,
             Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(format!(
-                    "cannot read the brick's .mortar/definition.json ({error}): remove that file \
-                     if 'mortar volume info {}' lists all bricks",
+                    "the registry was restored from a backup, and the brick's \
+                     .mortar/definition.json cannot be read for comparison ({error}): remove that \
+                     file if 'mortar volume info {}' lists all bricks",
                     volume.name
                 ));
             }
@@ -118,13 +120,14 @@ impl BrickHost {
         let refusal = outcome.map_or_else(|error| error.to_string(), |outcome| outcome.refusal);
         if !refusal.is_empty() {
             return Err(format!(
-                "the registry is older than this brick and cannot be updated from the brick's \
-                 volume definition: {refusal}"
+                "the registry was restored from a backup that is older than this brick, and \
+                 updating it from the brick's volume definition failed: {refusal}"
             ));
         }
         info!(
             volume = volume.name,
-            brick.path, "updated the restored volume from the newer definition stored in the brick"
+            brick.path, "registry restore: updated the volume from the brick's volume definition, which \
+                 is newer than the backup"
         );
         Ok(DefinitionStatus::Replaced)
     }

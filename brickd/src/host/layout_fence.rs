@@ -27,8 +27,9 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
-    /// Returns the newest gfid timestamp (µs) among the objects that a brick stores or is still
-    /// creating under a layout older than the requested one, or `None` if there are none.
+    /// Returns the newest creation time (µs, embedded in the gfid) among the objects of the brick
+    /// in `request`, or `None` if it has none. Includes in-flight creates that began before
+    /// `request.layout_version`. A new layout must take effect after this time.
     pub(super) fn newest_gfid_us(
         &self,
         request: &PrepareBrickRequest,
@@ -45,7 +46,8 @@ impl BrickHost {
             )
         });
         if !waited {
-            return Err("the registry view on the brick's host is out of date".to_owned());
+            return Err("the brick's host has not received the volume's latest layout version from the \
+                 registry in time".to_owned());
         }
         let running = self.lock_running().get(&BrickId(request.brick)).cloned();
         let mut in_flight_us = None;

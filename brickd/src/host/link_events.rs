@@ -67,8 +67,8 @@ impl Events for LinkEvents {
 }
 
 impl BrickHost {
-    /// Delivers a peer link message (heartbeat, state query, state report or goodbye) to the local
-    /// replicas that it addresses.
+    /// Delivers a control message between replicas (heartbeat, state query, state report or
+    /// shutdown notice) to the local replicas that it concerns.
     pub(super) fn deliver_link_message(&self, message_body: What) {
         let to = match &message_body {
             What::Beacon(beacon) => beacon.to_brick,
@@ -122,8 +122,8 @@ impl BrickHost {
         }
     }
 
-    /// Notifies each local replica that shares a replica set with a brick on `peer` that the brickd
-    /// `process` there has exited. `gone` says whether it died or shut down.
+    /// Reports the exit of the brickd `process` on `peer` to each local replica that shares a
+    /// replica set with a brick there. `gone` distinguishes a crash from a clean shutdown.
     fn notify_peer_process_exit(&self, peer: PeerId, process: Incarnation, gone: DeathCause) {
         self.for_each_partner_of_peer(peer, |replica, brick| {
             replica.on_process_gone(brick, process, gone);

@@ -35,7 +35,8 @@ struct Resolved {
 }
 
 impl PeerAddresses {
-    /// Records `address` as the source address of a link from `peer`.
+    /// Records that `peer` has connected from `address`, so that access control recognizes the
+    /// address as a pool member's.
     pub fn record_link_source(&self, peer: PeerId, address: IpAddr) {
         let mut observed = lock(&self.observed);
         if observed.len() >= OBSERVED_MAX {
@@ -44,8 +45,8 @@ impl PeerAddresses {
         observed.insert(address.to_canonical(), peer);
     }
 
-    /// Returns whether `address` belongs to a peer in `view`, either as the source of its links or
-    /// by DNS. May block on names that are not cached.
+    /// Returns whether `address` belongs to a peer in the registry `view`: the peer has connected
+    /// from it, or one of the peer's names resolves to it. May block on DNS.
     pub fn is_peer_address(&self, address: IpAddr, view: &View) -> bool {
         let address = address.to_canonical();
         let observed = lock(&self.observed).get(&address).copied();

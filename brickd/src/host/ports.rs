@@ -110,7 +110,8 @@ impl Ports for SetPorts {
             Ok(outcome) => {
                 info!(
                     volume = self.volume,
-                    outcome.refusal, "the registry rejected an epoch proposal"
+                    outcome.refusal, "the registry rejected this replica's proposal of a new epoch for its \
+                         replica set"
                 );
                 match self.read_registry() {
                     Some(view) => ProposalOutcome::Refused(view.epoch),
@@ -118,7 +119,7 @@ impl Ports for SetPorts {
                 }
             }
             Err(error) => {
-                debug!(volume = self.volume, %error, "cannot submit an epoch proposal to the registry");
+                debug!(volume = self.volume, %error, "the proposal of a new replica set epoch was not confirmed by the registry");
                 ProposalOutcome::NoQuorum
             }
         }
@@ -132,7 +133,8 @@ impl Ports for SetPorts {
                 ..view
             }),
             Err(error) => {
-                debug!(volume = self.volume, %error, "linearizable read of the registry failed");
+                debug!(volume = self.volume, %error, "cannot get the replica set's current epoch: linearizable read of the \
+                     registry failed");
                 None
             }
         }

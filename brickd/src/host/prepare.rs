@@ -15,8 +15,9 @@ use crate::options::Options;
 const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
 
 impl BrickHost {
-    /// Executes the brick provisioning step in `request` on a local directory: validate it,
-    /// initialize it as a brick, undo that, or report its newest gfid timestamp.
+    /// Executes the provisioning step in `request` on a local directory: checks that it can become
+    /// a brick, initializes it as one, reverts the initialization, or reports the creation time of
+    /// its newest object.
     pub(super) fn prepare_brick_directory(
         &self,
         request: &PrepareBrickRequest,
@@ -24,7 +25,7 @@ impl BrickHost {
         let path = Path::new(&request.path);
         let Some(volume) = VolumeId::from_slice(&request.volume_id) else {
             return PrepareBrickReply {
-                refusal: "the request has no valid volume ID".to_owned(),
+                refusal: "the brick provisioning request has no valid volume ID".to_owned(),
                 ..PrepareBrickReply::default()
             };
         };

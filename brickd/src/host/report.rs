@@ -72,7 +72,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
             drop(problems);
             if host.is_brick_still_open(BrickId(brick.id)) {
                 state.set_reason(CopyReason::ReasonStopping);
-                state.detail = "writes back what it has before it ends".to_owned();
+                state.detail = "stopping: flushing pending writes to disk".to_owned();
             }
         }
     }
@@ -108,8 +108,8 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
         Role::Primary => (CopyRole::CopyPrimary, primary_status_note(replica)),
         Role::Split => {
             state.set_reason(CopyReason::ReasonSplit);
-            let words = "split-brain: both replicas continued standalone; this replica is fenced and its \
-                 data is preserved";
+            let words = "split-brain: both replicas kept serving while partitioned; this replica is \
+                 fenced and its data is preserved";
             (CopyRole::CopyOut, words.to_owned())
         }
         Role::Stopped(words) => {
@@ -152,8 +152,8 @@ fn primary_status_note(replica: &Replica) -> String {
         .blocked_change_error()
         .map_or_else(String::new, |why| {
             format!(
-                "changes are blocked until the disk has free space, because no other replica is in \
-             sync: {why}"
+                "writes are blocked until this brick's disk has free space, because no other \
+                 in-sync replica can take over: {why}"
             )
         })
 }
@@ -170,8 +170,8 @@ fn heal_status_note(replica: &Replica) -> String {
     }
     if let Some(what) = replica.missing_heal_resource() {
         return format!(
-            "heal is waiting for {what}: the disk is full up to its reserve (storage.reserve); \
-             remove files from the volume or enlarge the disk"
+            "heal is waiting for {what}: this brick's disk is full, apart from the reserve \
+             (storage.reserve); remove files from the volume or enlarge the disk"
         );
     }
     match replica.recent_no_space_error() {
@@ -261,8 +261,8 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     }
 }
 
-/// Returns the local registry view after waiting briefly for it to reach log `index`; on timeout
-/// the view may be older. An older view can lack a brick that was just replaced.
+/// Waits up to one second for the local copy of the registry to reach version `index`, then returns
+/// that copy. After a timeout it may be stale and lack a brick that was just replaced.
 fn wait_for_view(host: &BrickHost, index: u64) -> Arc<View> {
     let mut views = host.registry.subscribe();
     host.control.block_on(async {
@@ -284,10 +284,12 @@ fn is_file_resolution(action: HealAction) -> bool {
     )
 }
 
-/// Returns the IDs of the bricks that become authoritative when the administrator selects `brick`
-/// as the split-brain source. If `brick` is standalone, fenced or the only in-sync replica, these
-/// are all such bricks of the volume on this host, because all replica sets must keep the same
-/// host's data. Otherwise it is only `brick`.
+/// Returns the IDs of the bricks whose data is kept when the administrator selects `brick` as the
+/// split-brain source.
+///
+/// If `brick` may be one side of a split-brain (it runs without quorum, is fenced, or is the only
+/// in-sync replica), the result is every such brick of the volume on this host: all replica sets
+/// must keep the same host's data. Otherwise the result is only `brick`.
 fn authoritative_bricks(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u64> {
     let is_a_side = |replica: &Replica| replica.pairing().is_split_brain_candidate();
     let replicas = local_replicas(host, volume);

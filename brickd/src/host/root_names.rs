@@ -93,7 +93,8 @@ impl RootListingCache {
         stored
     }
 
-    /// Removes the cached listings, in memory and on disk, of volumes that are not in `view`.
+    /// Removes the cached root directory listings, in memory and on disk, of volumes that are no
+    /// longer in the registry `view`.
     fn remove_deleted_volumes(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let gone: Vec<VolumeId> = {
@@ -207,9 +208,9 @@ impl RootReader<'_> {
         self.call(OpKind::Getattr(get))?.objects.first().copied()
     }
 
-    /// Reads the entries and ACLs of the root directory and returns them with its attributes
-    /// `root`, or `None` if a request fails. `root` must be fetched first, so that a concurrent
-    /// change triggers another refresh.
+    /// Reads the entries and ACLs of the root directory and combines them with its attributes
+    /// `root`. Returns `None` if a request fails. The caller must fetch `root` first, so that a
+    /// change made during the read is detected by the next poll.
     fn read_listing(&self, root: Object) -> Option<RootNames> {
         let mut entries = self.entries()?;
         let partial = entries.len() > NAMES_MAX;

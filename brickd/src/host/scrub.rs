@@ -67,7 +67,7 @@ impl BrickHost {
     }
 
     /// Spawns a thread that scrubs the replica set whose primary is `replica`. `extent` selects all
-    /// objects or only those that are due.
+    /// objects, or only those not scrubbed within the scrub interval.
     pub(super) fn scrub(&self, replica: &Arc<Replica>, extent: ScrubScope) {
         let Some(host) = self.this.upgrade() else {
             return;
@@ -96,7 +96,8 @@ impl KeepVersions for BrickHost {
         let session = self.open_session(volume).map_err(|error| {
             warn!(
                 volume,
-                error, "scrub cannot open a session to the volume to record a conflict"
+                error, "scrub: cannot record a data mismatch as a conflict: opening a client \
+                     session to the volume failed"
             );
             ScrubError::Changed
         })?;
@@ -114,8 +115,8 @@ impl KeepVersions for BrickHost {
     }
 }
 
-/// Saves the other replica's version of a file that failed the scrub comparison in the versions
-/// directory (`/.split-brain`), which marks the file as in conflict. The version gets its final
+/// Saves the backup replica's version of a file under `/.split-brain`, after a scrub found that it
+/// differs from the primary's. This marks the file as in conflict. The saved version gets its final
 /// name only when it is complete and durable.
 fn keep(
     scrubber: &Scrubber<'_>,
@@ -143,7 +144,8 @@ fn keep(
     if copied.is_err()
         && let Err(error) = discard_partial_version(ops, &temp_dentry)
     {
-        info!(%gfid, %error, "cannot remove a partially copied conflict version; it remains until the next scrub");
+        info!(%gfid, %error, "scrub: cannot clean up /.split-brain after a failed copy of a conflicting file \
+             version; a partial copy may remain until the next scrub");
     }
     copied
 }
@@ -178,7 +180,7 @@ fn copy_version(
     Err(FsError::Again.into())
 }
 
-/// Copies the other replica's data of the file `object` into the newly created file, skipping
+/// Copies the backup replica's data of the file `object` into the new file `target`, skipping
 /// holes.
 fn copy_version_data(
     scrubber: &Scrubber<'_>,
@@ -215,8 +217,8 @@ fn unlink_if_exists(ops: SurvivorOps<'_>, temp_dentry: &Dentry) -> Result<(), Fs
     }
 }
 
-/// Generates a new gfid whose placement slot matches the directory entry under which the object
-/// will be created.
+/// Generates a gfid for an object to be created at `dentry`. The gfid embeds the hash slot of that
+/// parent and name, which determines the object's replica set.
 fn new_gfid_for(dentry: &Dentry) -> Gfid {
     GfidGenerator::default().generate(name_slot(dentry.parent, &dentry.name))
 }

@@ -16,9 +16,9 @@ use crate::replica::Replica;
 use crate::replica::core::{RegistryView, Role, VotingMode};
 
 impl BrickHost {
-    /// Builds the state of replica set `set` (epoch, history, members) as presented to the replica
-    /// on `brick`, or `None` if the set does not exist. The result comes from the local `view` and
-    /// is not linearizable.
+    /// Returns the epoch, epoch history and members of replica set `set`, for use by the replica on
+    /// `brick`, or `None` if the set does not exist. The result comes from the local copy of the
+    /// registry and may be stale.
     pub(super) fn view_of_set(
         &self,
         view: &View,
@@ -41,9 +41,9 @@ impl BrickHost {
         })
     }
 
-    /// Records in the registry the last synced change number of a primary that is the only in-sync
-    /// replica of its set, so that a clone or backup of its brick cannot take over with older data.
-    /// Called on every reconciliation.
+    /// Records in the registry the number of the last change that `replica` has flushed to disk, if
+    /// it is the primary and the only in-sync replica of its set. This keeps an older clone or
+    /// backup of its brick from taking over.
     pub(super) fn record_sole_sync(&self, volume: &Volume, replica: &Replica) {
         let (setting, (role, epoch)) = (replica.setting(), replica.role());
         let Some(set) = volume.set_with(setting.me.0) else {
@@ -83,9 +83,9 @@ impl BrickHost {
     }
 }
 
-/// Returns the ancestors of the set's current epoch as presented to the replica on `brick`, oldest
-/// first. Omits epochs that included `brick` and were abandoned by a forced start, unless they have
-/// since been merged or discarded.
+/// Returns the set's past epochs, oldest first, for the replica on `brick`. Omits epochs in which
+/// `brick` was in sync but which `volume start force` bypassed, so that the replica detects its
+/// divergence. Such epochs reappear once their changes are merged or discarded.
 fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
     let mut abandoned: Vec<&Epoch> = Vec::new();
     let mut lineage: Vec<&Epoch> = Vec::new();
@@ -108,8 +108,8 @@ fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
         .collect()
 }
 
-/// Returns whether the epoch `next` abandons the epoch `last`, that is, includes none of its
-/// in-sync replicas.
+/// Returns whether epoch `next` has no in-sync replica in common with the earlier epoch `last`, and
+/// so may lack the changes made in `last`.
 fn is_abandoned_by(last: &Epoch, next: &Epoch) -> bool {
     !last.in_sync.iter().any(|member| next.lists(member.brick))
 }

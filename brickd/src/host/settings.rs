@@ -10,8 +10,8 @@ use crate::options::Options;
 use crate::replica::BrickMove;
 use crate::replica::primary::rebalance::Rebalance;
 
-/// Returns the volume's layout (the mapping of slots to replica sets), or `None` if the volume has
-/// only one set or the layout is corrupt.
+/// Returns the volume's layout (the mapping of hash slots to replica sets), or `None` if the volume
+/// has only one set or the layout is corrupt.
 pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
     if volume.sets.len() < 2 {
         return None;
@@ -22,8 +22,8 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
         .ok()
 }
 
-/// Returns the pace and minimum file size of the volume's rebalance, or `None` if no rebalance is
-/// running.
+/// Returns the settings of the volume's running rebalance (throttle, and minimum size of files to
+/// migrate), or `None` if no rebalance is running.
 pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
     let rebalance = volume.rebalance.as_ref()?;
     let options = Options::of(volume);
@@ -33,8 +33,8 @@ pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
     })
 }
 
-/// Returns the destination bricks and pace of the migration of replica set `set` to new bricks, or
-/// `None` if the set is not being moved.
+/// Returns the destination bricks and the throttle setting for moving replica set `set` to new
+/// bricks, or `None` if the set is not being moved.
 pub(super) fn set_migration_of(volume: &Volume, set: u32) -> Option<BrickMove> {
     let set = volume.sets.iter().find(|it| it.index == set)?;
     let (_, new) = volume.old_and_new_bricks(set);

@@ -11,9 +11,9 @@ use crate::replica::Replica;
 use crate::replica::core::{Pairing, Siblings, StandaloneChanges, VotingMode};
 
 impl BrickHost {
-    /// Returns the state of the volume's other local replicas, which the replica of set `index`
-    /// uses to decide whether to continue standalone (without quorum). Returns `Siblings::None` if
-    /// the sets need no coordination.
+    /// Returns the state of this host's replicas in the volume's other replica sets. The replica of
+    /// set `index` uses it to decide whether to keep serving without quorum, which all sets on a
+    /// host must do together. Returns `Siblings::None` if no coordination is needed.
     pub(super) fn siblings(&self, view: &View, volume: &Volume, index: u32) -> Siblings {
         if !needs_joint_decision(volume, self.votes(view)) {
             return Siblings::None;
@@ -29,8 +29,9 @@ impl BrickHost {
         siblings_of(volume, index, pairing, || self.standalone_changes(volume))
     }
 
-    /// Notifies the local replicas of the volume's other sets to re-evaluate whether to continue
-    /// standalone. Does nothing unless set `index` is the lead set, which decides for all.
+    /// Makes this host's replicas in the volume's other replica sets re-evaluate whether to keep
+    /// serving without quorum. Does nothing unless set `index` is the one that makes this decision
+    /// for the whole volume.
     pub(super) fn notify_siblings(&self, view: &View, volume: &Volume, index: u32) {
         let is_this_set = |set: &ReplicaSet| set.index == index;
         if !needs_joint_decision(volume, self.votes(view))
@@ -45,9 +46,9 @@ impl BrickHost {
         }
     }
 
-    /// Returns the state to report for a set whose local replica is not running: `Starting` if its
-    /// brick is about to start, otherwise `Unavailable`. A starting brick may have run standalone before,
-    /// so the other sets wait for it.
+    /// Returns the state of a local replica of `set` that is not running: `Starting` if its brick
+    /// is about to start, otherwise `Unavailable`. The volume's other sets wait for a starting
+    /// brick, because it may hold changes made without quorum.
     fn pairing_of_offline_replica(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
         let mut bricks = volume.bricks.iter();
         let here = bricks.find(|brick| brick.peer == me.0 && set.bricks.contains(&brick.id));
@@ -74,15 +75,15 @@ impl BrickHost {
     }
 }
 
-/// Returns whether a host's replicas of `volume` must all continue standalone together or not at
-/// all. This applies with two voters and several replica sets, at least one of which spans both
-/// hosts.
+/// Returns whether a host's replicas of `volume` must decide jointly whether to keep serving
+/// without quorum. True if the registry has two voters and the volume has several replica sets, at
+/// least one of which spans both hosts.
 fn needs_joint_decision(volume: &Volume, votes: VotingMode) -> bool {
     volume.sets.len() > 1 && votes == VotingMode::Two && lead_set(volume).is_some()
 }
 
-/// Returns the lead set, which decides for the whole volume whether a host continues standalone:
-/// the first replica set that spans two hosts.
+/// Returns the first replica set that spans two hosts, if any. This set decides for the whole
+/// volume whether a host keeps serving without quorum.
 fn lead_set(volume: &Volume) -> Option<&ReplicaSet> {
     volume.sets.iter().find(|set| spans_two_hosts(volume, set))
 }
@@ -98,10 +99,12 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
     bricks.find(|it| it.id == brick).map(|it| it.peer)
 }
 
-/// Computes the input for the decision of set `index` to continue standalone: the lead set gets a
-/// summary of the other sets, and any other set that spans two hosts follows the lead set.
-/// `pairing` returns the state of a set's local replica; `standalone_changes` returns whether this host has
-/// standalone changes.
+/// Computes what set `index` must know about the volume's other sets before it serves without
+/// quorum.
+///
+/// The first set that spans two hosts decides for the volume and gets a summary of the others.
+/// Every other two-host set gets the state of that deciding set. `pairing` returns the state of a
+/// set's local replica, and `alone_work` whether this host has made changes without quorum.
 fn siblings_of(
     volume: &Volume,
     index: u32,

@@ -36,7 +36,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 enum MergeFailure {
     #[error("{0}")]
     VolumeUnavailable(String),
-    #[error("brick {0} did not answer the incarnation query")]
+    #[error("brick {0}, the target of the split-brain merge, did not confirm in time that it is ready")]
     NoReply(BrickId),
     #[error(transparent)]
     Merge(#[from] MergeError),
@@ -48,23 +48,24 @@ impl MergeFailure {
     fn status_note(&self) -> String {
         match self {
             MergeFailure::Merge(MergeError::Survivor(FsError::NoSpace | FsError::Quota)) => {
-                "the volume has too little free space to merge this replica's changes: remove \
-                 files or enlarge the disks, and the merge resumes automatically"
+                "the volume is out of free space or quota, so this replica's split-brain changes \
+                 cannot be merged: remove files or enlarge the disks, and the merge resumes \
+                 automatically"
                     .to_owned()
             }
             MergeFailure::Merge(_)
             | MergeFailure::VolumeUnavailable(_)
             | MergeFailure::NoReply(_) => {
-                format!("the merge will be retried: {self}")
+                format!("the split-brain merge will be retried: {self}")
             }
         }
     }
 }
 
 impl BrickHost {
-    /// Returns a `volume status` note on why the split-brain of the fenced `brick` is unresolved:
-    /// the last merge error, or the command to run if the volume is not merged automatically.
-    /// Returns `None` if no merge has failed.
+    /// Returns a `volume status` note on why the fenced `brick` is still in split-brain. If the
+    /// volume merges split-brains automatically, the note is the last merge error, or `None` if
+    /// there is none. Otherwise it is the command that the administrator must run.
     pub(super) fn split_brain_status_note(
         &self,
         volume: &Volume,
@@ -75,7 +76,7 @@ impl BrickHost {
         }
         let all = match volume.sets.len() {
             0 | 1 => "",
-            _ => "; all replica sets then keep the bricks on that brick's host",
+            _ => "; every other replica set then also keeps its brick on that HOST",
         };
         Some(format!(
             "run 'mortar volume heal {} split-brain source-brick HOST:BRICK' to keep that brick \
@@ -84,9 +85,9 @@ impl BrickHost {
         ))
     }
 
-    /// Spawns a thread that merges the standalone changes of `replica` into the surviving replica,
-    /// if `replica` is fenced after a split-brain, can be merged automatically, and no merge is
-    /// already running.
+    /// Spawns a thread that merges the changes `replica` made during a split-brain into the replica
+    /// that is still serving. Does nothing unless `replica` is fenced, an automatic merge is
+    /// allowed, and none is running yet.
     pub(super) fn spawn_split_brain_merge(
         self: &Arc<Self>,
         volume: &Volume,
@@ -113,8 +114,8 @@ impl BrickHost {
                             report.brought,
                             report.removed,
                             report.conflicts,
-                            "split-brain merge complete: this brick's standalone changes were \
-                             applied to the surviving replica"
+                            "split-brain merge complete: the changes that this brick made while \
+                             partitioned were applied to the serving replica"
                         );
                         lock(&host.merge_failures).remove(&me);
                     }
@@ -131,9 +132,9 @@ impl BrickHost {
         }
     }
 
-    /// Returns whether the split-brain of a volume with several replica sets can be resolved
-    /// without the administrator: no local replica is still standalone or starting, and none has
-    /// changes that the other host lacks.
+    /// Returns whether this host's side of a split-brain can be dropped without data loss, for a
+    /// volume with several replica sets. True if no local replica is starting or still serving
+    /// without quorum, and none has changes that the other host lacks.
     fn is_fenced_without_changes(&self, volume: &Volume) -> bool {
         let is_unsettled = |replica: &Arc<Replica>| {
             let pairing = replica.pairing();
@@ -144,8 +145,8 @@ impl BrickHost {
             && self.standalone_changes(volume) == StandaloneChanges::None
     }
 
-    /// Reports whether any standalone or fenced local replica of `volume` has changes that the
-    /// other host lacks.
+    /// Reports whether this host has changes to `volume` that the other host lacks. Considers only
+    /// local replicas that are serving without quorum or were fenced after a split-brain.
     pub(super) fn standalone_changes(&self, volume: &Volume) -> StandaloneChanges {
         let changed_nothing = |replica: &Arc<Replica>| {
             let partner = partner_of(volume, replica.setting().me);

@@ -45,13 +45,14 @@ pub(super) const RENEW_MS: u64 = 500;
 /// renewal takes.
 const RECONNECT_GRACE_MS: u64 = 5000;
 
-/// Returns whether `command` is a claim expiry that a leader decided in a term other than `term`,
-/// and so must be ignored.
+/// Returns whether `command` expires a claim (a leased lock or group membership) but was issued in
+/// a Raft term other than `term`. Such a command must be ignored.
 pub fn is_stale_expiry(command: &Command, term: u64) -> bool {
     matches!(&command.what, Some(What::EndClaim(end)) if end.term != 0 && end.term != term)
 }
 
-/// Periodically ends expired claims while this peer is the leader. Runs until the registry stops.
+/// Periodically removes expired claims (leased locks and group memberships) while this peer is the
+/// leader. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     loop {
         tokio::time::sleep(Duration::from_millis(EXPIRY_CHECK_MS)).await;
@@ -96,14 +97,16 @@ impl Inner {
                     name = claim.name,
                     holder = claim.holder,
                     ?ended,
-                    "claim expired: its holder did not renew it in time"
+                    "the lease on a lock or group membership expired: its holder did not renew \
+                     it in time"
                 );
             }
         }
     }
 
-    /// Renews claim `id` with the leader, retrying until `RENEW_MS` has passed. Then falls back to
-    /// local confirmation, which works only in a two-voter pool.
+    /// Renews the lease of claim `id` (a lock or group membership) with the Raft leader, retrying
+    /// for `RENEW_MS`. If no leader replies, confirms the lease locally, which is allowed only in a
+    /// two-voter pool.
     async fn renew_claim(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
         let deadline = Instant::now() + Duration::from_millis(RENEW_MS);
         loop {
@@ -118,8 +121,8 @@ impl Inner {
         }
     }
 
-    /// Makes one attempt to renew claim `id` with the leader. Returns `None` if no leader replied
-    /// by `until`.
+    /// Makes one attempt to renew the lease of claim `id` (a lock or group membership) with the
+    /// Raft leader. Returns `None` if no leader handled the request by `until`.
     async fn try_to_renew(
         &self,
         id: u64,
@@ -143,8 +146,8 @@ impl Inner {
         Ok(answer.ok().and_then(Result::ok).map(|it| it.into_inner()))
     }
 
-    /// Handles a renewal of claim `id` as the leader. Returns `None` if this peer's leadership is
-    /// not confirmed by `until`.
+    /// Renews, as the Raft leader, the lease of claim `id` (a lock or group membership). Returns
+    /// `None` if the registry is not bootstrapped or no quorum confirms the leadership by `until`.
     async fn renew_as_leader(&self, node: &Node, id: u64, until: Instant) -> Option<ClaimReply> {
         if !node.is_bootstrapped() || !confirm_leadership(node, until).await {
             return None;
@@ -155,8 +158,9 @@ impl Inner {
         Some(reply(held))
     }
 
-    /// Confirms claim `id` from the local log when the other of two voters is unreachable, since
-    /// the claim cannot be ended without this peer. Returns an error in any other case.
+    /// Confirms from the local Raft log that claim `id` (a leased lock or group membership) is
+    /// still held. Succeeds only if the pool has two voters and the other is unreachable: that
+    /// voter cannot revoke the claim without this one.
     async fn confirm_without_quorum(
         self: &Arc<Self>,
         id: u64,
@@ -173,8 +177,8 @@ impl Inner {
         match (reachable, voters, newest) {
             (1, 2, Some(true)) => Ok(ClaimReply {
                 held: true,
-                why: "the other peer is unreachable; no other holder can acquire this claim until \
-                     it is back"
+                why: "the other peer is unreachable; this lock or group membership cannot pass to \
+                     another holder until that peer is back"
                     .to_owned(),
                 is_taken: false,
             }),
@@ -193,7 +197,7 @@ impl Inner {
 fn reply(held: bool) -> ClaimReply {
     let why = match held {
         true => "",
-        false => "it was not renewed in time",
+        false => "the lease expired or was released",
     };
     ClaimReply {
         held,

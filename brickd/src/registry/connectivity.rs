@@ -19,8 +19,8 @@ pub const NEW_PEER: &str = "a new peer answers there";
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Registry {
-    /// Resolves and contacts every other peer and verifies its identity. Returns the results with
-    /// this peer's clock and release.
+    /// Checks connectivity for `mortar doctor`: resolves and contacts every other peer and verifies
+    /// its identity. Returns the results, along with this host's current time and Mortar version.
     pub async fn examine(&self) -> Examined {
         let (view, me) = (self.view(), self.local());
         let others = view.peers.values().filter(|peer| peer.id != me.id);

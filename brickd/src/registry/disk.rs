@@ -203,8 +203,8 @@ impl Disk {
             .unwrap_or_else(|_| Err(io::Error::other("the registry database is closed")))
     }
 
-    /// Wipes the database, stores `pool` if given, and returns a handle for the next Raft instance.
-    /// Writes through earlier handles fail from then on.
+    /// Wipes the database, stores the pool metadata `pool` if given, and returns a handle for the
+    /// next Raft node. Writes through earlier handles fail from then on.
     pub async fn reset(&self, pool: Option<&PoolMeta>) -> io::Result<Self> {
         let instance = self.shared.instance.fetch_add(1, Ordering::SeqCst) + 1;
         let disk = Disk {
@@ -229,11 +229,11 @@ impl Disk {
     }
 }
 
-/// Preallocates space for the database to grow into. A failed write is fatal, so a full disk would
-/// otherwise take this peer out of the registry.
+/// Preallocates disk space for the database file, because a write that fails on a full disk stops
+/// this peer's Raft node.
 ///
-/// The previous process released the space on exit, but a full file system can reuse it only after
-/// a sync. Hence the `syncfs` and retry on `ENOSPC`.
+/// On `ENOSPC`, calls `syncfs` and retries: the space that the previous brickd process freed on
+/// exit may be reusable only after a sync.
 fn preallocate(path: &Path) {
     let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
     let allocated = std::fs::OpenOptions::new()
@@ -286,7 +286,7 @@ fn read(database: &Database) -> Result<Stored, String> {
         value
             .map(|bytes| from_json(bytes.value()))
             .transpose()
-            .map_err(|error| format!("metadata key '{}' is corrupt: {error}", key.name()))
+            .map_err(|error| format!("metadata key '{}' in the registry database is corrupt: {error}", key.name()))
     }
     stored.pool = get(&meta, Key::Pool)?;
     stored.vote = get(&meta, Key::Vote)?;
@@ -300,7 +300,7 @@ fn read(database: &Database) -> Result<Stored, String> {
             .get(Key::Snapshot.name())
             .map_err(|error| describe(&error))?;
         let bytes = bytes
-            .ok_or("snapshot metadata exists but the snapshot is missing")?
+            .ok_or("the registry database has Raft snapshot metadata but no snapshot data")?
             .value()
             .to_vec();
         stored.snapshot = Some((of, bytes));
@@ -313,14 +313,15 @@ fn read(database: &Database) -> Result<Stored, String> {
     for row in log.iter().map_err(|error| describe(&error))? {
         let (index, bytes) = row.map_err(|error| describe(&error))?;
         let entry = from_json(bytes.value())
-            .map_err(|error| format!("log entry {} is corrupt: {error}", index.value()))?;
+            .map_err(|error| format!("Raft log entry {} is corrupt: {error}", index.value()))?;
         stored.entries.insert(index.value(), entry);
     }
     Ok(stored)
 }
 
-/// Runs the writer thread: commits queued writes in batches, one transaction each, and reports the
-/// results. Rejects writes whose instance number is not the current one.
+/// Runs the writer thread: commits queued writes, one transaction per batch, and reports the
+/// results. Rejects writes from handles that predate the last database reset, which increments
+/// `instance`.
 fn run_writer(database: Database, writes: Receiver<Write>, instance: &AtomicU64) {
     // After a failed write the file lags behind Raft's state, so all later writes must fail too.
     let mut failed: Option<io::Error> = None;
@@ -351,7 +352,8 @@ fn run_writer(database: Database, writes: Receiver<Write>, instance: &AtomicU64)
             for write in stale {
                 write
                     .then
-                    .complete(&Err(io::Error::other("this peer has left that pool")));
+                    .complete(&Err(io::Error::other("write rejected: the registry database was reset since this Raft node \
+                         started")));
             }
             let result = match &failed {
                 None => commit(&database, &batch),

@@ -41,15 +41,16 @@ pub struct NewerGeneration {
 }
 
 impl NewerGeneration {
-    /// Returns the message that tells the administrator how to bring back the superseded host `me`.
+    /// Returns advice for the administrator on how host `me` can rejoin the pool, after `registry
+    /// recover` on another host restarted the pool without it.
     pub fn advice(&self, me: &str) -> String {
         let NewerGeneration {
             generation, host, ..
         } = self;
         format!(
-            "the pool was recovered without {me} and is at generation {generation} on {host}: \
-             run 'mortar peer probe {me}' on {host}; or, if {host} is permanently lost, 'mortar \
-             registry recover --force' on {me}"
+            "the pool was recovered without {me} ('mortar registry recover') and is at \
+             generation {generation} on {host}. To rejoin, run 'mortar peer probe {me}' on \
+             {host}; or, if {host} is permanently lost, 'mortar registry recover --force' on {me}"
         )
     }
 }
@@ -79,8 +80,9 @@ struct GenerationReport {
     is_active: bool,
 }
 
-/// Computes the next generation status of a peer without quorum from its current status `now`, its
-/// own pool metadata `mine` and the other peers' replies.
+/// Decides from the other peers' `reports` whether the pool was recovered without this peer, which
+/// makes its registry obsolete. `now` is the previous status and `mine` is this peer's pool
+/// metadata. Assumes that this peer has no quorum.
 fn next_status(
     now: &GenerationStatus,
     mine: &PoolMeta,
@@ -113,7 +115,8 @@ fn next_status(
     }
 }
 
-/// Periodically polls other peers for a newer pool generation. Runs until the registry stops.
+/// Periodically polls other peers to detect that `registry recover` has restarted the pool without
+/// this peer. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     let mut asked = 0;
     loop {
@@ -131,9 +134,9 @@ pub async fn run(inner: Weak<Inner>) {
 }
 
 impl Inner {
-    /// Queries other peers for their pool generation, then updates and returns this peer's
-    /// generation status. In a large pool, polls after the first query only a window of peers at
-    /// offset `from`.
+    /// Polls other peers to detect that the pool was recovered without this peer, then updates and
+    /// returns that status. The first poll queries all peers; later polls query at most
+    /// `QUERIES_MAX`, starting at offset `from`.
     pub(super) async fn poll_generations(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -164,8 +167,8 @@ impl Inner {
         next
     }
 
-    /// Returns whether the peer that reported `newer` is reachable and still in a newer generation
-    /// of this pool.
+    /// Returns whether the peer that reported the pool recovery `newer` is reachable and still has
+    /// a higher generation (recovery count) than this peer.
     pub(super) async fn is_generation_reachable(&self, newer: &NewerGeneration) -> bool {
         let (Some(node), Some(peer)) = (self.node(), self.peer(newer.peer)) else {
             return false;
@@ -176,7 +179,7 @@ impl Inner {
         })
     }
 
-    /// Returns the id, host and address of every other peer in the view or the Raft membership.
+    /// Returns the id, host and address of every other peer in the registry or the Raft membership.
     fn known_peers(&self, node: &Node) -> Vec<(u64, String, String)> {
         let metrics = node.metrics();
         let members = metrics.membership_config.membership().nodes();
@@ -218,8 +221,8 @@ impl Inner {
             .ok()?
     }
 
-    /// Sets the generation status to `next`, persisting it before waking the view subscribers. Does
-    /// nothing if `node` is no longer the current Raft node.
+    /// Records whether the pool was recovered without this peer: persists the status `next`, then
+    /// wakes the registry's subscribers. Does nothing if `node` is no longer the current Raft node.
     async fn set_generation_status(&self, node: &Arc<Node>, next: GenerationStatus) {
         let life = self.instance();
         if !life.node.as_ref().is_some_and(|now| Arc::ptr_eq(now, node)) {
@@ -236,7 +239,8 @@ impl Inner {
             let puts = vec![Put::Meta(Key::LeftBehind, written)];
             if let Err(error) = life.disk.write_durable(puts).await {
                 tracing::info!(
-                    "cannot persist whether this peer's pool generation is superseded: {error}"
+                    "cannot write to the registry database whether the pool was recovered \
+                     without this peer: {error}"
                 );
             }
         }
@@ -258,8 +262,9 @@ pub struct GenerationTracker {
 }
 
 impl GenerationTracker {
-    /// Creates the tracker for a restarted peer: superseded if the persisted `left_behind` is set,
-    /// otherwise unknown until the first poll.
+    /// Creates the tracker for a restarted peer. `left_behind` is the persisted record, if any,
+    /// that the pool was recovered without this peer. The status is `Superseded` if there is one,
+    /// otherwise `Unknown` until the first poll.
     pub fn for_restart(left_behind: Option<NewerGeneration>) -> Self {
         let status = left_behind.map_or(GenerationStatus::Unknown, GenerationStatus::Superseded);
         GenerationTracker {
@@ -268,13 +273,14 @@ impl GenerationTracker {
         }
     }
 
-    /// Returns the current generation status.
+    /// Returns whether this peer's registry is current or was superseded by a `registry recover` on
+    /// another peer.
     pub fn get(&self) -> GenerationStatus {
         lock(&self.now).clone()
     }
 
-    /// Returns the peers that run another generation of the pool and must be probed again. Empty
-    /// unless this peer's generation is current: a superseded peer must itself be probed.
+    /// Returns the peers that a `registry recover` has left in a separate Raft cluster, and that
+    /// must be probed again. Returns none unless this peer's own registry is known to be current.
     pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         match self.get() {
             GenerationStatus::Current => lock(&self.peers_in_other_generations).clone(),
@@ -282,7 +288,8 @@ impl GenerationTracker {
         }
     }
 
-    /// Records that a peer has joined this generation, without waiting for the next poll.
+    /// Removes `peer`, which has just rejoined, from the list of peers that must be probed again
+    /// after a `registry recover`.
     pub(super) fn record_join(&self, peer: u64) {
         lock(&self.peers_in_other_generations).remove(&peer);
     }

@@ -37,10 +37,11 @@ const UNKNOWN_POLL_MS: u64 = 500;
 /// Maximum number of peers whose level is recorded; a pool has fewer.
 const KNOWN_MAX: usize = 256;
 
-/// Returns the level of the first release that supports `command`.
+/// Returns the feature level (like GlusterFS's op-version) that every peer must support before
+/// `command` may be proposed.
 ///
-/// A new field that changes a command's meaning counts as a new command. Give each new command the
-/// value that [`wire::LEVEL`] is raised to for it.
+/// When adding a command, or a field that changes a command's meaning, raise [`wire::LEVEL`] and
+/// return the new value for it.
 pub fn level_of(command: &Command) -> u32 {
     match &command.what {
         Some(What::SetOptions(command))
@@ -91,7 +92,8 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Restores the peers' last reported levels, moving them out of `stored`.
+    /// Loads the feature levels (op-versions) that other peers last reported, moving them out of
+    /// `stored`.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         Levels {
             disk,
@@ -114,8 +116,8 @@ impl Levels {
         }
     }
 
-    /// Returns the level that `peer` last reported, or else the one it joined with. `None` if
-    /// unknown.
+    /// Returns the feature level (op-version) that `peer` last reported, or else the one it joined
+    /// the pool with. Returns `None` if neither is known.
     fn of(&self, peer: &Peer) -> Option<u32> {
         let reported = self.known().get(&peer.id).copied();
         reported.or((peer.level > 0).then_some(peer.level))
@@ -127,8 +129,8 @@ impl Levels {
 }
 
 impl Registry {
-    /// Returns the lowest level among the other pool members, counting an unknown level as 0.
-    /// Returns this release's level if there are no other members.
+    /// Returns the lowest feature level (op-version) among the other pool members, counting an
+    /// unknown level as 0. Returns this release's level if there are no other members.
     pub fn min_peer_level(&self) -> u32 {
         let others = self.inner.node().map(|node| {
             let others = self.inner.other_members(&node).into_iter();
@@ -137,7 +139,8 @@ impl Registry {
         others.flatten().unwrap_or(wire::LEVEL)
     }
 
-    /// Checks that every pool member, including offline ones, supports at least `level`.
+    /// Checks that every pool member, including offline ones, supports at least feature level
+    /// (op-version) `level`.
     ///
     /// # Errors
     /// [`RegistryError::Refused`], naming the hosts whose level is too low or unknown.
@@ -146,8 +149,8 @@ impl Registry {
             .await
     }
 
-    /// Checks that every pool member supports at least `level`; blocking version of
-    /// [`Registry::require_level`].
+    /// Checks that every pool member supports at least feature level (op-version) `level`; blocking
+    /// version of [`Registry::require_level`].
     ///
     /// # Errors
     /// As [`Registry::require_level`].
@@ -172,8 +175,8 @@ impl Inner {
         }
     }
 
-    /// Returns an error message if the level that `host` advertises in `speaks` is below the pool
-    /// level, so that it cannot join.
+    /// Returns an error message if `host` cannot join because the feature level (op-version) it
+    /// advertises is lower than the pool requires.
     pub(super) fn level_rejection(&self, host: &str, speaks: &VersionSupport) -> Option<String> {
         let used = self.instance().applied.state().view.level;
         (speaks.level < used).then(|| {
@@ -185,8 +188,8 @@ impl Inner {
         })
     }
 
-    /// Returns `peer` with its level set to the latest known value (0 if unknown), for the member
-    /// list sent to a joining host.
+    /// Returns `peer` with its feature level (op-version) set to the latest known value, or 0 if
+    /// unknown. Used for the member list sent to a joining host.
     pub(super) fn with_level(&self, peer: Peer) -> Peer {
         let level = match self.node() {
             Some(node) if node.pool.peer != peer.id => node.levels.of(&peer).unwrap_or(0),
@@ -195,7 +198,8 @@ impl Inner {
         Peer { level, ..peer }
     }
 
-    /// Records the levels in the member list that this peer received on joining a pool.
+    /// Records the feature level (op-version) of each peer in `members`, the list that this peer
+    /// received on joining a pool.
     pub(super) fn record_levels(&self, members: &[Peer]) {
         let Some(node) = self.node() else { return };
         let told = members.iter().filter(|peer| peer.level > 0);
@@ -230,8 +234,8 @@ impl Inner {
     }
 }
 
-/// Polls the level of members not known to be at this release's level. Runs until the registry
-/// stops.
+/// Periodically queries the feature level (op-version) of members whose level is unknown or lower
+/// than this release's, to detect upgrades. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
     loop {
         let mut pause_ms = POLL_MS;

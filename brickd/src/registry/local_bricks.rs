@@ -26,13 +26,16 @@ pub trait LocalBricks: Send + Sync {
     fn refused_connections(&self) -> RefusedConnections {
         RefusedConnections::default()
     }
-    /// Validates, creates or rolls back a brick directory for `volume create`.
+    /// Executes one step of provisioning a brick directory, such as validating it, initializing it
+    /// or reverting the initialization.
     fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply;
-    /// Starts a heal, or reports heal status, on this host's bricks of a volume.
+    /// Executes a `volume heal` request on this host: starts a heal, reports heal status or
+    /// resolves a split-brain.
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply;
-    /// Returns one page of a local brick's contents, for `volume check`.
+    /// Returns one page of the listing of a local brick's objects, for the consistency check
+    /// `volume check`.
     fn check(&self, request: &CheckRequest) -> CheckPage;
-    /// Returns the entries of a volume's root directory as this host last saw them, or none if the
+    /// Returns this host's cached listing of a volume's root directory, or an empty listing if the
     /// caller may not mount the volume. `ends` holds the connection's remote and local address.
     fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames;
 }

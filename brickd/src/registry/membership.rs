@@ -60,9 +60,9 @@ enum MembershipStep {
 }
 
 /// Returns the next change that brings the Raft membership `now` in line with the pool's `members`,
-/// or `None` if none is needed or possible. `ready` holds the learners that have caught up.
-/// `silent` (unresponsive) voters are demoted first, since keeping a dead voter over a live one
-/// could lose quorum.
+/// or `None` if none is needed or possible. `local` is this peer, and `ready` holds the learners
+/// that have caught up. If there are too many voters, the unresponsive ones (`silent`) are demoted
+/// first, to preserve quorum.
 fn next_step(
     local: u64,
     members: &BTreeSet<u64>,
@@ -177,7 +177,7 @@ pub async fn run(inner: Weak<Inner>) {
                 .await
                 .is_err()
             {
-                tracing::info!("registry membership change timed out waiting for quorum");
+                tracing::info!("a change of the registry's Raft membership did not commit in time");
             }
         }
     }
@@ -214,7 +214,8 @@ fn log_fatal_error(metrics: &Metrics, logged: &mut bool) {
         && !std::mem::replace(logged, true)
     {
         tracing::error!(
-            "Raft failed; this peer is out of the registry until brickd is restarted: {error}"
+            "fatal Raft error; this peer cannot take part in the registry until brickd is \
+             restarted: {error}"
         );
     }
 }
@@ -248,9 +249,9 @@ fn ready_learners(metrics: &Metrics) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Returns the unresponsive voters. A new leader has no heartbeat history, so this waits for
-/// replies until `SILENCE_MS` after `leads_since`. It waits no longer: while a dead voter holds a
-/// live peer's seat, one more failure stops the registry.
+/// Returns the voters that have not acknowledged a recent heartbeat. A new leader has no heartbeat
+/// history, so this first waits for replies, until at most `SILENCE_MS` after `leads_since`. The
+/// wait is short because a dead voter reduces fault tolerance until it is replaced.
 async fn unresponsive_voters(node: &Node, leads_since: tokio::time::Instant) -> BTreeSet<u64> {
     let deadline = leads_since + Duration::from_millis(SILENCE_MS);
     loop {
@@ -300,11 +301,11 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
             "completed an interrupted change of the registry's voters".to_owned()
         }
         MembershipStep::AddLearners(ids) => {
-            format!("added {} to the registry as learner", hosts(ids))
+            format!("added {} to the registry as Raft learner (non-voter)", hosts(ids))
         }
-        MembershipStep::SetVoters(ids) => format!("the registry's voters are {}", hosts(ids)),
+        MembershipStep::SetVoters(ids) => format!("Raft membership changed: the registry's voters are {}", hosts(ids)),
         MembershipStep::RemoveLearners(ids) => {
-            format!("removed learner {} from the registry", hosts(ids))
+            format!("removed Raft learner (non-voter) {} from the registry", hosts(ids))
         }
     };
     match node.raft.change_membership(change, true).await {
@@ -314,11 +315,11 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
 }
 
 impl Inner {
-    /// Removes peer `id` from the Raft membership, on the leader, before `change` removes it from
-    /// the pool. A detached peer is thus always out of Raft and may discard its log. If `id` is the
+    /// Removes peer `id` from the Raft membership. Runs on the leader before `change` detaches the
+    /// peer from the pool, so that a detached peer may safely discard its log. If `id` is the
     /// leader itself, transfers leadership instead.
     ///
-    /// Returns `None` if `change` can now be committed; otherwise the result of the attempt.
+    /// Returns `None` if the caller may now commit `change`, or else the result to report for it.
     pub(super) async fn remove_from_raft(
         &self,
         node: &Node,
@@ -371,8 +372,8 @@ impl Inner {
     }
 }
 
-/// Returns one of the `silent` voters if the remaining `voters` are not a majority, otherwise
-/// `None`.
+/// Returns one unresponsive voter (from `silent`) if the responsive `voters` do not form a
+/// majority, otherwise `None`.
 fn voter_blocking_quorum(voters: &BTreeSet<u64>, silent: &BTreeSet<u64>) -> Option<u64> {
     let missing = || voters.intersection(silent);
     (2 * missing().count() >= voters.len()).then(|| missing().next().copied())?

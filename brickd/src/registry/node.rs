@@ -38,8 +38,9 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// Returns timings for a single LAN: a killed leader is replaced within 450 to 600 ms plus two
-    /// round trips. A vote must be fsynced within `election_min_ms`.
+    /// Returns the default timings, tuned for a LAN: a crashed leader is replaced within 450 to 600
+    /// ms plus two round trips. Elections require that a disk can fsync a vote within
+    /// `election_min_ms`.
     fn default() -> Self {
         Timing {
             heartbeat_ms: 50,
@@ -78,8 +79,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a Raft node from the persisted state `stored`. It can vote and lead as soon as this
-    /// returns.
+    /// Starts a Raft node from the persisted state `stored`. The node exchanges Raft messages only
+    /// once `rollback_gate` has confirmed that this state was not rolled back.
     pub async fn start(
         pool: PoolMeta,
         timing: &Timing,
@@ -111,7 +112,7 @@ impl Node {
         let peer_positions = PeerPositions::new(disk.clone(), &mut stored);
         let levels = Levels::new(disk.clone(), &mut stored);
         let machine = StateMachine::new(disk, applied.clone(), &mut stored)
-            .map_err(|error| format!("the snapshot is corrupt: {error}"))?;
+            .map_err(|error| format!("the registry's Raft snapshot is corrupt: {error}"))?;
         let clients = PeerClientFactory {
             transport,
             applied,
@@ -138,7 +139,8 @@ impl Node {
         })
     }
 
-    /// Locks the leader's record of claim renewals. Hold the guard only briefly.
+    /// Locks the leader's record of lease renewals for locks and group memberships. Hold the guard
+    /// only briefly.
     pub fn renewals(&self) -> MutexGuard<'_, RenewalTracker> {
         self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -200,8 +202,8 @@ impl Node {
     }
 
     /// Returns a copy of the applied state with all remaining local log entries applied, committed
-    /// or not. A follower learns that an acknowledged entry is committed only from the leader's
-    /// next message, which may never arrive.
+    /// or not. An entry may have committed without this follower's knowledge, if the leader failed
+    /// before announcing the commit.
     pub fn state_with_uncommitted(&self, applied: &AppliedState) -> State {
         let mut state = applied.state().clone();
         let last = self.metrics().last_applied.map_or(0, |log_id| log_id.index);
@@ -215,13 +217,13 @@ impl Node {
         state
     }
 
-    /// Returns whether the generation's bootstrap commands have been applied. No other change is
-    /// accepted before then, because the generation's initial state would overwrite it.
+    /// Returns whether the commands that initialize a new or recovered pool have been applied. No
+    /// other change is accepted before then, because the initial state would overwrite it.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.load(Ordering::SeqCst)
     }
 
-    /// Records that the generation's bootstrap commands have been applied.
+    /// Records that the commands that initialize a new or recovered pool have been applied.
     pub fn set_bootstrapped(&self) {
         self.bootstrapped.store(true, Ordering::SeqCst);
     }
@@ -231,7 +233,8 @@ impl Node {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Returns the number of voters, or 0 if the membership is joint or not known to be committed.
+    /// Returns the number of Raft voters, or 0 while a membership change is in joint consensus or
+    /// not yet known to be committed.
     pub fn voters(&self) -> usize {
         let metrics = self.metrics();
         let membership = &metrics.membership_config;
@@ -244,15 +247,15 @@ impl Node {
         }
     }
 
-    /// Returns whether this pool generation is active as far as this peer knows: it has a leader
-    /// and is not superseded.
+    /// Returns whether this peer's Raft cluster is active as far as the peer knows: it has a leader
+    /// and was not superseded by a `registry recover` on another peer.
     pub fn is_generation_active(&self) -> bool {
         self.generation_tracker.get() == GenerationStatus::Current
             && self.metrics().current_leader.is_some()
     }
 
-    /// Returns whether this peer is in generation `generation_id` and considers itself the leader.
-    /// Does not confirm leadership with a quorum.
+    /// Returns whether this peer considers itself the leader of the Raft cluster `generation_id`
+    /// (each pool recovery creates a new one). Does not confirm leadership with a quorum.
     pub fn is_leader_of(&self, generation_id: u64) -> bool {
         self.pool.generation_id == generation_id
             && self.raft.metrics().borrow_watched().current_leader == Some(self.pool.peer)

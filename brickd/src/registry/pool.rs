@@ -60,12 +60,13 @@ impl Registry {
         }
     }
 
-    /// Implements `registry recover`: starts a new pool generation from this peer's latest state,
-    /// with this peer as the only member. The other peers rejoin when they are probed.
+    /// Implements `registry recover`, for use after quorum is lost: starts a new Raft cluster (a
+    /// new pool generation) from this peer's latest state, with this peer as the only member. The
+    /// other peers rejoin when they are probed.
     ///
     /// # Errors
-    /// [`RegistryError::Refused`] without `force`, on a peer in no pool, and while the registry has
-    /// quorum.
+    /// [`RegistryError::Refused`] if `force` is false, this peer is in no pool, the registry has
+    /// quorum, or another peer has already recovered the pool and is reachable.
     pub async fn recover(&self, force: bool) -> Result<(), RegistryError> {
         self.run(move |inner| async move { inner.recover(force).await })
             .await
@@ -132,8 +133,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Initializes Raft and commits the generation's bootstrap commands. Idempotent, so it can be
-    /// repeated after a crash.
+    /// Initializes Raft and commits the initial commands of a new or recovered pool. Idempotent, so
+    /// it can be repeated after a crash.
     async fn finish_bootstrap(self: &Arc<Self>) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Ok(());
@@ -204,7 +205,8 @@ impl Inner {
 
     async fn join(self: &Arc<Self>, request: JoinRequest) -> Result<(Peer, String), RegistryError> {
         let Ok(_pool_guard) = self.pool_lock.try_lock() else {
-            return refused("another peer command is running on that host: try again later");
+            return refused("another pool operation, such as a probe or detach, is running on the probed \
+                 host: try again later");
         };
         self.check_running()?;
         let identity = self.identity();
@@ -247,8 +249,8 @@ impl Inner {
         Ok((peer, note))
     }
 
-    /// Returns a notice for the administrator on how joining the pool affects the bricks and
-    /// volumes of this host, `me`. Empty if it does not.
+    /// Returns a warning for the administrator about the bricks and volumes that this host (named
+    /// `me`) stops serving when it joins the pool. Returns an empty string if there are none.
     fn join_notice(&self, request: &JoinRequest, me: &str) -> String {
         let mut notes = Vec::new();
         let left = self.bricks_unknown_to_inviter(request);
@@ -274,8 +276,9 @@ impl Inner {
         notes.join(". ")
     }
 
-    /// Lists, as "PATH of volume NAME", the local bricks that the inviting pool does not have. That
-    /// pool was recovered without this host, and has replaced those bricks or never knew them.
+    /// Lists the local bricks that the inviting pool does not have, each as "PATH of volume NAME".
+    /// Such bricks exist if the pool was recovered without this host and has since replaced them,
+    /// or never knew them.
     fn bricks_unknown_to_inviter(&self, request: &JoinRequest) -> Vec<String> {
         let (Some(node), Some(known)) = (self.node(), &request.bricks) else {
             return Vec::new();
@@ -315,7 +318,7 @@ impl Inner {
     }
 
     /// Decides whether this peer may discard its registry state to join the inviting pool, and
-    /// under which identity. `host` names this peer in error messages.
+    /// whether it needs a new peer id to do so. `host` names this peer in error messages.
     fn check_join(&self, request: &JoinRequest, host: &str) -> Result<JoinMode, RegistryError> {
         let Some(node) = self.node() else {
             return Ok(JoinMode::KeepIdentity);
@@ -347,13 +350,14 @@ impl Inner {
                 Ok(JoinMode::KeepIdentity)
             } else if request.generation == mine.generation {
                 refused(format!(
-                    "{host} was also recovered and has other peers: run 'mortar peer detach \
-                     HOST' on {host} for each of them, then probe again"
+                    "the registry was recovered separately on {host}, which has other peers: run \
+                     'mortar peer detach HOST' on {host} for each of them, then probe again"
                 ))
             } else {
                 refused(format!(
-                    "{host} is in the newer generation {} of this pool and has other peers: run \
-                     'mortar peer probe' there for each peer of this generation",
+                    "{host} belongs to a more recent recovery of this pool (generation {}) and \
+                     has other peers: probe in the other direction, by running 'mortar peer \
+                     probe' there for each peer of this host's pool",
                     mine.generation
                 ))
             };
@@ -378,8 +382,9 @@ impl Inner {
         Ok(renewed)
     }
 
-    /// Leaves the pool: takes a new identity and wipes the registry state. Reports failure and does
-    /// nothing if `request` refers to an earlier membership or another generation.
+    /// Leaves the pool: takes a new peer id and wipes the registry state. Does nothing and reports
+    /// failure if `request` is stale: it predates this peer's join, or comes from a different Raft
+    /// cluster.
     pub(super) async fn leave(
         self: &Arc<Self>,
         request: &LeaveRequest,
@@ -387,7 +392,7 @@ impl Inner {
         let _pool_guard = self.pool_lock.lock().await;
         let ignored = Done {
             failed: true,
-            message: "the leave request does not match this peer's current membership".to_owned(),
+            message: "request to leave the pool ignored: it is stale, or this peer is not in that pool".to_owned(),
         };
         let Some(node) = self.node() else {
             return Ok(ignored);
@@ -414,7 +419,8 @@ impl Inner {
         let inner = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(error) = inner.leave(&request).await {
-                tracing::info!("this peer was detached but cannot leave the pool yet: {error}");
+                tracing::info!("this peer was detached from the pool but failed to reset its identity and \
+                     registry state: {error}");
             }
         });
     }
@@ -425,9 +431,9 @@ impl Inner {
         };
         if !force {
             return refused(
-                "recovery would start a new generation of the pool from this peer's last known \
-                 state; every other peer must then be probed again, and changes known only to \
-                 them are lost. Use --force if quorum cannot be restored",
+                "recovery would restart the registry from this peer's last known state, with \
+                 this peer as the only member. Every other peer must then be probed again, and \
+                 changes known only to them are lost. Use --force if quorum cannot be restored",
             );
         }
         if let GenerationStatus::Superseded(newer) = self.poll_generations(&node, 0).await {
@@ -440,8 +446,8 @@ impl Inner {
         self.start_generation(0).await
     }
 
-    /// Rejects a recovery if the peer that reported the newer generation `newer` is still running
-    /// it.
+    /// Fails if another peer has already recovered the pool, as described by `newer`, and is still
+    /// reachable. This peer should then rejoin that pool instead of recovering again.
     async fn check_generation_unreachable(
         &self,
         newer: &NewerGeneration,
@@ -451,21 +457,22 @@ impl Inner {
         }
         let (host, me) = (&newer.host, self.local().host);
         refused(format!(
-            "the pool is running without this peer, at generation {} on {host}: run 'mortar peer \
-             probe {me}' there. To continue from this peer's state instead, first stop brickd on \
-             {host}",
+            "the pool was already recovered and is running without this peer, at generation {} \
+             on {host}: run 'mortar peer probe {me}' there. To continue from this peer's state \
+             instead, first stop brickd on {host}",
             newer.generation
         ))
     }
 
-    /// Starts a new pool generation from this peer's entire log, with this peer as the only member.
-    /// Its number exceeds `after` and every generation known locally.
+    /// Starts a new Raft cluster (a new pool generation) with this peer as the only member. The
+    /// initial state includes this peer's uncommitted log entries. The generation number exceeds
+    /// `after` and every number known locally.
     pub(super) async fn start_generation(
         self: &Arc<Self>,
         after: u64,
     ) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
-            return Err(RegistryError::stopped("this peer left its pool"));
+            return Err(RegistryError::stopped("this peer is no longer in a pool"));
         };
         let view = node.state_with_uncommitted(&self.instance().applied).view;
         let reported = match node.generation_tracker.get() {
@@ -478,8 +485,9 @@ impl Inner {
             .await
     }
 
-    /// Bootstraps the given pool generation from `view`, with `me` as its only member. `me` takes
-    /// the place of the peer with id `replaces`, unless that is 0.
+    /// Starts a new Raft cluster for `pool`, numbered `generation`, with `view` as the initial
+    /// registry contents and `me` as the only member. `me` takes over the bricks of the peer with
+    /// id `replaces`, unless that is 0.
     async fn bootstrap_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),
@@ -505,7 +513,8 @@ impl Inner {
             ],
         };
         self.bootstrap(meta, State::from_view(view)).await?;
-        tracing::info!("started generation {generation} of pool {pool:016x}");
+        tracing::info!("started generation {generation} of pool {pool:016x}: the registry was re-created \
+             with this peer as its only member");
         Ok(())
     }
 

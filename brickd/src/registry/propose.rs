@@ -71,8 +71,8 @@ impl Inner {
         self.submit_while(change, &wanted).await
     }
 
-    /// Submits `change` to the leader, retrying until it is decided or times out. The change id
-    /// makes retries idempotent.
+    /// Submits `change` to the Raft leader, retrying until it is applied, is rejected or times out.
+    /// The change id makes retries idempotent.
     pub(super) async fn submit(self: &Arc<Self>, change: Change) -> Result<Outcome, RegistryError> {
         self.submit_while(change, &always()).await
     }
@@ -126,7 +126,7 @@ impl Inner {
     async fn attempt(&self, change: &Change, until: Instant) -> Result<Attempt, RegistryError> {
         let node = self
             .node()
-            .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
+            .ok_or_else(|| RegistryError::stopped("this peer is no longer in a pool"))?;
         let leader = node.metrics().current_leader;
         match leader {
             None => Ok(Attempt::NotAccepted),
@@ -140,7 +140,8 @@ impl Inner {
         }
     }
 
-    /// Commits `change` as the leader. Does not accept it until the generation is bootstrapped.
+    /// Commits `change` as the Raft leader. Returns `Attempt::NotAccepted` while a new or recovered
+    /// pool is still being initialized.
     pub(super) async fn commit_as_leader(
         &self,
         node: &Node,
@@ -153,8 +154,8 @@ impl Inner {
         }
     }
 
-    /// Confirms leadership and commits `change`, even during bootstrap. For a peer removal, first
-    /// removes the peer from the Raft membership.
+    /// Confirms leadership and commits `change`, even while the pool is still being initialized. If
+    /// `change` detaches a peer, first removes that peer from the Raft membership.
     pub(super) async fn commit(
         &self,
         node: &Node,
@@ -224,12 +225,12 @@ impl Inner {
         }
     }
 
-    /// Obtains from the leader the view index that a linearizable read must wait for. Returns
-    /// `None` if no leader confirmed one by `until`.
+    /// Queries the leader for the registry version that a linearizable read must wait for (Raft
+    /// ReadIndex). Returns `None` if no leader confirmed one by `until`.
     async fn read_index(&self, until: Instant) -> Result<Option<u64>, RegistryError> {
         let node = self
             .node()
-            .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
+            .ok_or_else(|| RegistryError::stopped("this peer is no longer in a pool"))?;
         let Some(leader) = node.metrics().current_leader else {
             return Ok(None);
         };
@@ -250,14 +251,16 @@ impl Inner {
         })
     }
 
-    /// Confirms leadership and returns the view index that a linearizable read must wait for.
-    /// Returns `None` if leadership is not confirmed by `until` or bootstrap is incomplete.
+    /// Confirms leadership and returns the registry version that a linearizable read must wait for.
+    /// Returns `None` if leadership is not confirmed by `until`, or the pool is still being
+    /// initialized.
     pub(super) async fn read_index_as_leader(&self, node: &Node, until: Instant) -> Option<u64> {
         let is_leader = node.is_bootstrapped() && confirm_leadership(node, until).await;
         is_leader.then(|| self.instance().applied.state().view.index)
     }
 
-    /// Waits until the local view has reached `index`. Returns false on timeout.
+    /// Waits until the local copy of the registry has reached version `index`. Returns false on
+    /// timeout.
     async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
         let mut views = self.instance().applied.subscribe();
         let caught_up = views.wait_for(|view| view.index >= index);
@@ -286,8 +289,8 @@ impl Inner {
         )
     }
 
-    /// Queries the registry status of `peer`. Returns `None` if it is unreachable, or replies with
-    /// another peer id or pool generation.
+    /// Queries the registry status of `peer`. Returns `None` if it is unreachable, or if the reply
+    /// has a different peer id or pool generation (recovery count).
     pub(super) async fn query_status(&self, peer: u64) -> Option<RegistryStatusReply> {
         let channel = self.connections.channel(&self.peer(peer)?).ok()?;
         let limit = Duration::from_millis(COUNT_MS);
@@ -308,8 +311,8 @@ pub async fn confirm_leadership(node: &Node, until: Instant) -> bool {
     matches!(timeout_at(until, read).await, Ok(Some(_)))
 }
 
-/// Wraps `message` in a gRPC request marked as forwarded, with the change `id` and this peer's
-/// generation id as metadata.
+/// Wraps `message` in a gRPC request for forwarding to the Raft leader. The metadata carries the
+/// change `id`, for deduplication, and the id of this peer's Raft cluster (its pool generation).
 pub fn forwarded_request<T>(message: T, node: &Node, id: u64) -> Request<T> {
     let mut request = Request::new(message);
     for (key, value) in [(CHANGE_ID, id), (GENERATION_ID, node.pool.generation_id)] {

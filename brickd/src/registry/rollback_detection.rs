@@ -50,7 +50,8 @@ pub struct Position {
 }
 
 impl Position {
-    /// Builds a position from the last log id and the vote. Missing values count as 0.
+    /// Builds a Raft position (last log entry and vote term) from `last` and `vote`. Missing values
+    /// count as 0.
     pub fn new(last: Option<LogId>, vote: Option<Vote>) -> Self {
         Position {
             log_term: last.map_or(0, |last| last.leader_id.term),
@@ -59,8 +60,8 @@ impl Position {
         }
     }
 
-    /// Returns the position of the persisted state, taking the log, purged entries and snapshot
-    /// into account.
+    /// Returns the last Raft log entry and vote term found in the persisted state. Entries that
+    /// were purged or compacted into the snapshot count too.
     pub fn from_stored(stored: &Stored) -> Self {
         let last = stored.entries.last_key_value();
         let last = last.map(|(_, entry)| entry.log_id());
@@ -97,7 +98,8 @@ pub struct PeerPositions {
 }
 
 impl PeerPositions {
-    /// Restores the peers' acknowledged positions, moving them out of `stored`.
+    /// Loads the Raft position (last log entry and vote term) that each other peer has
+    /// acknowledged, moving the data out of `stored`.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         PeerPositions {
             disk,
@@ -105,7 +107,8 @@ impl PeerPositions {
         }
     }
 
-    /// Records that `peer` has acknowledged `position`. A recorded position never decreases.
+    /// Records that `peer` has acknowledged the Raft log entry and vote term in `position`.
+    /// Recorded values never decrease.
     pub fn record(&self, peer: u64, position: Position) {
         let mut peers = self.peers();
         let known = peers.get(&peer).copied();
@@ -122,7 +125,8 @@ impl PeerPositions {
         }
     }
 
-    /// Returns the highest position that `peer` has acknowledged, or zero if none is recorded.
+    /// Returns the highest Raft log entry and vote term that `peer` has acknowledged, or zeros if
+    /// none is recorded.
     pub fn of(&self, peer: u64) -> Position {
         self.peers().get(&peer).copied().unwrap_or_default()
     }
@@ -133,9 +137,9 @@ impl PeerPositions {
 }
 
 impl Inner {
-    /// Spawns the rollback check, unless it has passed or is already running. The task queries
-    /// other peers until the check passes, or resets this peer to a new identity if it was rolled
-    /// back.
+    /// Spawns a task that checks with other peers whether this peer's data directory was rolled
+    /// back to an older state. If it was, the task resets this peer to a new identity. Does nothing
+    /// if the check has passed or is already running.
     pub(super) fn spawn_rollback_check(self: &Arc<Self>, node: &Arc<Node>) {
         if node.rollback_gate.begin_polling() {
             let (inner, node) = (Arc::clone(self), Arc::clone(node));
@@ -181,9 +185,9 @@ impl Inner {
         }
     }
 
-    /// Queries the peer at `address` for the position that this peer has acknowledged, and passes
-    /// the reply to the rollback gate. Ignores timeouts and peers of another pool or generation.
-    /// Leaves the pool if the reply says that this peer was detached.
+    /// Queries the peer at `address` for the highest Raft log entry and vote it has seen this peer
+    /// acknowledge, and records the reply for rollback detection. Ignores timeouts and peers of
+    /// another Raft cluster. Leaves the pool if the reply says that this peer was detached.
     pub(super) async fn query_acknowledged_position(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -239,9 +243,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Replies to a restarted peer's rollback query with the highest position that peer has
-    /// acknowledged. Returns an empty reply to a peer of another pool or generation, and `Err` with
-    /// the log index of the removal to a detached peer.
+    /// Returns the highest Raft log entry and vote that the requesting peer has acknowledged, so
+    /// that it can detect a rollback of its data directory. The reply is empty if the requester is
+    /// in another Raft cluster. If it was detached, returns `Err` with the log index of its
+    /// removal.
     pub(super) fn handle_recall(&self, request: &RecallRequest) -> Result<RecallReply, u64> {
         let life = self.instance();
         let Some(node) = life.node else {
@@ -267,8 +272,8 @@ impl Inner {
     }
 }
 
-/// Decodes a reply to a rollback query. Returns `None` if it is malformed or comes from a
-/// non-member.
+/// Decodes another peer's report of the Raft log entry and vote that this peer has acknowledged.
+/// Returns `None` if the report is malformed or its sender is not in this Raft cluster.
 fn decode_report(reply: &RecallReply) -> Option<PeerReport> {
     let membership = match reply.membership.as_slice() {
         [] => StoredMembership::default(),

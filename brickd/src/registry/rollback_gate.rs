@@ -28,7 +28,8 @@ pub struct StartupState {
 }
 
 impl StartupState {
-    /// Extracts the Raft position and the newest membership from the persisted state.
+    /// Extracts the last Raft log entry, the vote term and the newest membership from the persisted
+    /// state.
     pub fn from_stored(stored: &Stored) -> StartupState {
         let in_log = stored.entries.values().rev().find_map(|entry| {
             let membership = entry.get_membership()?;
@@ -81,13 +82,14 @@ enum Polling {
 }
 
 impl RollbackGate {
-    /// Creates an open gate, for a Raft instance that starts with an empty log.
+    /// Creates a gate that allows Raft traffic immediately, for a node that starts with an empty
+    /// log and so needs no rollback check.
     pub fn open() -> Self {
         RollbackGate(Arc::default())
     }
 
-    /// Creates a gate for peer `me`, which resumes from the persisted state `past` and must be
-    /// checked for a rollback.
+    /// Creates a gate that blocks Raft traffic of peer `me` until other peers confirm that its
+    /// persisted state `past` was not rolled back.
     pub fn for_restart(me: u64, past: StartupState) -> Self {
         RollbackGate(Arc::new(Mutex::new(GateState {
             me,
@@ -108,30 +110,33 @@ impl RollbackGate {
         self.lock().is_open()
     }
 
-    /// Returns whether `peer` has replied to a rollback query since startup, or no check is needed.
+    /// Returns whether `peer` has reported, since startup, how much of the Raft log this peer had
+    /// acknowledged. Always true if this peer started with an empty log.
     pub fn has_reply_from(&self, peer: u64) -> bool {
         let state = self.lock();
         state.past.is_none() || state.peers.contains(&peer)
     }
 
-    /// Records a peer's reply to a rollback query. `own` is the newest membership now in the local
-    /// log.
+    /// Records another peer's `report` of the Raft log entry and vote that this peer has
+    /// acknowledged. A report ahead of this peer's startup state reveals a rollback. `own` is the
+    /// newest membership in the local log.
     ///
-    /// Only a peer's first reply is checked for a higher position: later ones also reflect what
-    /// this peer has acknowledged since startup.
+    /// Only the first report of each peer is compared, because later ones include progress made
+    /// since startup.
     pub fn record_reply(&self, report: PeerReport, own: &StoredMembership) {
         self.lock().record_reply(report, own);
     }
 
-    /// Returns this peer's position at startup and the higher one it once had, if a rollback was
-    /// detected.
+    /// Returns `None` unless a rollback of the data directory was detected. Otherwise returns two
+    /// Raft positions: the one found on disk at startup, and the later one that this peer had
+    /// reached before.
     pub fn detected_rollback(&self) -> Option<(Position, Position)> {
         let state = self.lock();
         Some((state.past.as_ref()?.position, state.behind?))
     }
 
-    /// Records why resetting this peer to a new identity failed. Returns false if the reason is
-    /// unchanged.
+    /// Records why this peer could not be reset to a new identity after a rollback of its data
+    /// directory. Returns whether the reason differs from the last one recorded.
     pub fn record_failure(&self, why: String) -> bool {
         let mut state = self.lock();
         let is_new = state.failure != why;
@@ -139,8 +144,8 @@ impl RollbackGate {
         is_new
     }
 
-    /// Returns why resetting this peer to a new identity failed, or an empty string if it has not
-    /// failed.
+    /// Returns why this peer could not be reset to a new identity after a rollback of its data
+    /// directory, or an empty string if no reset has failed.
     pub fn failure(&self) -> String {
         self.lock().failure.clone()
     }
@@ -153,13 +158,14 @@ impl RollbackGate {
         others.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Records that one round of queries to all other members has finished.
+    /// Records that the rollback check has finished one round of queries to all other Raft members.
     pub fn end_round(&self) {
         self.lock().rounds += 1;
     }
 
-    /// Returns true if the gate is closed and no task is querying peers yet. The caller must then
-    /// query them until [`RollbackGate::end_polling`] returns true.
+    /// Marks the rollback check as running and returns true, unless it has passed or is already
+    /// running. On true, the caller must poll the other peers until [`RollbackGate::end_polling`]
+    /// returns true.
     pub fn begin_polling(&self) -> bool {
         let mut state = self.lock();
         let begins = !state.is_open() && state.polling == Polling::Idle;
@@ -169,8 +175,8 @@ impl RollbackGate {
         begins
     }
 
-    /// Marks the querying task as finished and returns true if the gate is open; otherwise returns
-    /// false.
+    /// Returns whether the rollback check has passed, and if so marks the task that polls the other
+    /// peers as finished.
     pub fn end_polling(&self) -> bool {
         let mut state = self.lock();
         let ends = state.is_open();
@@ -214,8 +220,8 @@ impl GateState {
             || self.behind.is_none() && (self.rounds > 0 || is_alone) && self.has_quorum()
     }
 
-    /// Returns whether the repliers and this peer form a majority of every voter set of the
-    /// membership.
+    /// Returns whether this peer and the peers that replied to the rollback check form a majority
+    /// of the Raft voters (of both configurations, during joint consensus).
     fn has_quorum(&self) -> bool {
         let configs = self.membership.membership().get_joint_config();
         configs.iter().all(|voters| {

@@ -59,8 +59,9 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// Runs the rollback query against the sender of a Raft RPC, at `address`. The query runs on
-    /// the registry's runtime, so it completes even if the sender cancels the RPC.
+    /// Queries the sender of a Raft RPC, at `address`, for the log position that this peer has
+    /// acknowledged, to detect a rollback of the local state. Runs on the registry's runtime, so it
+    /// completes even if the sender cancels the RPC.
     async fn query_sender(&self, node: &Arc<Node>, address: String) -> Result<(), Status> {
         let node = Arc::clone(node);
         let query = self.registry.run(move |inner| async move {
@@ -78,15 +79,16 @@ impl RaftService {
         let message = request.into_inner();
         let life = self.registry.inner.instance();
         let Some(node) = life.node else {
-            return Err(Status::failed_precondition("this peer is in no pool"));
+            return Err(Status::failed_precondition("Raft message rejected: the receiving peer is in no pool"));
         };
         let pool = &node.pool;
         if (message.pool, message.generation_id) != (pool.pool, pool.generation_id) {
-            return Err(Status::failed_precondition("this peer is in another pool"));
+            return Err(Status::failed_precondition("Raft message rejected: the receiving peer is in another pool, or was separated \
+                 from the sender by a registry recovery"));
         }
         if message.to != pool.peer {
             return Err(Status::failed_precondition(
-                "the message is addressed to a different peer id",
+                "Raft message rejected: it is addressed to a different peer id",
             ));
         }
         let detached = life.applied.state().detached_at(message.from);
@@ -117,7 +119,7 @@ fn detached_status(at: u64) -> Status {
     if let Ok(at) = at.to_string().parse() {
         metadata.insert(DETACHED, at);
     }
-    let message = "this peer was detached from the pool";
+    let message = "request rejected: the sending peer was detached from the pool";
     Status::with_metadata(tonic::Code::FailedPrecondition, message, metadata)
 }
 
@@ -231,7 +233,8 @@ impl Pool for RegistryService {
             Attempt::Decided(outcome) => Ok(Response::new(outcome)),
             Attempt::NotAccepted => Err(not_accepted()),
             Attempt::Unknown => Err(Status::unknown(
-                "the registry change may or may not have been applied",
+                "the leader could not confirm the registry change: it may or may not have been \
+                 applied",
             )),
         }
     }
@@ -260,7 +263,7 @@ impl Pool for RegistryService {
         });
         Ok(Response::new(match index.await.map_err(status)? {
             Some(index) => reply(index, ""),
-            None => reply(0, "this peer is not the registry leader"),
+            None => reply(0, "this peer cannot confirm that it is the registry leader"),
         }))
     }
 
@@ -377,9 +380,11 @@ impl Pool for RegistryService {
 
 type Watch = tokio::sync::watch::Receiver<Arc<View>>;
 
-/// Returns the next view for a watch stream, with the next stream state. `first` is set only on the
-/// first call, to the view index that the client already has: the current view is then returned at
-/// once unless its index matches. Otherwise waits for an update.
+/// Produces the next registry snapshot of a watch stream, along with the stream's next state, or
+/// `None` when the registry is gone.
+///
+/// On the first call, `first` holds the version that the client already has (0 for none), and a
+/// differing snapshot is returned immediately. In all other cases, waits for an update.
 async fn next_view(
     (mut views, first): (Watch, Option<u64>),
 ) -> Option<(View, (Watch, Option<u64>))> {
@@ -406,7 +411,8 @@ pub struct Forwarded {
     pub generation_id: u64,
 }
 
-/// Parses the forwarding metadata of a request. Returns `None` if the request was not forwarded.
+/// Parses the metadata that a peer attaches when it forwards a request to the Raft leader. Returns
+/// `None` if the request was not forwarded.
 pub fn parse_forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Status>> {
     let number = |key| {
         let digits = metadata.get(key)?.to_str().ok()?;
@@ -416,11 +422,13 @@ pub fn parse_forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Statu
     let read = number(CHANGE_ID).zip(number(GENERATION_ID));
     let read = read.map(|(id, generation_id)| Forwarded { id, generation_id });
     Some(read.ok_or_else(|| {
-        Status::invalid_argument("invalid forwarding metadata: ids must be 16 hex digits")
+        Status::invalid_argument("invalid metadata in a request forwarded to the registry leader: an id is missing or \
+             not hexadecimal")
     }))
 }
 
-/// Returns the gRPC error for a request that had no effect because this peer is not the leader.
+/// Returns the gRPC error for a forwarded request that had no effect, because this peer is not, or
+/// cannot confirm that it is, the Raft leader.
 pub fn not_accepted() -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(
@@ -429,7 +437,7 @@ pub fn not_accepted() -> Status {
     );
     Status::with_metadata(
         tonic::Code::Unavailable,
-        "this peer is not the registry leader",
+        "request not accepted: this peer cannot act as the registry leader now",
         metadata,
     )
 }

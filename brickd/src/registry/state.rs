@@ -53,7 +53,8 @@ pub struct State {
 }
 
 impl State {
-    /// Creates a state that holds `view`, with no members, detached peers or cached replies.
+    /// Creates a state with the registry contents `view` and no Raft members, detached peers or
+    /// cached replies.
     pub fn from_view(view: View) -> Self {
         State {
             view,
@@ -96,8 +97,8 @@ impl State {
             .map(|(_, at)| *at)
     }
 
-    /// Updates the member set and the list of detached peers after `command` was applied to the
-    /// view.
+    /// Updates the pool's member set and the list of detached peers after `command` was applied
+    /// successfully.
     fn update_membership(&mut self, log_index: u64, command: &Command) {
         match &command.what {
             Some(What::PutPeer(PutPeer {
@@ -127,9 +128,9 @@ impl State {
         }
     }
 
-    /// Returns an error message if `command` adds a peer at the host and port of another member. A
-    /// host that lost its data directory is a new peer: it must replace the old one or wait for its
-    /// detach.
+    /// Returns an error message if `command` adds a peer at the host and port of another member
+    /// without replacing that member. This can happen when a host has lost its data directory and
+    /// so has a new peer id.
     fn address_conflict(&self, command: &Command) -> Option<String> {
         let Some(What::PutPeer(PutPeer {
             peer: Some(peer),
@@ -146,16 +147,16 @@ impl State {
                 && self.members.contains(&old.id)
         })?;
         Some(format!(
-            "{} port {} is already in the pool as the peer {}; it seems to have lost its data \
-             directory and is a new peer now: probe it again",
+            "{} port {} is already in the pool as the peer {}, but now has a different identity, \
+             probably because it lost its data directory: probe it again",
             old.host, old.port, old.uuid
         ))
     }
 }
 
-/// Applies `command` to `view` and returns the outcome with the resulting view index. A rejected
-/// command leaves the view unchanged. An already applied command is reported as successful where it
-/// can be recognized.
+/// Applies `command` to the registry contents `view` and returns the outcome, including the
+/// resulting version. A rejected command leaves `view` unchanged. Some commands detect that they
+/// were already applied and succeed again.
 pub fn apply(view: &mut View, command: &Command) -> Outcome {
     match apply_command(view, command) {
         Ok(()) => {
@@ -242,7 +243,8 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
 fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String> {
     if command.generation <= view.generation {
         return Err(format!(
-            "generation {} of the pool is not newer than {}",
+            "registry recovery rejected: the new pool generation {} is not newer than the \
+             current generation {}",
             command.generation, view.generation
         ));
     }
@@ -255,13 +257,14 @@ fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String
 
 fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
     if peer.id == 0 || peer.host.is_empty() {
-        return Err("a peer needs an id and a host".to_owned());
+        return Err("malformed command: the peer record has no id or no host".to_owned());
     }
     if let Some(old) = view.peers.get(&replaces) {
         let same_address = same_host(&old.host, &peer.host) && old.port == peer.port;
         if !same_address || old.id == peer.id {
             return Err(format!(
-                "{} is not the host of the peer being replaced",
+                "cannot replace a peer with {}: the new peer must have the same host and port as \
+                 the old one, and a different id",
                 peer.host
             ));
         }
@@ -340,7 +343,7 @@ fn check_bricks(view: &View, volume: &Volume) -> Result<(), String> {
         };
         let place = format!("{}:{}", peer.host, brick.path);
         if brick.id == 0 || !ids.insert(brick.id) {
-            return Err(format!("the brick {place} has no unique id"));
+            return Err(format!("the id of brick {place} is zero or a duplicate"));
         }
         if !places.insert((brick.peer, &brick.path)) {
             return Err(format!("Found duplicate exports {place}"));
@@ -368,8 +371,9 @@ fn check_new_brick(view: &View, volume: &Volume, brick: &Brick) -> Result<(), St
     check_unused(view, brick, None, &place)
 }
 
-/// Checks that no volume uses the id, or the host and path, of `brick`. Ignores the brick `beside`,
-/// which is being replaced. `place` is HOST:PATH for the error message.
+/// Checks that no volume already has a brick with the same id, or the same host and path, as
+/// `brick`. `beside` is the id of a brick being replaced, which is ignored. `place` is HOST:PATH
+/// for the error message.
 fn check_unused(
     view: &View,
     brick: &Brick,
@@ -408,7 +412,7 @@ fn check_sets(volume: &Volume) -> Result<(), String> {
     let sets: BTreeSet<u32> = volume.sets.iter().map(|set| set.index).collect();
     let layout = volume.layout().map_err(|error| error.to_string())?;
     if layout.sets().any(|set| !sets.contains(&set.0)) {
-        return Err("the layout names a replica set that the volume does not have".to_owned());
+        return Err("the volume's layout assigns hash slots to a replica set that the volume does not have".to_owned());
     }
     Ok(())
 }
@@ -462,8 +466,9 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
     Ok(())
 }
 
-/// Replaces a replica set's epoch by compare-and-set on (number, id). The replaced epoch and any
-/// standalone epochs (created without quorum) are appended to the history.
+/// Replaces a replica set's epoch if its current number and id are the expected ones
+/// (compare-and-set). Appends the old epoch to the history, followed by any epochs that the
+/// proposer created without quorum.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();
@@ -487,8 +492,8 @@ fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     }
     if (now.number, now.id) != (command.expect_number, command.expect_id) {
         return Err(format!(
-            "the epoch of set {} of {name} is {} ({:016x}), not {} ({:016x}): another change came \
-             first",
+            "epoch change rejected: replica set {} of volume {name} is at epoch {} ({:016x}), \
+             not the expected {} ({:016x}); another change came first",
             command.set, now.number, now.id, command.expect_number, command.expect_id
         ));
     }
@@ -506,12 +511,13 @@ fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
 fn check_epoch(set: &ReplicaSet, now: &Epoch, next: &Epoch) -> Result<(), String> {
     if next.id == 0 || next.number <= now.number {
         return Err(format!(
-            "the epoch after {} needs a higher number and an id",
+            "epoch change rejected: the new epoch must have a number above {} and a non-zero id",
             now.number
         ));
     }
     if next.in_sync.is_empty() || next.primary != 0 && !next.lists(next.primary) {
-        return Err("an epoch must list the in-sync replicas, including its primary".to_owned());
+        return Err("epoch change rejected: the new epoch's list of in-sync replicas is empty or lacks \
+             its primary".to_owned());
     }
     if let Some(replica) = next
         .in_sync
@@ -519,7 +525,7 @@ fn check_epoch(set: &ReplicaSet, now: &Epoch, next: &Epoch) -> Result<(), String
         .find(|replica| !set.bricks.contains(&replica.brick))
     {
         return Err(format!(
-            "brick {:016x} is not part of set {}",
+            "epoch change rejected: brick {:016x} is not part of replica set {}",
             replica.brick, set.index
         ));
     }

@@ -42,23 +42,24 @@ impl AppliedState {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the most recently published view.
+    /// Returns the most recently published snapshot of the registry contents.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.views.borrow())
     }
 
-    /// Subscribes to newly published views.
+    /// Subscribes to snapshots of the registry contents, published after each change.
     pub fn subscribe(&self) -> watch::Receiver<Arc<View>> {
         self.views.subscribe()
     }
 
-    /// Wakes the view subscribers without changing the view, to signal a change of related state.
+    /// Wakes the registry's subscribers although its contents are unchanged, so that they re-check
+    /// related state, such as whether the pool was recovered without this peer.
     pub fn wake_subscribers(&self) {
         self.views.send_modify(|_same| {});
     }
 
-    /// Creates a successor that holds `state` and keeps the subscribers. `self` stops publishing
-    /// views.
+    /// Creates the applied state for a new Raft node, initialized to `state`. Existing subscribers
+    /// then receive updates from the new state and no longer from `self`.
     pub fn successor(&self, state: State) -> Self {
         let next = AppliedState {
             state: Arc::new(Mutex::new(state)),

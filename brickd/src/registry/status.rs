@@ -13,8 +13,8 @@ const AWAITING_ROLLBACK_CHECK: &str =
 /// Returns the status text of a peer whose data directory was rolled back. `why` is the error that
 /// keeps it from resetting its identity, or empty.
 fn rolled_back_status(why: &str) -> String {
-    let state = "was rolled back to an older state and is inactive until it is reset to a new peer \
-         identity";
+    let state = "this peer's data directory was rolled back to an older state; the peer is inactive \
+         until it is reset to a new peer identity";
     match why {
         "" => state.to_owned(),
         why => format!("{state}; the reset failed: {why}"),
@@ -60,8 +60,8 @@ impl Inner {
         status
     }
 
-    /// Returns the Raft status from local state only. Each member's `reachable`, `matched` and
-    /// `lag` are left unset.
+    /// Returns the Raft status without contacting other peers. Each member's reachability, last log
+    /// index (`matched`) and lag are left unset.
     pub(super) fn local_status(&self) -> RegistryStatusReply {
         let local = self.identity().peer;
         let Some(node) = self.node() else {

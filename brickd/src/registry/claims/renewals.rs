@@ -15,8 +15,8 @@ pub struct RenewalTracker {
 }
 
 impl RenewalTracker {
-    /// Records a renewal of claim `id` at `now`. Returns false if the claim is already being
-    /// expired.
+    /// Records that the lease of claim `id` (a lock or group membership) was renewed at `now`, in
+    /// Raft term `term`. Returns false if the leader has already decided to expire it.
     pub fn renew(&mut self, term: u64, id: u64, now: Instant) -> bool {
         self.enter_term(term);
         if self.expiring.contains(&id) {
@@ -27,8 +27,9 @@ impl RenewalTracker {
         true
     }
 
-    /// Returns the ids of the claims whose TTL has run out, and blocks their further renewal. The
-    /// TTL of a claim with no recorded renewal in `term` starts at `now + more`.
+    /// Returns the ids of the claims (leased locks and group memberships) whose TTL has run out,
+    /// and blocks their renewal. If a claim has not been seen yet in Raft term `term`, its TTL
+    /// starts at `now` plus the grace period.
     pub fn expire(
         &mut self,
         term: u64,
@@ -53,8 +54,9 @@ impl RenewalTracker {
         overdue
     }
 
-    /// Clears the renewal times, for use when this peer's leadership is lost or unconfirmed.
-    /// Pending expiries are kept because their commands may be in flight.
+    /// Forgets all lease renewal times, so that every TTL starts over. Used when this peer's
+    /// leadership is lost or unconfirmed. Expiries already decided are kept, because their Raft
+    /// commands may be in flight.
     pub fn clear_renewals(&mut self) {
         self.last.clear();
     }

@@ -18,7 +18,8 @@ pub struct ClaimsService {
 }
 
 impl ClaimsService {
-    /// Creates the `Claims` gRPC server backed by `registry`.
+    /// Creates the gRPC server for claims (leased locks and group memberships), backed by
+    /// `registry`.
     pub fn server(registry: &Registry) -> ClaimsServer<Self> {
         ClaimsServer::new(ClaimsService {
             registry: registry.clone(),
@@ -85,7 +86,7 @@ impl Claims for ClaimsService {
             Ok(view) => (view, String::new()),
             Err(error) => (
                 self.registry.view(),
-                format!("this list may be stale: {error}"),
+                format!("this list of locks and group members may be stale: {error}"),
             ),
         };
         Ok(Response::new(ClaimList {

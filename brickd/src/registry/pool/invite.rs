@@ -60,9 +60,9 @@ impl fmt::Display for ProbeOutcome {
             ProbeOutcome::JoinedWithNotice(_, note) => write!(f, "success. {note}"),
             ProbeOutcome::Reinstalled(peer) => write!(
                 f,
-                "success. {0} had lost its data directory and joined as a new peer; it has the \
-                 bricks of the old one. Check 'mortar volume status': if a brick was lost too, \
-                 rebuild it with 'mortar volume reset-brick'",
+                "success. {0} had lost its data directory and joined as a new peer, which takes \
+                 over the bricks of the old one. Check 'mortar volume status': if a brick was \
+                 lost too, rebuild it with 'mortar volume reset-brick'",
                 peer.host
             ),
             ProbeOutcome::Localhost => f.write_str("Probe on localhost not needed"),
@@ -188,7 +188,7 @@ impl Inner {
         }
         let mut node = self
             .node()
-            .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
+            .ok_or_else(|| RegistryError::stopped("this peer is no longer in a pool"))?;
         if self
             .instance()
             .applied
@@ -220,7 +220,7 @@ impl Inner {
             self.start_generation(greeting.generation).await?;
             node = self
                 .node()
-                .ok_or_else(|| RegistryError::stopped("this peer left its pool"))?;
+                .ok_or_else(|| RegistryError::stopped("this peer is no longer in a pool"))?;
         }
         let request = self.join_request(&node.pool, &greeting, host, port);
         let reply = send_join_request(channel, request).await?;
@@ -269,9 +269,10 @@ impl Inner {
         members.any(|peer| has_host_name(peer, host) && peer.port == u32::from(port))
     }
 
-    /// Returns whether this peer must start a new generation before admitting the probed host. True
-    /// if that host was recovered separately into an equal or higher generation and this peer is
-    /// the only member of its own. Clients follow the highest generation they have seen.
+    /// Returns whether this peer must raise its pool generation (recovery count) before admitting
+    /// the probed host, because clients follow the highest generation they have seen. True if this
+    /// peer is the only Raft member and the host was recovered separately to an equal or higher
+    /// generation.
     fn needs_new_generation(&self, node: &Node, greeting: &Greeting) -> bool {
         let is_other = greeting.pool == node.pool.pool
             && greeting.generation_id != node.pool.generation_id
@@ -280,8 +281,9 @@ impl Inner {
         is_other && metrics.membership_config.membership().nodes().count() == 1
     }
 
-    /// Returns the registered peer at `host` and `port` whose id differs from `responder`, the id
-    /// that now replies there. Prefers a match on the primary host name over an alias.
+    /// Returns the peer registered at `host` and `port`, if its id differs from `responder`, the id
+    /// of the brickd that now replies there. This happens when a host has lost its data directory.
+    /// Primary host names take precedence over aliases.
     fn former_peer(&self, responder: u64, host: &str, port: u16) -> Option<Peer> {
         let life = self.instance();
         let state = life.applied.state();
@@ -293,9 +295,9 @@ impl Inner {
             .cloned()
     }
 
-    /// Rejects replacing the peer `old` if it may still be alive: a name that now resolves to
-    /// another host proves nothing. `old` counts as gone if it replies under none of its names and
-    /// its primary host name reaches the probed peer, whose id is `responder`.
+    /// Checks that the registered peer `old` is gone, before the peer `responder`, probed at
+    /// `host`, replaces it. Fails if `old` still replies under any of its names, or if its primary
+    /// host name does not reach `responder`.
     async fn check_gone(
         &self,
         old: &Peer,
@@ -312,8 +314,8 @@ impl Inner {
         let replies = futures::future::join_all(queries).await;
         if let Some((name, _)) = replies.iter().find(|(_, peer)| *peer == Some(old.id)) {
             return refused(format!(
-                "{host} is a name of the peer {}, which still responds at {name}, but a \
-                 different host now responds at {host}: correct {host} in DNS and /etc/hosts, or \
+                "{host} is a registered name of the peer {}, which still responds at {name}, but \
+                 {host} now reaches a different host: correct {host} in DNS and /etc/hosts, or \
                  probe the new host by its own name",
                 old.host
             ));
@@ -323,9 +325,9 @@ impl Inner {
         };
         if !replies.iter().all(is_its_host) {
             return refused(format!(
-                "{host} is an alias of the peer {0}, but the host that responds there does not \
-                 respond at {0}, so that peer may still be alive: probe {0} if it has lost its \
-                 data directory, or probe the new host by its own name",
+                "{host} is an alias of the peer {0}, but now reaches a new peer that does not \
+                 respond at {0}, so the old peer may still be alive. If it has lost its data \
+                 directory, probe {0}; otherwise probe the new host by its own name",
                 old.host
             ));
         }
@@ -427,8 +429,9 @@ impl Inner {
         }
     }
 
-    /// Commits `put` to add a peer that has agreed to join, then waits a bounded time for the Raft
-    /// membership to settle. Tells the peer to leave again if `put` definitely failed.
+    /// Commits the registry command `put`, which adds a `peer` that has agreed to join, then waits
+    /// a bounded time for the Raft membership to include it. If the command definitely failed,
+    /// tells the peer to leave the pool.
     async fn admit(
         self: &Arc<Self>,
         pool: &PoolMeta,
@@ -536,8 +539,9 @@ fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
     ))
 }
 
-/// Sends a dry-run join request and fails if the peer would refuse to join a newer generation of
-/// its pool. Passes for older releases, which do not support the dry run.
+/// Sends a dry-run join request and fails if the probed peer would refuse to join even after this
+/// peer raises its pool generation (recovery count). A peer whose release has no dry run is assumed
+/// to accept.
 async fn check_would_join(channel: Channel, request: JoinRequest) -> Result<(), RegistryError> {
     let ask = JoinRequest {
         asks_only: true,

@@ -12,8 +12,8 @@ use super::super::{Inner, Registry};
 use super::refused;
 
 impl Registry {
-    /// Starts a new generation of the pool from the backup `view`, with this peer as the only
-    /// member. This peer replaces the backup's peer that has the same host name and port.
+    /// Restores the pool from the registry backup `view`, with this peer as the only Raft member.
+    /// This peer replaces the peer in the backup that has the same host name and port.
     ///
     /// # Errors
     /// [`RegistryError::Refused`] if this peer is already in a pool, or the backup does not list
@@ -30,8 +30,8 @@ impl Inner {
         self.check_running()?;
         if self.node().is_some() {
             return refused(
-                "this host is already in a pool. To restore from the file instead, stop brickd \
-                 on all hosts and give each an empty data directory",
+                "this host is already in a pool. To restore from the backup file anyway, stop \
+                 brickd on all hosts and give each an empty data directory",
             );
         }
         let local = self.local();
@@ -40,8 +40,9 @@ impl Inner {
         else {
             let hosts: Vec<&str> = view.peers.values().map(|it| it.host.as_str()).collect();
             return refused(format!(
-                "the file describes a pool of {}, but this host is named {}: start brickd here \
-                 with --advertise and its old name",
+                "the backup file describes a pool of {}, but no peer in it has this host's name \
+                 ({}) and port: start brickd here with --advertise and its old name, on its old \
+                 port",
                 hosts.join(", "),
                 local.host
             ));

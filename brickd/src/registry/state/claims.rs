@@ -7,23 +7,24 @@ use super::CLAIMS_MAX;
 /// Maximum length of a lock, group or holder name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Validates a claim and adds it to the view. Fails if it is a lock that is already held. Repeating
-/// a claim with the same id succeeds.
+/// Validates a claim (a leased lock or group membership) and adds it to the registry. Fails if it
+/// is a lock that is already held. Repeating a claim with the same id succeeds.
 pub(super) fn take(view: &mut View, command: &TakeClaim) -> Result<(), String> {
     let claim = command
         .claim
         .as_ref()
-        .ok_or("malformed command: the claim is missing")?;
+        .ok_or("malformed command: the lock or group membership to acquire is missing")?;
     if view.claims.iter().any(|known| known.id == claim.id) {
         return Ok(());
     }
     if claim.id == 0 || claim.ttl_ms == 0 {
-        return Err("a claim needs an id and a time to live".to_owned());
+        return Err("a lock or group membership needs a non-zero id and time to live".to_owned());
     }
     for name in [&claim.name, &claim.holder] {
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
             return Err(format!(
-                "invalid name '{}': must be 1 to {NAME_BYTES_MAX} bytes without control characters",
+                "invalid name '{}' for a lock, group or holder: must be 1 to {NAME_BYTES_MAX} \
+                 bytes without control characters",
                 name.escape_debug()
             ));
         }

@@ -9,8 +9,8 @@ use mortar_proto::registry::{Epoch, Peer, ReplicaSet, Restored, View, Volume};
 
 use super::super::host_names::has_host_name;
 
-/// Builds the definition that the bricks of `volume` store: `view` reduced to that volume, without
-/// claims. It is also a valid registry backup.
+/// Builds the volume definition that each brick of `volume` stores: a copy of the registry `view`
+/// without other volumes, locks and group memberships. The result is also a valid registry backup.
 pub fn of(view: &View, volume: &Volume) -> View {
     View {
         index: view.index,
@@ -24,8 +24,8 @@ pub fn of(view: &View, volume: &Volume) -> View {
     }
 }
 
-/// Returns whether two volume definitions are equal, ignoring the view index, the pool level and
-/// epoch state. Bricks store their epochs separately.
+/// Returns whether two volume definitions are equal, ignoring the registry version, the pool's
+/// feature level (op-version) and the replica sets' epochs, which bricks store separately.
 pub fn is_same(one: &View, other: &View) -> bool {
     let lasting = |view: &View| {
         let mut view = View {
@@ -50,8 +50,9 @@ pub fn mark_restored(backup: &mut View, id: u64) {
     backup.volumes = volumes;
 }
 
-/// Returns whether the definition `stored` on a brick is newer than the backup that `volume` was
-/// restored from, yet predates the restore. False if `volume` was never restored.
+/// Returns whether the volume definition `stored` on a brick is newer than the registry backup that
+/// `volume` was restored from. Returns false if the brick wrote the definition after that restore,
+/// or if `volume` was never restored.
 pub fn is_later(stored: &View, volume: &Volume) -> bool {
     let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
     else {
@@ -63,8 +64,9 @@ pub fn is_later(stored: &View, volume: &Volume) -> bool {
             || theirs.rebalance.is_some() && volume.rebalance.is_none())
 }
 
-/// Returns the version of a definition as (generation, view index). A restore alone does not
-/// advance it, because a host that the restore never reached may hold a later definition.
+/// Returns the version of a volume definition as (pool recovery count, registry version). A
+/// restored volume keeps the backup's version until its bricks change, so that a newer definition
+/// on a host that missed the restore still takes precedence.
 fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     match &volume.restored {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
@@ -72,8 +74,8 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     }
 }
 
-/// Rolls a restored volume forward to the definition `stored` on a brick, if that is newer than the
-/// backup. Options changed since the restore are kept.
+/// Updates a volume that was restored from a registry backup to the definition `stored` on a brick,
+/// if that is newer than the backup. Options changed since the restore are kept.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     let mut volumes = stored.volumes.values();
     let (Some(theirs), None) = (volumes.next(), volumes.next()) else {
@@ -92,8 +94,9 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     if is_newer && brick_ids(theirs) != restored.bricks {
         if brick_ids(&volume) != restored.bricks {
             return Err(format!(
-                "the bricks of volume {} changed after the backup, and again after the restore: \
-                 restore again, and probe all hosts before you change the volume",
+                "the bricks of volume {} changed after the registry backup was taken, and again \
+                 after it was restored, so the two definitions conflict: restore again, and probe \
+                 all hosts before you change the volume",
                 volume.name
             ));
         }
@@ -115,14 +118,15 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     Ok(())
 }
 
-/// Maps the stored peer id of each brick of `volume` to the current peer record, since hosts get
-/// new ids after a restore. A peer unknown to the pool keeps its stored record and becomes a member
-/// when probed.
+/// Maps the peer id of each brick in the `stored` volume definition to that host's current peer
+/// record, because hosts get new ids after a registry restore. A host that is not in `view` maps to
+/// its stored record.
 fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, Peer>, String> {
     let mut peers = HashMap::new();
     for brick in &volume.bricks {
         let old = stored.peers.get(&brick.peer);
-        let old = old.ok_or("a brick in the volume definition has no host")?;
+        let old = old.ok_or("a brick in the stored volume definition refers to a peer that the definition does \
+             not list")?;
         let is_it = |peer: &&Peer| {
             peer.id == old.id || (peer.port == old.port && has_host_name(peer, &old.host))
         };

@@ -9,7 +9,7 @@ use mortar_proto::registry::{Limits, ReplaceBrick, View, VolumeStatus};
 use super::{check_unused, volume_mut};
 
 /// Error text for a replica that cannot be removed because no other replica has the data.
-pub(super) const ONLY_COPY: &str = "it holds the only up-to-date copy";
+pub(super) const ONLY_COPY: &str = "it is the only in-sync replica";
 
 /// Combines two sets of file system limits into limits that satisfy both. `None` means unknown and
 /// imposes no limit.
@@ -62,7 +62,7 @@ pub(super) fn replace_brick(
         }
     };
     if new.id == 0 || new.id == old {
-        return Err(format!("the brick {place} has no unique id"));
+        return Err(format!("the id of brick {place} is zero or a duplicate"));
     }
     check_unused(view, new, Some(old), &place)?;
     let volume = volume_mut(view, &command.volume)?;
@@ -79,7 +79,8 @@ pub(super) fn replace_brick(
     }
     if data == SetData::Kept && in_sync.iter().any(|replica| replica.brick == old) {
         return Err(format!(
-            "brick {old:016x} of volume {name} is still in sync: it must be evicted first"
+            "brick {old:016x} of volume {name} is still in sync: the primary must evict it \
+             before it can be replaced"
         ));
     }
     if data == SetData::Lost {

@@ -25,7 +25,7 @@ pub(super) fn change_replicas(view: &mut View, command: &ChangeCopies) -> Result
         let brick = new
             .brick
             .as_ref()
-            .ok_or("malformed command: a new replica has no brick")?;
+            .ok_or("malformed command: a replica to be added specifies no brick")?;
         check_new_brick(view, &volume, brick)?;
         add(&mut volume, new)?;
     }
@@ -74,7 +74,7 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
     if let Some(set) = volume.sets.iter().find(|set| wrong(set.bricks.len())) {
         return Err(format!(
             "replica set {} of volume {name} would have {} bricks: it must have {replica}, or {} \
-             while it moves",
+             while it is being moved to new bricks",
             set.index,
             set.bricks.len(),
             2 * replica
@@ -108,7 +108,8 @@ fn remove(volume: &mut Volume, id: u64) -> Result<(), String> {
     let in_sync = set.epoch.as_ref().map_or(&[][..], |epoch| &epoch.in_sync);
     if in_sync.iter().any(|replica| replica.brick == id) {
         return Err(format!(
-            "brick {id:016x} of volume {name} is still in sync: it must be evicted first"
+            "brick {id:016x} of volume {name} is still in sync: the primary must evict it before \
+             it can be removed"
         ));
     }
     set.bricks.retain(|brick| *brick != id);

@@ -49,7 +49,8 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
     }
     if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
         return Err(format!(
-            "volume {name} has reached the limit of {FORMER_LAYOUTS_MAX} expansions"
+            "volume {name} has reached the limit of {FORMER_LAYOUTS_MAX} expansions with new \
+             replica sets"
         ));
     }
     volume.former_layouts.push(FormerLayout {
@@ -76,11 +77,12 @@ pub(super) fn add_misplaced(view: &mut View, command: &AddMisplaced) -> Result<(
     let volume = volume_mut(view, &command.volume)?;
     check_version(volume, command.expect_layout_version)?;
     if volume.layout_fenced {
-        return Err(format!("the layout of volume {} is changing", volume.name));
+        return Err(format!("cannot record misplaced objects while the layout of volume {} is changing", volume.name));
     }
     if volume.misplaced.len() + command.objects.len() > MISPLACED_MAX {
         return Err(format!(
-            "a volume records at most {MISPLACED_MAX} misplaced objects"
+            "a volume can track at most {MISPLACED_MAX} misplaced objects (objects that clock \
+             skew put in the wrong replica set)"
         ));
     }
     volume.misplaced.extend(&command.objects);
@@ -97,7 +99,8 @@ pub(super) fn set_sole_sync(view: &mut View, command: &SetSoleSync) -> Result<()
                 .as_ref()
                 .is_some_and(|it| it.id == command.epoch_id)
     });
-    set.ok_or("the replica set is in another epoch")?.sole_sync = command.sync;
+    set.ok_or("cannot record the primary's last flushed change: its replica set is no longer in the \
+         expected epoch")?.sole_sync = command.sync;
     Ok(())
 }
 

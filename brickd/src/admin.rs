@@ -124,11 +124,11 @@ pub enum ProbeOutcome {
 pub trait Registry: Send + Sync + 'static {
     /// Returns the registry state that this peer has applied. Needs no quorum, so it may be stale.
     fn view(&self) -> Arc<View>;
-    /// Returns a registry view that is at least as recent as this call (a linearizable read). Fails
-    /// with the reason if there is no quorum.
+    /// Returns the registry state, including every change committed before this call (a
+    /// linearizable read). Fails with the reason if there is no quorum.
     fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>>;
-    /// Returns the ids of the peers that are in a different pool generation since a `registry
-    /// recover`, and must be probed again.
+    /// Returns the ids of the peers whose registry has been separate from this peer's since a
+    /// forced `registry recover`. They must be probed again to rejoin.
     fn peers_in_other_generation(&self) -> BTreeSet<u64>;
     /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
@@ -144,10 +144,11 @@ pub trait Registry: Send + Sync + 'static {
     fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>>;
     /// Removes a peer from the pool. With `force`, also removes an unreachable peer.
     fn remove(&self, peer: PeerId, force: bool) -> BoxFuture<'_, Result<(), Refusal>>;
-    /// Starts a new pool generation from this peer's registry state only (`registry recover`).
-    /// Returns a message that describes the result.
+    /// Re-forms the registry from this peer's state, with this peer as its only member (`registry
+    /// recover`). Returns a message that describes the result.
     fn recover(&self) -> BoxFuture<'_, Result<String, Refusal>>;
-    /// Restores the pool from a saved `view` as a new generation. This peer must not be in a pool.
+    /// Creates a new registry from the backed-up registry state `view` (`registry restore`). This
+    /// peer must not be in a pool.
     fn restore(&self, view: View) -> BoxFuture<'_, Result<(), Refusal>>;
 }
 

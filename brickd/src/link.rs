@@ -37,12 +37,13 @@ const QUEUE_MAX: usize = 1024;
 pub trait Events: Send + Sync {
     /// Handles a message received from another peer.
     fn message(&self, message: LinkMessage);
-    /// Called when `peer` becomes reachable. `process` is the incarnation of its brickd.
+    /// Called when `peer` becomes reachable. `process` identifies the running instance of its
+    /// brickd.
     fn reachable(&self, peer: PeerId, process: Incarnation);
     /// Called when `peer` stops responding without proof that its brickd has died.
     fn unreachable(&self, peer: PeerId);
-    /// Called when the brickd `process` on `peer` is proven dead. `replaced` is true if a new
-    /// process already runs there, so the peer still votes in the registry.
+    /// Called when the brickd instance `process` on `peer` is proven dead. `replaced` is true if a
+    /// new brickd is already running there.
     fn died(&self, peer: PeerId, process: Incarnation, replaced: bool);
 }
 
@@ -62,8 +63,8 @@ struct PeerLink {
 }
 
 impl Links {
-    /// Creates an empty set of peer links for the local brickd `process`, which reports to
-    /// `events`.
+    /// Creates an empty set of peer links. `process` identifies this brickd instance, and `events`
+    /// receives messages and liveness changes.
     pub fn new(process: Incarnation, events: Arc<dyn Events>) -> Arc<Self> {
         Arc::new(Links {
             process,
@@ -72,7 +73,7 @@ impl Links {
         })
     }
 
-    /// Returns the incarnation of this brickd process, as sent in its Hello replies.
+    /// Returns the id of this brickd process instance, which changes on every restart.
     pub fn process(&self) -> Incarnation {
         self.process
     }
@@ -144,7 +145,7 @@ impl Links {
         watch::serve(connection)
     }
 
-    /// Signals the link and watch threads of all peers to stop.
+    /// Signals the sender and failure detector threads of all peers to stop.
     pub fn stop(&self) {
         for (_, entry) in self
             .peers

@@ -5,8 +5,8 @@ use mortar_proto::registry::{View, Volume};
 use super::PORT;
 use crate::options::MountAccess;
 
-/// Returns a one-line summary of which hosts may mount `volumes` and administer the pool, with the
-/// commands that restrict any unrestricted access.
+/// Returns a one-line summary of which hosts may mount `volumes` and administer the pool. Where
+/// access is open to any host, the summary includes the command that restricts it.
 pub fn describe_access<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume>) -> String {
     let (restricted, open): (Vec<&Volume>, Vec<&Volume>) =
         { volumes }.partition(|volume| MountAccess::of(volume).is_some());

@@ -118,15 +118,15 @@ pub fn parse(bricks: &[String]) -> Result<Vec<BrickSpec>, Refusal> {
     Ok(specs)
 }
 
-/// Returns the split-brain warning for a replicated volume with several replica sets in a two-peer
-/// pool, where diverged replicas cannot be merged set by set. Returns "" for any other volume.
+/// Returns the split-brain warning for a replicated volume that has several replica sets in a
+/// two-peer pool, or "" for any other volume. Such a volume cannot merge diverged replicas.
 pub(super) fn two_peer_warning(sets: u32, replica: u32, peers: usize) -> &'static str {
     match sets > 1 && replica > 1 && peers == 2 {
         true => {
-            "\nIf the network between the two hosts is partitioned and both continue standalone \
-             (split-brain), the volume continues with one host's data. The other host's changes \
-             are kept until you resolve the split-brain. A third peer prevents this: 'mortar peer \
-             probe HOST'."
+            "\nIf the network between the two hosts is partitioned and both accept writes \
+             without quorum (split-brain), the volume continues with one host's data. The other \
+             host's changes are kept until you resolve the split-brain. A third peer prevents \
+             this: 'mortar peer probe HOST'."
         }
         false => "",
     }

@@ -16,9 +16,9 @@ use super::{AdminService, Refusal};
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AdminService {
-    /// Fails if the data of a replica set does not fit on the disk of the new brick that the
-    /// request `new` describes on `peer`. Passes if the sizes are unknown. `error_prefix` builds the start
-    /// of the error message.
+    /// Checks that a new brick's disk can hold the data of its replica set. `new` describes the
+    /// brick and `peer` is its host. Passes if the sizes are unknown. `error_prefix` builds the
+    /// start of the error message.
     pub(super) async fn check_capacity(
         &self,
         volume: &Volume,
@@ -75,9 +75,9 @@ impl AdminService {
         Ok(())
     }
 
-    /// Sums the bytes and inodes that the volume's objects use on the replica `replica`. Returns
-    /// `None` if the brick does not report them. On timeout, returns the partial sum if it already
-    /// exceeds `available`, else `None`.
+    /// Sums the bytes and inodes that the volume's files use on the brick `replica`. Returns `None`
+    /// if the brick cannot report them. If counting times out, returns the partial sum only if it
+    /// already exceeds `available`.
     async fn measure_brick_usage(
         &self,
         volume: &Volume,
@@ -101,7 +101,8 @@ impl AdminService {
                 Ok(page) => page,
                 Err(refusal) => {
                     let brick = BrickId(replica.id);
-                    tracing::info!(%brick, %refusal, "cannot determine the space used by the brick for the capacity check");
+                    tracing::info!(%brick, %refusal, "capacity check: cannot measure the space used by an existing replica; \
+                         skipping that replica");
                     return None;
                 }
             };

@@ -44,7 +44,7 @@ const SUSPECTS_MAX: usize = 10_000;
 /// Maximum number of findings listed in a report.
 const FINDINGS_MAX: usize = 1_000;
 const RELEASE_CHANGED: &str =
-    "a brick was restarted with a different release during the check: run the check again";
+    "a brick was restarted with a different Mortar release during the check: run the check again";
 /// Maximum number of link-count passes: the first covers all objects in suspect hash cells, the
 /// others only the remaining mismatches.
 const LINK_COUNT_PASSES_MAX: usize = 4;
@@ -296,8 +296,9 @@ impl Check<'_> {
         }
     }
 
-    /// Rechecks each suspect object until it is consistent, shows the same mismatch repeatedly
-    /// (reported as a finding), or has changed on every recheck (only counted).
+    /// Rechecks the objects that appeared inconsistent, since they may have been changing. Reports
+    /// a mismatch that stays identical over several rechecks. Objects that keep changing are only
+    /// counted as unverified.
     async fn recheck(&mut self, mut suspects: BTreeSet<Gfid>) -> Result<(), Refusal> {
         let mut before: BTreeMap<Gfid, (Row, u32)> = BTreeMap::new();
         let mut wrong: BTreeMap<Gfid, Row> = BTreeMap::new();
@@ -361,7 +362,7 @@ impl Check<'_> {
     }
 
     /// Reports the objects on one brick whose link count differs from their number of directory
-    /// entries. `side` is the brick's index in the check.
+    /// entries. `side` is the brick's index in `self.scans`.
     async fn count_links(&mut self, side: usize) -> Result<(), Refusal> {
         let Some(mut counted) = self.scans[side].links.suspects() else {
             return Ok(());
@@ -412,8 +413,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Reports stale files in each brick's `.mortar`: records of steps that never finished and, if
-    /// `all_in_sync`, heal log entries.
+    /// Reports stale files in each brick's `.mortar` metadata directory: records of unfinished
+    /// operations and, if all replicas are in sync (`all_in_sync`), heal log entries.
     async fn check_leftovers(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
         for side in 0..self.scans.len() {
             let mut left: Option<BTreeSet<String>> = None;
@@ -448,9 +449,9 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Sleeps for the recheck interval, then waits until all replicas have applied every change
-    /// that was ordered before the call. A mismatch seen both before and after is therefore not an
-    /// in-flight change.
+    /// Pauses briefly, then waits until all replicas have applied every change that was in flight
+    /// at the time of the call. A mismatch seen both before and after this wait is therefore real.
+    /// Returns the replica set's replication progress.
     async fn wait_for_in_flight_changes(&mut self) -> Result<Progress, Refusal> {
         let ordered = self.progress().await?.ordered;
         tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -573,8 +574,9 @@ fn path_of(row: &Row) -> String {
         .unwrap_or_default()
 }
 
-/// Copies each brick's directory entry list from `explained` into `row`. Only `CheckExplain`
-/// replies contain these lists.
+/// Copies each brick's list of directory entries from `explained` into `row`, so that a mismatch
+/// can name the entries. `explained` is the same object fetched with `CheckExplain`, the only query
+/// that returns these lists.
 fn copy_entry_lists(row: &mut Row, explained: Row) {
     for (side, explained) in row.sides.iter_mut().zip(explained.sides) {
         if let (Some(side), Some(explained)) = (side, explained) {

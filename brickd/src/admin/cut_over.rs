@@ -28,8 +28,9 @@ pub(super) struct CutOver {
 }
 
 impl AdminService {
-    /// Chooses the time from which a new layout of `volume` applies, later than the timestamp of
-    /// every existing gfid. If creates had to be fenced for this, they stay fenced on success.
+    /// Chooses the cut-over time for expanding `volume`: objects created from then on are placed by
+    /// the new layout. The time must be later than the creation timestamp in every existing gfid.
+    /// Creates may be blocked (fenced) to ensure this, and then stay blocked on success.
     pub(super) async fn choose_cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
         let former = volume.former_layouts.iter().map(|former| former.until_us);
         let now_us = GfidGenerator::clock_us();
@@ -51,9 +52,9 @@ impl AdminService {
             match is_before(now_us + AHEAD_MAX_US, from_us) {
                 false => Ok(from_us),
                 true => Err(Refusal::new(
-                    "the clock of this host, or of a client that created files, is off by more \
-                     than five years: correct the clock, and replace the affected files with \
-                     fresh copies",
+                    "cannot expand the volume: some creation timestamps are more than five years \
+                     ahead of this host's clock. Correct the clock of this host or of the client \
+                     that created the files, and replace the affected files with fresh copies",
                 )),
             }
         });
@@ -89,9 +90,9 @@ impl AdminService {
         Ok(self.propose(What::FenceLayout(command)).await?)
     }
 
-    /// Queries every in-sync brick of `volume` for its newest gfid timestamp, in microseconds,
-    /// under the fenced layout `version`. Other bricks are skipped: one that becomes primary later
-    /// already knows of the fence.
+    /// Queries every in-sync brick of `volume` for the latest creation timestamp among its gfids,
+    /// in microseconds. `version` is the layout version that blocks creates. Out-of-sync bricks are
+    /// skipped: one that becomes primary later already knows that creates are blocked.
     async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
         let volume = &self.volume(&volume.name)?;
         let is_in_sync = |brick: &&Brick| {
@@ -117,8 +118,8 @@ impl AdminService {
         Ok(replies?.into_iter().flatten().collect())
     }
 
-    /// Queries `brick` for its newest gfid timestamp in microseconds; `None` if it has none. Fails
-    /// if the brick's host is unreachable or cannot read the brick directory.
+    /// Queries `brick` for the latest creation timestamp among its gfids, in microseconds; `None`
+    /// if it has none. Fails if the brick's host is unreachable or cannot read the brick directory.
     pub(super) async fn newest_gfid_us(
         &self,
         volume: &Volume,

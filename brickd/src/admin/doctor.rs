@@ -75,9 +75,9 @@ impl AdminService {
     }
 }
 
-/// Returns the smallest possible offset of a peer's clock from the local clock, in milliseconds
-/// (positive: the peer is ahead). The peer read its clock during the round trip of length `round_trip`
-/// that ended at `now`.
+/// Estimates the offset of a peer's clock from the local clock, in milliseconds (positive: the peer
+/// is ahead). The peer read its clock at some point in the `round_trip` that ended at `now`, so the
+/// result is the offset closest to zero that fits.
 fn clock_offset_ms(examined: &Examined, now: Duration, round_trip: Duration) -> i64 {
     let theirs_ms = (examined.now_us / 1000) as i64;
     let (latest_ms, earliest_ms) = (
@@ -117,9 +117,9 @@ fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the doctor findings for one volume. Skips bricks on the unreachable hosts in `unreachable`,
-/// which are reported per host. If `has_network_fault` is set, a network fault was found, and advice meant
-/// for permanently lost hosts is withheld.
+/// Returns the `mortar doctor` findings for one volume. Skips bricks on `unreachable` hosts, which
+/// are reported separately. With `has_network_fault`, omits the advice for permanently lost hosts,
+/// which is unsafe during a partition.
 fn volume_findings(
     volume: &VolumeOverview,
     unreachable: &[&str],

@@ -46,8 +46,9 @@ impl AdminService {
         self.provision_sets(&volume, provisioning).await
     }
 
-    /// Fails if a replicated volume with a single replica set has files in split-brain. Resolving
-    /// them needs both versions, and a volume with several sets does not merge diverged replicas.
+    /// Fails if a replicated volume with a single replica set has files in split-brain. They must
+    /// be resolved before expansion, because per-file resolution works only with a single replica
+    /// set.
     async fn check_no_split_brain_files(&self, volume: &Volume) -> Result<(), Refusal> {
         if volume.sets.len() > 1 || volume.replica < 2 {
             return Ok(());

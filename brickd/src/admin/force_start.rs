@@ -45,8 +45,8 @@ fn set_display_name(set: &ReplicaSet, volume: &Volume) -> String {
     }
 }
 
-/// Appends recovery commands to the `detail` text of each waiting or split-brain brick whose
-/// replica set has no primary.
+/// Appends recovery commands to the status text (`detail`) of the bricks whose replica set has no
+/// primary. Applies to bricks that are in split-brain or are waiting for another brick or peer.
 pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quorum) {
     if volume.status() != VolumeStatus::VolumeStarted {
         return;
@@ -85,10 +85,10 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
                  with this host's data"
             ),
         };
-        brick.detail += &format!(". If the awaited brick or peer is permanently lost, {advice}");
+        brick.detail += &format!(". If the brick or peer that this brick is waiting for is permanently lost, {advice}");
         if was_never_in_sync(volume, brick.id) {
-            brick.detail += ". This brick was never fully healed: files that were not yet copied to it would \
-                 be lost";
+            brick.detail += ". Warning: this brick was never fully healed, so forcing it would lose the \
+                 files that were not yet copied to it";
         }
     }
 }
@@ -118,8 +118,9 @@ fn source_brick_advice(volume: &str, host: &str, path: &str) -> String {
     )
 }
 
-/// Returns whether the brick's host refuses to start it because the pool has moved on without that
-/// host. Such a brick is waiting and has no incarnation.
+/// Returns whether the brick is kept from starting because `registry recover` re-formed the pool
+/// without its host. Such a brick reports the waiting role but is not running (its incarnation is
+/// 0).
 pub(super) fn is_left_behind(brick: &BrickState) -> bool {
     brick.role() == CopyRole::CopyWaiting && brick.incarnation == 0
 }
@@ -217,8 +218,8 @@ impl AdminService {
             // A forced epoch would not descend from this replica's history, so the replica would
             // stay fenced.
             return Err(Refusal(format!(
-                "{}:{} is fenced because of a split-brain: start the other replica. If that one \
-                 is permanently lost, {}",
+                "{}:{} is fenced because of a split-brain and cannot be forced to become \
+                 primary: start the other replica. If that replica is permanently lost, {}",
                 peer.host,
                 place.path,
                 source_brick_advice(name, &peer.host, &place.path)
@@ -256,14 +257,15 @@ impl AdminService {
         tracing::info!(
             volume = name,
             host = peer.host,
-            "administrator forced this host's brick to become primary and the only in-sync replica"
+            "forced start: the brick chosen by the administrator is now the primary and only \
+             in-sync replica of its set"
         );
         Ok(())
     }
 
-    /// Polls `peer` until its `brick` of volume `name` is running, and returns the brick's
-    /// incarnation. Other hosts are not queried, because a frozen one would use up the caller's
-    /// timeout.
+    /// Polls `peer` until its `brick` of volume `name` is running, and returns the id of that
+    /// running instance (its incarnation). Never times out by itself. Other hosts are not queried,
+    /// because a frozen one would use up the caller's timeout.
     async fn wait_incarnation(&self, peer: &Peer, name: &str, brick: u64) -> u64 {
         loop {
             let states = self.brick_states_on(peer, name).await.unwrap_or_default();

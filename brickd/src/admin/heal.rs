@@ -79,8 +79,9 @@ impl AdminService {
         })
     }
 
-    /// Runs `volume heal V split-brain …`: resolves the split-brain of one file, of all conflicting
-    /// files or, if the diverged replicas are not merged, of the whole volume.
+    /// Runs `volume heal V split-brain …`, which picks the winning version of one file or of all
+    /// conflicting files. If the replicas cannot be merged file by file, `source-brick` instead
+    /// picks the winning brick for its whole replica set.
     async fn resolve_split_brain(
         &self,
         volume: &Volume,
@@ -116,8 +117,8 @@ impl AdminService {
                     "Volume {name} is being merged after a split-brain; non-conflicting changes \
                      of both replicas are kept. Repeat this command for the conflicting files \
                      when 'mortar volume status {name}' no longer shows split-brain. To discard \
-                     all changes of the other replica instead, set cluster.split-unit to volume \
-                     first."
+                     all changes of the other replica instead, first set the option \
+                     cluster.split-unit to 'volume'."
                 )));
             }
             if request.argument.is_empty() && states.values().any(needs_source_choice) {
@@ -131,8 +132,8 @@ impl AdminService {
         let mut reply = self.resolve_split_brain_on(&at, request).await?;
         if trusts && let Some(done) = &mut reply.done {
             done.message =
-                "the volume continues from this brick; the other bricks are healed from it, and \
-                 their diverging changes are discarded"
+                "split-brain resolved: the volume continues from this brick; the other bricks \
+                 are healed from it, and their diverging changes are discarded"
                     .to_owned();
         }
         Ok(reply)
@@ -249,9 +250,9 @@ fn combine_reports(view: &View, volume: &Volume, replies: PeerHealReplies<'_>) -
     reports
 }
 
-/// If a replica of the set is fenced, flags the pending heal entries of the in-sync replicas as
-/// split-brain too. For volumes that do not merge: there, choosing the fenced brick discards every
-/// change of the serving one, including those made since the partition ended.
+/// Marks the pending heal entries of the in-sync replicas as split-brain if another replica of the
+/// set is fenced by a split-brain. Used for volumes that are not merged file by file, where
+/// choosing the fenced brick would discard all those changes, even ones made after the partition.
 fn flag_serving_side_as_split_brain(reports: &mut [BrickHeal]) {
     if !reports.iter().any(|report| report.closed) {
         return;
@@ -265,9 +266,9 @@ fn flag_serving_side_as_split_brain(reports: &mut [BrickHeal]) {
     }
 }
 
-/// Adds a heal entry for "/" to each out-of-sync replica if no brick of the set lists any entry,
-/// because an empty listing must mean that all replicas are in sync. Covers a restarted replica
-/// that the others have not noticed yet.
+/// Adds a placeholder heal entry ("/") to each out-of-sync replica if no brick of the set lists any
+/// entry. Otherwise `heal info` would look clean, for example when the other replicas have not yet
+/// noticed a restart.
 fn add_out_of_sync_entries(reports: &mut [BrickHeal]) {
     if reports.iter().any(|report| report.total > 0) {
         return;

@@ -29,13 +29,13 @@ pub fn bytes_usable(brick: &BrickState) -> u64 {
     brick.bytes_free.saturating_sub(brick.bytes_reserved)
 }
 
-/// Returns a problem message if `peer` is unreachable or has recently refused connections. This
-/// includes a witness: without it, the next failure costs the registry its quorum.
+/// Returns a problem message if `peer` is unreachable or has recently refused connections. Peers
+/// without bricks (witnesses) count too, because the registry needs their votes for quorum.
 pub fn peer_problem(peer: &PeerState) -> Option<String> {
     let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
     match (peer.connected, peer.overloaded) {
         (false, _) => Some(format!("{host} does not respond")),
-        (true, true) => Some(format!("{host} has refused connections in the last minute")),
+        (true, true) => Some(format!("{host} has refused connections in the last minute because it reached a resource limit")),
         (true, false) => None,
     }
 }
@@ -71,9 +71,9 @@ pub fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> 
                  directory entries"
             ),
             format!(
-                "as root, move them out of /{QUARANTINE_DIR}{set} on the mount, or remove them; \
-                 any that are missing there are in {name}/{REMOTE_DIR}{set} and are listed in the \
-                 log"
+                "as root, move them out of /{QUARANTINE_DIR}{set} on the mount, or remove them. \
+                 Any that do not appear there are on the brick in {name}/{REMOTE_DIR}{set}; the \
+                 brickd log lists them"
             ),
         )
     };
@@ -130,7 +130,8 @@ pub fn heal_problems(heal: &BrickHeal) -> Vec<String> {
         heal.split_brain
     );
     let differing = format!(
-        "{name} and the other copies differ in {} places",
+        "replica mismatch: {name} was compared with the other replicas of its set, and the \
+         copies differ in {} places",
         heal.differing
     );
     let conflicts = (heal.split_brain > 0).then_some(conflicts);

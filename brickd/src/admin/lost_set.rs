@@ -20,8 +20,8 @@ use super::{AdminService, Refusal};
 /// Maximum wait for the first new brick of a set to start serving.
 const PRIMARY_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Returns the message shown after the lost replica set of `brick` has been recreated empty. It
-/// explains how to find the lost files.
+/// Returns the message shown after a replica set that lost all its bricks has been recreated empty.
+/// `brick` identifies the set. The message explains how to list the lost files.
 pub(super) fn recreated_empty_message(volume: &Volume, brick: u64) -> String {
     format!(
         "replica set {} has been recreated empty. 'mortar volume check {}' lists the directory \
@@ -107,8 +107,8 @@ impl AdminService {
         ))
     }
 
-    /// Waits until a running brick is the primary of replica set `set`, for at most
-    /// `PRIMARY_WAIT_MAX`.
+    /// Waits, for at most `PRIMARY_WAIT_MAX`, until the registry lists a running brick as the
+    /// primary of replica set `set`.
     async fn wait_for_primary(&self, volume: &str, set: u32) {
         let serves = |volume: Volume| {
             let set = volume.sets.get(set as usize)?;
@@ -137,8 +137,8 @@ impl AdminService {
         !bricks_of_set(leaving).any(runs)
     }
 
-    /// Checks that the replica set of `leaving` may be abandoned: none of its bricks is readable,
-    /// and the administrator has stopped all of them.
+    /// Checks that the data of the replica set of `leaving` may be abandoned: none of the set's
+    /// bricks is readable, and the administrator has stopped all of them.
     pub(super) async fn check_set_is_lost(&self, leaving: &OutgoingBrick) -> Result<(), Refusal> {
         self.check_set_is_unreadable(leaving).await?;
         let volume = &leaving.volume;
@@ -160,9 +160,9 @@ impl AdminService {
         for brick in bricks_of_set(leaving) {
             if self.newest_gfid_us(volume, brick, 0).await.is_ok() {
                 return Err(Refusal(format!(
-                    "no brick of replica set {} is running, but {} still holds files: start it \
-                     with 'mortar volume start {} force', or move its directory away to abandon \
-                     them",
+                    "no brick of replica set {} is running, but {} is readable and still holds \
+                     files: start it with 'mortar volume start {} force', or move the brick \
+                     directory away to abandon the files",
                     volume.set_of(brick.id),
                     self.brick_display_name(brick),
                     volume.name

@@ -125,8 +125,8 @@ impl AdminService {
         }
     }
 
-    /// Runs one brick provisioning step on `peer` and returns the reply even if the peer rejected
-    /// the step, because a failed check still reports free space.
+    /// Runs one brick provisioning step on `peer` and returns the reply, even if it is a rejection:
+    /// a rejected directory check still reports the disk's free space.
     pub(super) async fn send_prepare(
         &self,
         peer: &Peer,
@@ -275,11 +275,12 @@ impl AdminService {
         match tokio::time::timeout(timeout, result).await {
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(Refusal(format!(
-                "the request to the bricks on {} failed unexpectedly",
+                "internal error: a request to the local bricks on {} panicked or was cancelled",
                 peer.host
             ))),
             Err(_) => Err(Refusal(format!(
-                "the disks of {} do not respond",
+                "a request to the bricks on {} timed out: the disks do not respond or are \
+                 overloaded",
                 peer.host
             ))),
         }

@@ -71,7 +71,8 @@ impl AdminService {
         );
         Ok(match hosts.is_empty() {
             true => "any host that can reach the port may administer the pool".to_owned(),
-            false => "other hosts can no longer administer the pool over the network".to_owned(),
+            false => "apart from the pool's peers and any hosts you listed, other hosts can no longer \
+                 administer the pool over the network".to_owned(),
         })
     }
 
@@ -143,12 +144,12 @@ impl AdminService {
     }
 }
 
-/// Returns the status message for a peer that is in a different pool generation since a `registry
-/// recover`.
+/// Returns the status message for a peer whose registry has been separate from this peer's since a
+/// forced `registry recover`.
 pub(super) fn other_generation_message(host: &str) -> String {
     format!(
         "{host} and this peer have had separate registries since 'registry recover': run 'mortar \
-         peer probe {host}'"
+         peer probe {host}' to reunite them"
     )
 }
 

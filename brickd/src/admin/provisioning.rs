@@ -38,9 +38,9 @@ impl PlannedBrick {
 }
 
 impl AdminService {
-    /// Runs one provisioning step on all planned bricks concurrently, and returns the first error
-    /// in brick order. For the check step, returns the file system limits that all the bricks
-    /// support.
+    /// Runs one provisioning step on all planned bricks concurrently. Fails with the error of the
+    /// first brick that failed. For the check step, returns the strictest of the bricks' file
+    /// system limits.
     pub(super) async fn run_prepare_step(
         &self,
         provisioning: &Provisioning,
@@ -60,8 +60,9 @@ impl AdminService {
         Ok(limits)
     }
 
-    /// Initializes the planned brick directories, then proposes `command` to add the bricks to the
-    /// registry. Releases the directories on failure, unless the proposal's outcome is unknown.
+    /// Initializes the planned brick directories, then proposes `command`, which adds the bricks to
+    /// the registry. On failure, undoes the initialization unless the command may have been
+    /// applied.
     pub(super) async fn provision_bricks(
         &self,
         provisioning: &Provisioning,
@@ -71,9 +72,9 @@ impl AdminService {
             .await
     }
 
-    /// Initializes the planned brick directories, then awaits `command` and proposes it to add the
-    /// bricks to the registry. Releases the directories on failure, unless the proposal's outcome
-    /// is unknown.
+    /// Initializes the planned brick directories, then awaits `command` and proposes the result,
+    /// which adds the bricks to the registry. On failure, undoes the initialization unless the
+    /// command may have been applied.
     pub(super) async fn provision_bricks_with(
         &self,
         provisioning: &Provisioning,
@@ -98,8 +99,8 @@ impl AdminService {
         }
     }
 
-    /// Releases the planned brick directories after a failure. Returns `refusal`, extended with any
-    /// directories that could not be released.
+    /// Undoes the initialization of the planned brick directories after the error `refusal`.
+    /// Returns that error, extended with any directories that could not be cleaned up.
     async fn roll_back_provisioning(
         &self,
         provisioning: &Provisioning,
@@ -113,8 +114,8 @@ impl AdminService {
         }
     }
 
-    /// Releases the brick directories, so that they no longer belong to the volume. Returns a
-    /// message that lists those that could not be released, or "".
+    /// Detaches the brick directories from the volume by removing their `.mortar` metadata. Returns
+    /// a message that lists the directories for which this failed, or "".
     pub(super) async fn release_brick_dirs(&self, provisioning: &Provisioning) -> String {
         let requests = provisioning.planned.iter().map(|planned| async move {
             let request = provisioning.request(planned, PrepareStep::PrepareUndo);
@@ -133,7 +134,7 @@ impl AdminService {
 
 pub(super) fn volume_id_of(volume: &Volume) -> Result<VolumeId, Refusal> {
     VolumeId::from_slice(&volume.id)
-        .ok_or_else(|| Refusal(format!("volume {} has no id", volume.name)))
+        .ok_or_else(|| Refusal(format!("the registry record of volume {} has no valid volume id", volume.name)))
 }
 
 /// A batch of bricks of one volume that are being provisioned or released.
@@ -159,8 +160,8 @@ impl Provisioning {
         })
     }
 
-    /// Creates a batch of all current bricks of `volume`, for releasing them. Skips bricks whose
-    /// peer has left the pool.
+    /// Creates a batch of all current bricks of `volume`, used to remove their metadata when the
+    /// volume is deleted. Skips bricks whose peer has left the pool.
     pub fn of_existing_bricks(view: &View, volume: &Volume) -> Result<Self, Refusal> {
         let planned = volume.bricks.iter().filter_map(|brick| {
             let peer = view.peers.get(&brick.peer)?.clone();
@@ -197,8 +198,8 @@ impl Provisioning {
         count.unwrap_or(1)
     }
 
-    /// Builds the registry record of a new volume from the planned bricks. The slots are divided
-    /// evenly among the replica sets, whose initial epochs have no primary.
+    /// Builds the registry record of a new volume from the planned bricks. The layout's hash slots
+    /// are divided evenly among the replica sets. No set has a primary yet.
     pub fn volume_record(&self, replica: u32, limits: Limits) -> Volume {
         let sets = new_sets(&self.planned);
         Volume {

@@ -69,8 +69,8 @@ impl AdminService {
     }
 }
 
-/// Returns whether a rebalance is unfinished: some replica set still has files to migrate, or none
-/// has reported yet. A finished rebalance may be started again to rescan.
+/// Returns whether a rebalance is unfinished: some replica set still has files to migrate, or no
+/// set has reported progress yet.
 fn has_work(states: &HashMap<u64, BrickState>) -> bool {
     let sources = states.values().filter_map(|it| it.relocations.as_ref());
     let mut done = sources.map(|relocations| relocations.is_done).peekable();

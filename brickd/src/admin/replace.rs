@@ -126,8 +126,8 @@ impl AdminService {
                 .await?;
                 Ok(format!(
                     "reset-brick start operation successful. No brick of this replica set is \
-                     running, so a commit abandons all files of the set; to cancel, run 'mortar \
-                     brick start {}'",
+                     running, so 'commit force' abandons all files of the set; to cancel, run \
+                     'mortar brick start {}'",
                     outgoing.spec
                 ))
             }
@@ -303,9 +303,9 @@ impl AdminService {
         }
     }
 
-    /// Restarts the outgoing brick if it was running before [`AdminService::stop_and_evict`]. A failure is
-    /// only logged: the caller's error already reports the registry problem, and `brick start` can
-    /// restart the brick later.
+    /// Restarts a brick whose removal failed, if it was running before
+    /// [`AdminService::stop_and_evict`]. A failed restart is only logged, because the caller
+    /// already returns an error and `brick start` can be run later.
     pub(super) async fn restart_outgoing_brick(&self, outgoing: &OutgoingBrick) {
         if outgoing.brick.status() != BrickStatus::BrickUp {
             return;
@@ -313,7 +313,8 @@ impl AdminService {
         let up = BrickStatus::BrickUp;
         let done = self.set_brick_status(&outgoing.volume.name, outgoing.brick.id, up);
         if let Err(refusal) = done.await {
-            tracing::info!(brick = %outgoing.spec, %refusal, "cannot restart the brick after its removal failed; it remains stopped");
+            tracing::info!(brick = %outgoing.spec, %refusal, "cannot restart the brick after its removal failed; if it is still stopped, run \
+                 'mortar brick start'");
         }
     }
 
@@ -371,8 +372,8 @@ impl AdminService {
         Ok(())
     }
 
-    /// Releases the replacement brick's directory after a failure. Returns `refusal`, extended with
-    /// the reason if the release fails too.
+    /// Undoes the initialization of the replacement brick's directory after the error `refusal`.
+    /// Returns that error, extended with the reason if the cleanup fails too.
     async fn roll_back_replacement(
         &self,
         outgoing: &OutgoingBrick,
@@ -389,9 +390,9 @@ impl AdminService {
         }
     }
 
-    /// Releases the outgoing brick's directory by removing its `.mortar` metadata; user files are
-    /// kept. Retries while the brick is still shutting down. With `force`, the metadata may also
-    /// belong to another brick of the volume, as in a copied directory.
+    /// Detaches the outgoing brick's directory from the volume by removing its `.mortar` metadata;
+    /// user files are kept. Retries while the brick is still shutting down. With `force`, also
+    /// removes metadata that belongs to another brick of the volume, as in a copied directory.
     pub(super) async fn release_outgoing_dir(
         &self,
         outgoing: &OutgoingBrick,

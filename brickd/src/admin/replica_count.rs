@@ -145,9 +145,9 @@ impl AdminService {
         })
     }
 
-    /// Stops the `leaving` bricks, proposes `command` to remove them from the registry, and
-    /// releases their directories. Restarts the bricks if the removal is rejected. Returns a
-    /// message about directories that could not be released, or "".
+    /// Stops the `leaving` bricks, proposes `command` to remove them from the registry, and deletes
+    /// their `.mortar` metadata. Restarts the bricks if the removal is rejected. Returns a message
+    /// about metadata that could not be deleted, or "".
     pub(super) async fn stop_and_remove_bricks(
         &self,
         leaving: &[OutgoingBrick],
@@ -243,8 +243,8 @@ fn replicas_to_remove(volume: &Volume, replica: u32) -> Result<u32, Refusal> {
     }
 }
 
-/// Checks that the number of bricks given (`given`) equals `per_set` for every replica set. `verb`
-/// is the verb for the error message: "added" or "removed".
+/// Checks that the command names the right number of bricks: `given` must be `per_set` times the
+/// number of replica sets. `verb` is "added" or "removed", for the error message.
 fn check_brick_count(
     volume: &Volume,
     verb: &str,

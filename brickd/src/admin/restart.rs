@@ -11,8 +11,8 @@ use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal};
 
 impl AdminService {
-    /// Restarts the bricks of `volume` that shut themselves down after a disk failure, or just the
-    /// brick with id `only`. Returns the number of bricks restarted.
+    /// Restarts the bricks of `volume` that shut themselves down after a disk failure. If `only` is
+    /// set, considers only the brick with that id. Returns the number of bricks restarted.
     pub(super) async fn restart_failed_bricks(
         &self,
         volume: &Volume,

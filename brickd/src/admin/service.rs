@@ -189,9 +189,10 @@ impl AdminService {
             .map(|it| format!("'mortar peer probe {it}'"))
             .collect();
         Ok(match probes.is_empty() {
-            true => "the pool has been restored from the file".to_owned(),
+            true => "the pool has been restored from the backup file".to_owned(),
             false => format!(
-                "the pool has been restored from the file; add the other hosts again with {}",
+                "the pool has been restored from the backup file; add the other hosts again with \
+                 {}",
                 probes.join(", ")
             ),
         })

@@ -56,8 +56,8 @@ impl AdminService {
         }
     }
 
-    /// Returns the replica set that consists of exactly the `named` bricks, not counting the new
-    /// replicas of a move in progress. Fails if there is no such set.
+    /// Returns the replica set whose bricks are exactly the `named` ones, and fails if there is
+    /// none. If `remove-brick` is moving a set, its destination bricks are not counted.
     pub(super) fn set_with_exactly<'a>(
         &self,
         volume: &'a Volume,
@@ -195,9 +195,10 @@ impl AdminService {
         let checked = self.prepare_on(&planned.peer, check).await;
         let checked = checked.map_err(|why| {
             Refusal(format!(
-                "cannot create another brick next to {}:{}: {why}. Add bricks in subdirectories \
-                 of disks with more free space ('mortar volume add-brick') and start again or, on \
-                 a replicated volume, move each brick with 'mortar volume replace-brick'",
+                "cannot create another brick next to {}:{}: {why}. Run 'mortar volume add-brick' \
+                 with subdirectories of disks that have more free space, then retry. On a \
+                 replicated volume, you can instead move each brick with 'mortar volume \
+                 replace-brick'",
                 planned.peer.host, beside.path
             ))
         })?;
@@ -221,8 +222,8 @@ impl AdminService {
         ))
     }
 
-    /// Restarts any old bricks of a moving replica set that an interrupted commit has stopped, and
-    /// fails unless all old bricks are in sync. Required before `stop` removes the new replicas.
+    /// Checks that a replica set move can be cancelled: all its old bricks must be in sync. First
+    /// restarts any old brick that an interrupted `remove-brick commit` left stopped.
     async fn check_old_replicas_in_sync(
         &self,
         volume: &Volume,
@@ -244,8 +245,9 @@ impl AdminService {
         match missing.is_empty() {
             true => Ok(()),
             false => Err(Refusal(format!(
-                "{} is out of sync and being healed: run 'stop' again when 'mortar volume heal \
-                 {} info' lists nothing, or run 'commit'",
+                "cannot cancel the move yet: {} is out of sync and being healed. Run 'stop' \
+                 again when 'mortar volume heal {} info' lists nothing, or run 'commit' to finish \
+                 the move",
                 self.brick_names(volume, &missing).join(" and "),
                 volume.name
             ))),
@@ -282,8 +284,8 @@ impl AdminService {
         })
     }
 
-    /// Fails if the replica set has damaged files. The new bricks lack the unreadable ranges of
-    /// such a file, which an old brick may still hold.
+    /// Fails if the replica set has files with unreadable blocks or bad checksums. Such a set must
+    /// not drop its old bricks, which may hold data that could not be copied to the new ones.
     async fn check_undamaged(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
         let request = VolumeHealRequest {
             volume: volume.name.clone(),
@@ -352,8 +354,8 @@ impl AdminService {
     }
 }
 
-/// Chooses the locations of the new replicas of `set`: next to the online bricks of other sets that
-/// have the most free space, on distinct hosts if possible.
+/// Chooses where `remove-brick` moves the replicas of `set`. Each goes into a new directory next to
+/// an online brick of another set, preferring distinct hosts and the most free space.
 pub(super) fn choose_move_targets<'a>(
     view: &View,
     volume: &'a Volume,

@@ -17,8 +17,8 @@ use super::peers::other_generation_message;
 const CURRENT_VIEW_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl AdminService {
-    /// Returns the status of volume `name`. If `name` is empty, returns the status of all volumes
-    /// in the reply's `others`, sorted by name.
+    /// Returns the status of volume `name`. If `name` is empty, returns the status of all volumes,
+    /// sorted by name, in the reply's `others` field.
     pub(super) async fn volume_status(&self, name: &str) -> VolumeStatusReply {
         let other_generation = self.registry.peers_in_other_generation();
         let (view, stale_warning) = self.newest_view().await;
@@ -56,11 +56,11 @@ impl AdminService {
         }
     }
 
-    /// Returns the registry view confirmed by a quorum or, without a quorum, the local view and a
-    /// staleness warning.
+    /// Returns the registry state as confirmed by a quorum. Without a quorum, returns this peer's
+    /// local state and a warning that it may be stale.
     ///
-    /// For a few seconds after a partition ends, the local view may list evicted replicas as in
-    /// sync. An administrator who relied on it could shut down the only in-sync replica.
+    /// The local state can list evicted replicas as in sync, even for a few seconds after a
+    /// partition ends. An administrator who relied on it could shut down the only in-sync replica.
     pub(super) async fn newest_view(&self) -> (Arc<View>, Option<String>) {
         let current = self.registry.current_view();
         let why = match tokio::time::timeout(CURRENT_VIEW_TIMEOUT, current).await {
@@ -73,8 +73,9 @@ impl AdminService {
     }
 }
 
-/// Returns `states` with the bricks of the peers in `other_generation` marked offline and evicted. Those peers
-/// are in a different pool generation, so their reports do not apply here.
+/// Marks the bricks of the peers in `other_generation` as offline and evicted, and returns the
+/// updated `states`. Those peers have had a separate registry since a `registry recover`, so their
+/// own reports do not apply here.
 pub(super) fn mask_other_generations(
     view: &View,
     mut states: HashMap<u64, BrickState>,
@@ -147,7 +148,8 @@ fn build_brick_state(
             if reports_in_sync(&state) && is_evicted(volume, &state) {
                 state.set_role(CopyRole::CopyOut);
                 state.detail =
-                    "not in sync; the brick has been evicted but has not noticed yet".to_owned();
+                    "not in sync; the brick has been evicted from its replica set but has not \
+                     noticed yet".to_owned();
             }
             if stopped && !state.online && state.detail.is_empty() {
                 state.detail = stopped_detail;
@@ -176,7 +178,7 @@ fn reports_in_sync(state: &BrickState) -> bool {
 }
 
 /// Returns whether the brick has been evicted: the registry's epoch is at least as new as the
-/// brick's and does not list the brick's current incarnation.
+/// brick's, and does not list this running instance of the brick as in sync.
 fn is_evicted(volume: &Volume, state: &BrickState) -> bool {
     let set = volume.set_with(state.id);
     set.and_then(|set| set.epoch.as_ref()).is_some_and(|epoch| {

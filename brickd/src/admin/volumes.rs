@@ -162,9 +162,8 @@ impl AdminService {
         Ok(String::new())
     }
 
-    /// Waits until the bricks whose ids satisfy `is_selected` have closed their directories, because
-    /// the next command may unmount their disks. Ignores unreachable hosts and gives up after
-    /// `STOP_WAIT_MAX`; `volume status` shows a brick that takes longer.
+    /// Waits until the bricks whose ids satisfy `is_selected` have shut down, so that their disks
+    /// can be unmounted. Ignores unreachable hosts and gives up silently after `STOP_WAIT_MAX`.
     async fn wait_stopped(&self, volume: &str, is_selected: impl Fn(u64) -> bool) {
         let still_runs = |state: &BrickState| {
             is_selected(state.id)
@@ -387,9 +386,9 @@ fn created_message(sets: u32, replica: u32) -> String {
         let _ = write!(
             message,
             "\nFiles and directories in the root directory are distributed over {sets} {each}. \
-             Entries created in a subdirectory are stored with that directory. For a directory of \
-             large images, 'setfattr -n user.mortar.placement -v spread FOLDER' distributes its \
-             new files too."
+             Entries created in a subdirectory are stored on the same bricks as that \
+             subdirectory. To distribute the new files of a subdirectory too, such as large disk \
+             images, run 'setfattr -n user.mortar.placement -v spread FOLDER'."
         );
     }
     message

@@ -43,8 +43,8 @@ impl PageMerger {
         }
     }
 
-    /// Returns the indexes of the bricks whose next page is needed before another row can be
-    /// produced.
+    /// Returns the indexes of the bricks whose buffered objects are used up. Their next page must
+    /// be fetched before the merge can continue.
     pub fn bricks_needing_page(&self) -> Vec<usize> {
         let empty = |(_, side): &(usize, &BrickStream)| side.objects.is_empty() && !side.ended;
         let sides = self.sides.iter().enumerate().filter(empty);
@@ -58,8 +58,8 @@ impl PageMerger {
         self.sides[side].ended |= was_last;
     }
 
-    /// Returns the next merged row, or `None` if a brick's next page is needed or all bricks are
-    /// exhausted.
+    /// Returns the next object's state on all bricks (a row). Returns `None` if a brick's next page
+    /// is needed first, or if no objects are left.
     pub fn next_row(&mut self) -> Option<Row> {
         if !self.bricks_needing_page().is_empty() {
             return None;
@@ -84,7 +84,7 @@ fn gfid_of(object: &CheckedObject) -> Gfid {
 }
 
 impl Row {
-    /// Returns whether the object is unlinked and not open on at least one replica, and so is
+    /// Returns whether any replica reports the object as unlinked and no longer open, so that it is
     /// waiting to be freed.
     pub fn is_idle_orphan(&self) -> bool {
         let mut there = self.sides.iter().flatten();
@@ -216,8 +216,9 @@ fn differing_names(a: &CheckedObject, b: &CheckedObject) -> String {
     }
 }
 
-/// Returns the problems that one replica of an object has regardless of the other replicas.
-/// `is_kept` means that some replica considers the object open.
+/// Returns the problems of one replica of an object that need no comparison: a leaked orphan, stray
+/// entries, or a read error. `is_kept` means that some replica has the object open, so it is not
+/// leaked.
 fn local_problems(object: &CheckedObject, is_kept: bool) -> impl Iterator<Item = String> + '_ {
     let orphan = match object.orphan() {
         CheckedOrphan::CheckedNamed | CheckedOrphan::CheckedOpen => None,

@@ -13,9 +13,9 @@ use mortar_proto::control::CheckPage;
 /// Maximum number of directory pointers tracked per replica set.
 const POINTERS_MAX: usize = 1 << 20;
 
-/// Returns the pointer number (low half of the pointer's gfid) of the remote directory that
-/// contains the brick path `path`, or `None` if the path is not inside a directory whose entry is
-/// in another replica set.
+/// Returns the id of the remote directory that contains the brick path `path`, or `None` if there
+/// is none. A remote directory is one whose entry is in another replica set; its id is the low half
+/// of that entry's gfid.
 pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
     let mut names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
     let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;
@@ -42,7 +42,8 @@ pub struct NestingGraph {
 }
 
 impl NestingGraph {
-    /// Adds the directory pointers reported in a check page from a brick of replica set `set`.
+    /// Adds to the graph the cross-set directory entries (entries for a subdirectory stored in
+    /// another replica set) in a `volume check` page from replica set `set`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex) {
         self.is_partial |= self.pointers.len() >= POINTERS_MAX;
         for reported in page.nested.iter().filter(|_| !self.is_partial) {
@@ -58,13 +59,13 @@ impl NestingGraph {
         }
     }
 
-    /// Merges in the directory pointers collected from another replica set.
+    /// Merges in the graph of cross-set directory entries collected from another replica set.
     pub fn join(&mut self, other: &NestingGraph) {
         self.is_partial |= other.is_partial;
         self.pointers.extend(&other.pointers);
     }
 
-    /// Returns each directory cycle as the list of pointers that form it.
+    /// Returns each directory cycle as the list of cross-set directory entries that form it.
     pub fn cycles(&self) -> Vec<Vec<NestedPointer>> {
         let (mut seen, mut cycles) = (HashSet::new(), Vec::new());
         for mut number in self.pointers.keys().copied() {

@@ -30,7 +30,8 @@ impl Default for LinkSums {
 }
 
 impl LinkSums {
-    /// Adds the directory entries and link counts of one check page to the per-cell sums.
+    /// Adds one `volume check` page to the sums, which are bucketed by gfid hash. Directory entries
+    /// add and link counts subtract, so a consistent bucket ends at zero.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
             let (cell, weight) = cell_of(gfid);
@@ -43,8 +44,8 @@ impl LinkSums {
         }
     }
 
-    /// Returns an empty per-object counter for the hash cells whose entries and link counts do not
-    /// balance, or `None` if all cells balance.
+    /// Returns an empty counter for a second, per-object pass over the hash buckets in which
+    /// directory entries and link counts disagree. Returns `None` if they agree in all buckets.
     pub fn suspects(&self) -> Option<LinkCounts> {
         let differ = |(_, sum): &(usize, &u64)| **sum != 0;
         let cells: HashSet<usize> = self
@@ -160,8 +161,8 @@ fn names_of(page: &CheckPage) -> impl Iterator<Item = Gfid> + '_ {
     page.names.chunks_exact(16).filter_map(Gfid::from_slice)
 }
 
-/// Returns the index of the hash cell for `gfid` and the weight that each of its links has in that
-/// cell.
+/// Hashes `gfid` to its bucket (cell) index and to a pseudo-random weight per link. The weight
+/// keeps errors of different objects in one bucket from cancelling out.
 fn cell_of(gfid: Gfid) -> (usize, u64) {
     let hash = xxh3_64(&gfid.to_bytes());
     (hash as usize % CELLS, hash | 1)

@@ -80,8 +80,8 @@ pub fn page(
     pager.run(source, cursor)
 }
 
-/// Sums the disk usage of the objects in the handle directories from number `from` on. Stops after
-/// about a second and returns a cursor to continue from.
+/// Sums the disk usage of a brick's objects, walking its gfid handle directories from index `from`.
+/// Stops after about a second; the returned page then has a cursor to continue from.
 fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     let started = Instant::now();
     let mut page = CheckPage::default();
@@ -311,8 +311,8 @@ impl Pager<'_> {
         })
     }
 
-    /// Checksums a file's content, resuming from `part`. Returns `false` if the page's time ran out
-    /// before EOF.
+    /// Checksums a file's content, resuming from the progress saved in `part`. Returns `false` if
+    /// the request's time budget ran out before EOF.
     ///
     /// Holes are not read, and zeros count as holes, because replicas may differ in allocation.
     fn checksum_content(
@@ -355,8 +355,9 @@ impl Pager<'_> {
         Pointer::from_text(&text).is_some_and(|it| it.file_type == libc::S_IFDIR)
     }
 
-    /// Checksums a directory's entries (name, gfid and type), resuming from `part`. Returns `false`
-    /// if the page filled up before the end of the directory.
+    /// Checksums a directory's entries (name, gfid and type), resuming from the progress saved in
+    /// `part`. Returns `false` if the reply reached its size or time limit before the end of the
+    /// directory.
     fn checksum_entries(
         &mut self,
         gfid: Gfid,

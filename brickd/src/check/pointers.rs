@@ -1,9 +1,9 @@
-//! Matches pointers against their target objects in other replica sets, for millions of pointers in
-//! bounded memory.
+//! Matches pointers (directory entries whose object is in another replica set) against their target
+//! objects, for millions of pointers in bounded memory.
 //!
-//! One set stores the pointer; the other stores the object under a name in [`Gfid::AWAY`]. Both
-//! ends are summed in hash cells, and only the contents of cells that do not balance are matched
-//! individually.
+//! One set stores the pointer; the other stores the object under a name in [`Gfid::REMOTE`]. Both
+//! ends are summed in hash buckets (cells), and only the contents of cells that do not balance are
+//! matched individually.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -24,15 +24,15 @@ const UNMATCHED_MAX: usize = 100_000;
 pub struct PointerKey {
     /// The gfid of the target object.
     pub object: Gfid,
-    /// The home set of the target object.
+    /// The replica set that stores the target object.
     pub home: SetIndex,
-    /// The target's entry name in the [`Gfid::AWAY`] directory of its home set.
+    /// The target's entry name in the [`Gfid::REMOTE`] directory of the replica set that stores it.
     pub away: Vec<u8>,
 }
 
 impl PointerKey {
-    /// Builds the matching key of a pointer reported by a brick. If the pointer names no home set,
-    /// `layout` determines it.
+    /// Builds the key that matches a pointer (a directory entry whose object is in another replica
+    /// set) with its target. If the pointer does not name the target's set, `layout` determines it.
     pub fn of_pointer(reported: &CheckedPointer, layout: &Layout) -> Self {
         let object = reported.object.unwrap_or_default();
         PointerKey {
@@ -75,8 +75,8 @@ impl Default for PointerSums {
 }
 
 impl PointerSums {
-    /// Adds the pointers and pointer targets in a check page from replica set `set` to the per-cell
-    /// sums.
+    /// Adds a `volume check` page from replica set `set` to the hash-bucketed sums. Entries that
+    /// point to another set add and their target objects subtract, so matched pairs cancel out.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         self.all_report_pointers &= page.tells_pointers;
         for reported in &page.pointers {
@@ -89,7 +89,7 @@ impl PointerSums {
         }
     }
 
-    /// Merges in the per-cell sums of another replica set.
+    /// Merges in the hash-bucketed sums of another replica set.
     pub fn join(&mut self, other: &PointerSums) {
         self.all_report_pointers &= other.all_report_pointers;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
@@ -97,11 +97,12 @@ impl PointerSums {
         }
     }
 
-    /// Returns an empty matcher for the hash cells whose pointers and targets do not balance. Call
-    /// after the sums of all replica sets are merged.
+    /// Returns an empty matcher for a second pass over the hash buckets in which cross-set
+    /// directory entries and their targets do not cancel out. Call after the sums of all replica
+    /// sets are merged.
     ///
-    /// Returns `None` if all cells balance, or if a brick of an older release does not report
-    /// pointers.
+    /// Returns `None` if all buckets cancel out, or if a brick of an older release does not report
+    /// such entries.
     pub fn suspects(&self) -> Option<PointerMatcher> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
@@ -134,8 +135,8 @@ pub struct PointerMatcher {
 }
 
 impl PointerMatcher {
-    /// Records the suspect pointers and pointer targets found in a check page from replica set
-    /// `set`.
+    /// Records the cross-set directory entries and target objects in a `volume check` page from
+    /// replica set `set`. Ignores those that an earlier pass has already matched.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         for reported in &page.pointers {
             if let Some(ends) = self.ends(PointerKey::of_pointer(reported, layout)) {
@@ -158,8 +159,8 @@ impl PointerMatcher {
         (wanted && has_capacity).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Returns an empty matcher for another pass over the pointers and targets that are still
-    /// unmatched, or `None` if there are none.
+    /// Returns an empty matcher for another pass over the cross-set directory entries and targets
+    /// that are still unmatched, or `None` if there are none.
     pub fn next_pass(&self) -> Option<PointerMatcher> {
         let names = self
             .dangling_pointers()
@@ -172,22 +173,23 @@ impl PointerMatcher {
         })
     }
 
-    /// Returns the target objects for which no pointer was found.
+    /// Returns the objects whose directory entry should be in another replica set but was not
+    /// found.
     pub fn unreferenced_objects(&self) -> impl Iterator<Item = &PointerKey> {
         let alone = self.ends.iter().filter(|(_, ends)| ends.pointer.is_none());
         alone.map(|(name, _)| name)
     }
 
-    /// Returns the pointers whose target was not found, each with the replica set that stores it
-    /// and its own gfid.
+    /// Returns the cross-set directory entries whose target object was not found, as (key, replica
+    /// set of the entry, gfid of the entry).
     pub fn dangling_pointers(&self) -> impl Iterator<Item = (&PointerKey, SetIndex, Gfid)> {
         let alone = self.ends.iter().filter(|(_, ends)| !ends.object);
         alone.filter_map(|(name, ends)| ends.pointer.map(|(set, id)| (name, set, id)))
     }
 }
 
-/// Builds the check record of a pointer from its on-disk attributes, or returns `None` if the
-/// object is not a valid pointer.
+/// Builds the `volume check` record of a pointer (a directory entry whose object is in another
+/// replica set) from its on-disk attributes. Returns `None` if the object is not a valid pointer.
 pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
     if !gfid.is_pointer() || step.target.is_empty() {
         return None;
@@ -208,8 +210,9 @@ pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<Checke
     })
 }
 
-/// Returns the pointers among `ids` that currently exist on the brick, each with whether it is
-/// hidden from clients.
+/// Looks up the pointers (directory entries whose object is in another replica set) with the gfids
+/// `ids`. Returns those that exist on the brick, flagging any that clients cannot see, as during a
+/// migration.
 pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
     let mut page = CheckPage {
         tells_pointers: true,
@@ -236,7 +239,8 @@ fn is_name_of(brick: &Brick, dir: Gfid, name: &str, id: Gfid) -> Result<bool, Br
     Ok(found.is_some_and(|found| found.gfid == Some(id)))
 }
 
-/// Maps a refusal by the brick, such as "not found", to `None`. Other errors are passed on.
+/// Maps an errno-style rejection by the brick, such as "not found", to `Ok(None)`. Other errors are
+/// passed on.
 fn present<T>(found: Result<T, BrickError>) -> Result<Option<T>, BrickError> {
     match found {
         Err(BrickError::Refused { .. }) => Ok(None),

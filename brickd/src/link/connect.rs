@@ -27,8 +27,8 @@ pub struct ConnectTarget {
 }
 
 impl ConnectTarget {
-    /// Builds a Hello with the local peer's identity for a connection with `role`. The caller fills
-    /// in the role-specific fields.
+    /// Builds the Hello handshake message, with the local peer's identity, for a connection of type
+    /// `role`. The caller fills in the role-specific fields.
     pub fn hello(&self, role: Role) -> Hello {
         Hello {
             from_peer: self.from_peer.0,

@@ -29,7 +29,8 @@ pub(super) fn start(target: ConnectTarget, messages: Receiver<LinkMessage>, stop
         .spawn(move || run(&target, &messages, &stop))
         .map(drop)
         .unwrap_or_else(
-            |error| tracing::error!(%error, "cannot spawn the sender thread of a peer link"),
+            |error| tracing::error!(%error, "cannot spawn the sender thread of a peer link; no heartbeats or messages will \
+                 be sent to that peer"),
         );
 }
 
@@ -66,12 +67,12 @@ fn connect(target: &ConnectTarget) -> Option<TcpStream> {
         Ok((_, answer)) => {
             debug!(
                 host = target.host,
-                answer.refusal, "the peer refused the link connection"
+                answer.refusal, "the peer refused the connection for heartbeats and peer messages"
             );
             None
         }
         Err(error) => {
-            debug!(host = target.host, %error, "cannot open the link connection to a peer");
+            debug!(host = target.host, %error, "cannot open the connection for heartbeats and peer messages");
             None
         }
     }

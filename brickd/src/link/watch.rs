@@ -134,8 +134,8 @@ impl Watcher {
         WatchEnd::Broken
     }
 
-    /// Reconnects to the peer after a FIN and returns whether the connect is refused, which proves
-    /// that its brickd has died.
+    /// Reconnects after the peer has closed the heartbeat connection with a FIN. Returns whether
+    /// the connect is refused, which proves that the peer's brickd has died.
     fn is_connect_refused(&self) -> bool {
         for _ in 0..PROOF_TRIES {
             match self.open() {

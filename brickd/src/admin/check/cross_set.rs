@@ -1,5 +1,6 @@
-//! Checks the references between replica sets: every pointer has a target, and every remote object
-//! is reachable from the root directory.
+//! Checks the references between replica sets. Every pointer (a directory entry whose object is in
+//! another replica set) must have a target, and every such object must be reachable from the root
+//! directory.
 
 use mortar_common::Gfid;
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
@@ -48,8 +49,8 @@ impl<'a> CrossSetCheck<'a> {
         }
     }
 
-    /// Adds a scanned replica set to the cross-set check, represented by the scan results of one of
-    /// its bricks.
+    /// Adds a replica set to the cross-set check. `side` is the finished scan of the set's primary
+    /// brick.
     pub fn add(&mut self, side: &BrickScan) {
         self.sums.join(&side.pointers);
         self.nesting.join(&side.nesting);
@@ -66,8 +67,9 @@ impl<'a> CrossSetCheck<'a> {
         self.sets.len()
     }
 
-    /// Adds cross-set inconsistencies to `report`: stray root entries, directory cycles,
-    /// unreferenced objects and dangling pointers. Call after all replica sets have been added.
+    /// Checks the directory entries that point from one replica set to another, and adds to
+    /// `report` any dangling entries, unreferenced objects, directory cycles and stray root
+    /// entries. Call after all replica sets have been added.
     pub async fn run(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         self.report_stray_root_entries(report).await?;
         self.report_cycles(report).await?;
@@ -90,14 +92,14 @@ impl<'a> CrossSetCheck<'a> {
 
     fn member(&self, set: SetIndex) -> Result<&SetBrick, Refusal> {
         let found = self.sets.iter().find(|it| it.set == set);
-        found.ok_or_else(|| Refusal(format!("the volume has no replica set {}", set.0)))
+        found.ok_or_else(|| Refusal(format!("cannot check references between replica sets: the volume has no replica set {}", set.0)))
     }
 
     async fn report_cycles(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         if self.nesting.is_partial {
             report.add([CheckFinding {
-                what: "the volume has too many remote directories (stored in another replica set \
-                     than their parent) to check for directory cycles"
+                what: "the check for directory cycles is incomplete: the volume has too many \
+                     remote directories (stored in another replica set than their parent)"
                     .to_owned(),
                 ..CheckFinding::default()
             }]);
@@ -129,8 +131,9 @@ impl<'a> CrossSetCheck<'a> {
             findings.push(CheckFinding {
                 gfid: nested.pointer.to_string(),
                 what: format!(
-                    "this directory is its own ancestor, so it is unreachable from any mount: \
-                     copy its files from {REMOTE_DIR}N on the bricks into the volume"
+                    "this directory is its own ancestor, so it is unreachable from any mount: to \
+                     recover its files, copy them into the volume from the bricks' {REMOTE_DIR}N \
+                     directories (N is a replica set number)"
                 ),
                 path: checked.path,
                 brick: member.name.clone(),
@@ -139,8 +142,8 @@ impl<'a> CrossSetCheck<'a> {
         Ok(findings)
     }
 
-    /// Reports remote objects that no pointer refers to. Empty ones are ignored, because an
-    /// interrupted create leaves them behind.
+    /// Reports objects whose directory entry should be in another replica set but is missing. Empty
+    /// objects are ignored, because an interrupted create leaves them behind.
     async fn report_unreferenced_objects(
         &self,
         unmatched: &PointerMatcher,
@@ -193,8 +196,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Reports dangling pointers. A pointer is read again after its target was not found, because a
-    /// migration may have updated it in between.
+    /// Reports directory entries that point to an object in another replica set that does not
+    /// exist. Each entry is re-read before it is reported, because a concurrent migration may have
+    /// updated it.
     async fn report_dangling_pointers(
         &self,
         unmatched: &PointerMatcher,
@@ -226,9 +230,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether a pointer's target exists in the replica set that the pointer names, or in
-    /// the set given by a forwarding record there. One hop suffices: an object does not migrate
-    /// again until its pointer is updated.
+    /// Returns whether the target of a cross-set directory entry exists. Looks in the replica set
+    /// that the entry names, then follows the redirect that a migration may have left there. One
+    /// hop suffices: an object does not migrate again until its entry is updated.
     async fn is_reachable(&self, name: &PointerKey) -> Result<bool, Refusal> {
         let Ok(home) = self.member(name.home) else {
             return Ok(false);
@@ -265,9 +269,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(page.objects.iter().any(|it| it.object.is_some()))
     }
 
-    /// Reports stray entries in the root directory of replica sets other than the one that stores
-    /// the volume's root. An earlier release could create them if a mount lost its connection at a
-    /// particular moment.
+    /// Reports entries in the unused root directories: every replica set has a root directory on
+    /// disk, but mounts see only one set's. An earlier release could create entries in the others
+    /// if a mount lost its connection.
     async fn report_stray_root_entries(
         &self,
         report: &mut VolumeCheckReply,
@@ -284,9 +288,9 @@ impl<'a> CrossSetCheck<'a> {
                 report.add([CheckFinding {
                     gfid: name.gfid.unwrap_or_default().to_string(),
                     what: format!(
-                        "this entry is not visible on any mount: it is in the unused top-level \
-                         directory of replica set {}. If you need it, copy {}{path} into the \
-                         volume",
+                        "this entry is not visible on any mount: it is in the top-level \
+                         directory of replica set {}, but the volume's root directory is stored \
+                         in another set. If you need it, copy {}{path} into the volume",
                         member.set.0, member.name
                     ),
                     path,

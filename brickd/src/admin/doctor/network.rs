@@ -127,9 +127,10 @@ fn unknown_peer_fault(host: &PeerReport, route: &WayToPeer) -> Finding {
     fault(
         &format!("the brickd at {name} ({addresses}) is not a known peer of the pool"),
         &format!(
-            "if that host is {name}, it has lost its data directory: run 'mortar peer probe \
-             {name}' on another host to let it rejoin (in a two-host pool, run 'mortar registry \
-             recover --force' there first). Otherwise correct the address"
+            "if that host really is {name}, it has lost its data directory: run 'mortar peer \
+             probe {name}' on another host to let it rejoin (in a two-host pool, run 'mortar \
+             registry recover --force' there first). Otherwise correct the address in /etc/hosts \
+             or DNS"
         ),
     )
 }

@@ -63,7 +63,7 @@ impl AdminService {
             .collect();
         if others.is_empty() {
             return Err(Refusal(format!(
-                "cannot remove {}: it is the only in-sync replica; wait until another brick is \
+                "cannot remove {}: no in-sync replica would remain; wait until another brick is \
                  healed and 'mortar volume heal {} info' lists nothing",
                 outgoing.spec, outgoing.volume.name
             )));
@@ -97,8 +97,8 @@ impl AdminService {
         Ok(())
     }
 
-    /// Stops the outgoing brick and waits until its replica set has evicted it from the epoch. If
-    /// the eviction does not happen, restarts the brick and fails.
+    /// Stops the outgoing brick and waits until its replica set has evicted it from the in-sync
+    /// replicas. If the eviction does not happen, restarts the brick and fails.
     pub(in crate::admin) async fn stop_and_evict(
         &self,
         outgoing: &OutgoingBrick,
@@ -136,7 +136,7 @@ impl AdminService {
         )))
     }
 
-    /// Polls until the outgoing replica is evicted from its set's epoch (`Evicted`), or no other
+    /// Polls until the outgoing replica is no longer listed as in sync (`Evicted`), or no other
     /// replica is left to take over (`LastRunning`).
     async fn wait_for_eviction(&self, outgoing: &OutgoingBrick) -> EvictionState {
         loop {
@@ -155,8 +155,9 @@ impl AdminService {
         }
     }
 
-    /// Returns whether every other in-sync replica runs in a new incarnation. If so, a concurrent
-    /// command has stopped and restarted them, and they are waiting for `outgoing`.
+    /// Returns whether every other in-sync replica has restarted since the current epoch was
+    /// recorded. If so, a concurrent command has stopped them, and they cannot take over because
+    /// they are waiting for `outgoing`.
     async fn others_have_restarted(&self, outgoing: &OutgoingBrick) -> bool {
         let view = self.registry.view();
         let epoch = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());

@@ -239,7 +239,8 @@ fn serve_control(
             })
             .await;
         if let Err(error) = served {
-            tracing::error!(%error, "the control plane server (gRPC and HTTP) failed");
+            tracing::error!(%error, "the control plane server failed: this host no longer serves gRPC or HTTP \
+                 requests on its TCP port");
         }
     });
     let socket = config.socket_path();
@@ -249,7 +250,7 @@ fn serve_control(
             let _ = ended.wait_for(|stop| *stop).await;
         };
         if let Err(error) = admin::serve_socket(&socket, local_services, until).await {
-            tracing::error!(%error, "cannot serve the admin socket");
+            tracing::error!(%error, "the admin socket failed: local 'mortar' commands cannot reach this brickd");
         }
     });
 }
@@ -294,8 +295,8 @@ fn warn_if_old_kernel() {
         .into_owned();
     if kernel_version(&release).is_some_and(|version| version < SYNCFS_REPORTS_ERRORS_SINCE) {
         tracing::warn!(
-            "Linux {release} does not report disk writeback errors to brickd through syncfs(2); \
-             install Linux 5.8 or later"
+            "Linux {release} does not report disk writeback errors to brickd through syncfs(2), \
+             so failed writes can go unnoticed; install Linux 5.8 or later"
         );
     }
 }

@@ -69,8 +69,8 @@ const STALL_TIMEOUT: Spec = Spec {
     min: 1,
     max: 600,
     default: "20",
-    description: "I/O timeout: a brick whose disk stalls on one change for this long is evicted. Takes \
-         effect when a brick starts.",
+    description: "Disk timeout: a brick whose disk takes this long to apply one change is evicted from \
+         its replica set. Takes effect when a brick starts.",
 };
 const RESERVE: Spec = Spec {
     key: "storage.reserve",
@@ -78,8 +78,9 @@ const RESERVE: Spec = Spec {
     min: 0,
     max: 50,
     default: "1",
-    description: "Percentage of a brick's space and inodes that is reserved, at least 256 MiB. Writes \
-         that would use it fail with ENOSPC. Takes effect when a brick starts.",
+    description: "Percentage of a brick's space and inodes that is reserved; the space reserve is at \
+         least 256 MiB. Writes that would use the reserve fail with ENOSPC. Takes effect when a \
+         brick starts.",
 };
 const SELF_HEAL: Spec = Spec {
     key: "cluster.self-heal-daemon",
@@ -112,8 +113,8 @@ const READDIR_MEMORY: Spec = Spec {
     min: 1 << 20,
     max: 16 << 30,
     default: "64MiB",
-    description: "Memory limit per brick for sorted directory listings. Larger listings take several \
-         passes.",
+    description: "Memory limit per brick for sorting directory listings. A larger directory is read in \
+         several passes.",
 };
 
 const FAVORITE_CHILD: Spec = Spec {
@@ -130,8 +131,8 @@ const SPLIT_UNIT: Spec = Spec {
     min: 0,
     max: 1,
     default: "file",
-    description: "Granularity of split-brain resolution: per file, or the whole volume without merging \
-         (for databases).",
+    description: "How a split-brain is resolved: 'file' merges the replicas file by file; 'volume' keeps \
+         one replica's whole state, for data such as databases that must not be mixed.",
 };
 
 const SCRUB_FREQUENCY: Spec = Spec {
@@ -154,8 +155,8 @@ const REBAL_THROTTLE: Spec = Spec {
     min: 0,
     max: 2,
     default: "normal",
-    description: "How much of the time a rebalance or remove-brick pauses in favor of client I/O: most \
-         (lazy), half (normal) or none (aggressive).",
+    description: "How much a rebalance or remove-brick yields to client I/O: it pauses most of the time \
+         (lazy), at least half of the time (normal) or never (aggressive).",
 };
 
 const REBAL_MIN_FILE_SIZE: Spec = Spec {
@@ -164,8 +165,8 @@ const REBAL_MIN_FILE_SIZE: Spec = Spec {
     min: 0,
     max: 1 << 50,
     default: "16KiB",
-    description: "Minimum size of a file that a rebalance migrates. The pointer that a migrated file \
-         leaves behind uses space too.",
+    description: "Minimum size of a file that a rebalance migrates. Moving smaller files frees little \
+         space, because each leaves behind a directory entry that points to its new replica set.",
 };
 
 const AUTH_ALLOW: Spec = Spec {
@@ -310,9 +311,9 @@ pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
     secs.copied().map(Duration::from_secs)
 }
 
-/// Returns whether a split-brain of `volume` is merged file by file, which requires exactly two
-/// bricks and `cluster.split-unit` set to `file`. A merge can compare only two replicas; otherwise
-/// the administrator chooses one.
+/// Returns whether the diverged replicas of `volume` are merged file by file after a split-brain.
+/// This requires exactly two bricks and `cluster.split-unit` set to `file`. Otherwise the
+/// administrator must choose one replica.
 pub fn merges_splits(volume: &Volume) -> bool {
     volume.bricks.len() == 2 && Options::of(volume).split_unit == SplitUnit::File
 }

@@ -61,8 +61,8 @@ pub fn page_router(admin: AdminService) -> Router {
         })
 }
 
-/// Middleware that passes only HTTP/2 requests, as gRPC uses, and answers others with 404. Browsers
-/// use HTTP/1 on this port, so a malicious web page cannot make one send an admin command.
+/// Middleware for the gRPC routes that answers any request other than HTTP/2 with 404. Browsers use
+/// only HTTP/1 on this port, so a malicious web page cannot use a browser to send admin commands.
 pub async fn only_http2(request: Request, next: Next) -> Response {
     match request.version() == Version::HTTP_2 {
         true => next.run(request).await,

@@ -25,9 +25,9 @@ struct Measurement {
     rates: Vec<f64>,
 }
 
-/// Runs `mortar bench`: measures every workload in the volume's directory and in `others`, with
-/// `each` as the time budget per workload. `others` defaults to a directory on the local brick's
-/// disk.
+/// Runs `mortar bench`: measures every workload in `dir` (on a mounted volume) and, for comparison,
+/// in the directories `others`. `each` is the time budget per workload. If `others` is empty,
+/// compares with the disk of this host's brick.
 pub async fn run(
     dir: &Path,
     mut others: Vec<PathBuf>,
@@ -39,8 +39,8 @@ pub async fn run(
     }
     if others.is_empty() {
         print_status(
-            "No brick of this volume was found on this host: specify a directory on a local disk \
-             to compare with.",
+            "Cannot find a local brick of this volume whose disk can be used for comparison: to \
+             compare, specify a directory on a local disk.",
         );
     }
     let dirs = std::iter::once(dir.to_owned()).chain(others);
@@ -70,8 +70,8 @@ fn failed(why: String) -> Failure {
     Failure(format!("bench: failed: {why}"))
 }
 
-/// Returns the parent directory of this host's brick of the volume that contains the given path.
-/// Returns `None` if no local brick is found or its parent is on another device.
+/// Finds this host's brick of the volume mounted at or above `dir`, and returns the brick's parent
+/// directory. Returns `None` if no local brick is found or its parent is on another device.
 async fn local_brick_parent(dir: &Path, session: &Session<'_>) -> Option<PathBuf> {
     let volume = volume_of(dir)?;
     let mut client = session.client().await.ok()?;

@@ -43,8 +43,8 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
     }
 }
 
-/// Fetches `heal info` for each brick of volume `name`. The check needs it because the replicas of
-/// a damaged or split-brain file can be identical.
+/// Fetches `heal info` for each brick of volume `name`, to find damaged and split-brain files.
+/// Comparing replicas can miss them, because all replicas of such a file can be identical.
 async fn conflicts(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, Failure> {
     let request = VolumeHealRequest {
         volume: name.to_owned(),
@@ -87,7 +87,7 @@ fn with_conflicts(
             gfid: entry.gfid,
             what: format!(
                 "in conflict since a split-brain: 'mortar volume heal {name} info split-brain' \
-                 lists its versions"
+                 lists the conflicting versions of this file"
             ),
             ..CheckFinding::default()
         }));
@@ -207,8 +207,8 @@ fn escape_control_chars(text: &str) -> String {
 }
 
 /// Formats the check result as `{"bricks": [{host, path, name, set, objects, bytes}], "findings":
-/// [{path, gfid, brick, what}], "total", "restless"}`. `restless` counts objects that kept changing
-/// and were not verified. The `ok` field, added later, is true if there are no findings.
+/// [{path, gfid, brick, what}], "total", "restless"}`. `total` counts the findings, and `restless`
+/// the objects that kept changing and could not be verified.
 fn to_json(reply: &VolumeCheckReply) -> Value {
     let bricks = reply.bricks.iter().map(|brick| {
         json!({

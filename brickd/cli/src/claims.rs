@@ -27,9 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before rejoining a group, or before retrying a lock while the pool is unreachable.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs the commands that hold a claim for their lifetime: `mortar lock -- COMMAND`, `mortar member
-/// join` and the lock's internal supervisor. Returns the exit status, or `None` if `cli` is any
-/// other command.
+/// Runs the long-lived commands that hold a lease in the registry: `mortar lock -- COMMAND` (and
+/// its internal supervisor process) and `mortar member join`. Returns the exit status, or `None` if
+/// `cli` is any other command.
 pub fn run_holding_claim(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
     // A trailing `--` usually means that a shell variable holding the command was empty.
     let lacks_command = std::env::args_os()
@@ -57,8 +57,8 @@ pub fn run_holding_claim(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
     }
 }
 
-/// Runs `work` on a single-threaded runtime on the calling thread, because a child's parent-death
-/// signal fires when the thread that spawned it exits.
+/// Runs `work` to completion on the calling thread. Child processes must be spawned from this
+/// thread, because their parent-death signal fires when the spawning thread exits.
 fn block_on_current_thread(
     work: impl Future<Output = Result<ExitCode, Failure>>,
 ) -> Result<ExitCode, Failure> {
@@ -109,7 +109,8 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                 return Ok(status);
             }
             ServiceExit::LockLost(why) => {
-                print_status(&format!("{}: the command was stopped: {why}", lock.name));
+                print_status(&format!("{}: the command was stopped: {why}; it is restarted when the lock is \
+                     reacquired", lock.name));
                 renewer.release().await;
             }
         }
@@ -221,8 +222,9 @@ pub async fn show_lock_holder(name: &str, global: &Global) -> Result<Report, Fai
     Ok(Report::new(text, json))
 }
 
-/// Runs `mortar member list`, which lists the members of `group`, oldest first. A restarted member
-/// is listed once. The JSON is `{"group", "members": [{"name", "since_secs"}], "note"}`.
+/// Runs `mortar member list`, which lists the members of `group`, oldest first. Members with the
+/// same name, as after a restart, are listed once. The JSON is `{"group", "members": [{"name",
+/// "since_secs"}], "note"}`.
 pub async fn list(group: &str, global: &Global) -> Result<Report, Failure> {
     let list = PoolClient::new(global).list().await?;
     print_status(&list.note);

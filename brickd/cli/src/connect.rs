@@ -109,7 +109,8 @@ impl<'a> Session<'a> {
             Ok(Err(status)) => Err(match status.code() {
                 tonic::Code::Unavailable => self.unreachable("the connection was lost"),
                 tonic::Code::Unimplemented => Failure(
-                    "brickd does not support this command: it runs a different version".to_owned(),
+                    "brickd does not support this command: it runs a different Mortar version \
+                     than this CLI".to_owned(),
                 ),
                 tonic::Code::PermissionDenied => Failure(status.message().to_owned()),
                 _ => Failure(format!("brickd failed: {}", status.message())),

@@ -61,8 +61,8 @@ pub fn run(args: &DemoArgs) -> Result<(), String> {
         .unwrap_or_else(|_| Err("the demo thread panicked".to_owned()))
 }
 
-/// Returns this process's command line prefixed with `sudo` and quoted for a shell. It uses the
-/// executable's full path, because root's `PATH` has neither `mortar` nor cargo.
+/// Returns this process's command line prefixed with `sudo` and quoted for a shell. Uses the
+/// executable's full path, because it may not be in root's `PATH`.
 fn sudo_command_line() -> String {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     if let (Ok(executable), Some(first)) = (std::env::current_exe(), words.first_mut()) {
@@ -119,7 +119,8 @@ fn run_scenario(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
         let held = bricks.map(|brick| Ok(compare::entries(&brick)?.len().to_string()));
         let held: Vec<String> = held.collect::<Result<_, String>>()?;
         steps.report(&format!(
-            "directories in the root are distributed: the replica sets hold {} entries",
+            "directories in the root are distributed over the replica sets, which hold {} files \
+             and directories respectively",
             held.join(" and ")
         ));
     }
@@ -156,8 +157,8 @@ fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
 }
 
 /// Copies the tree `source` into the demo volume as `name`, and returns the file and byte counts.
-/// With several replica sets, each subdirectory is instead copied to the volume root as
-/// `name-SUBDIR`, so that the sets share them.
+/// With several replica sets, copies each subdirectory to `name-SUBDIR` in the volume root instead,
+/// because only top-level entries are spread over the sets.
 fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
     let root = pool.mount_point();
     if pool.sets() == 1 {

@@ -11,7 +11,8 @@ use super::{Failure, Report};
 /// Runs `mortar doctor`: requests a diagnosis from brickd, which queries all other peers. The exit
 /// status is nonzero if any finding is a fault.
 pub async fn run(session: &Session<'_>) -> Result<Report, Failure> {
-    let hint = "Start it with 'systemctl start brickd'; 'journalctl -u brickd' shows why it exited";
+    let hint = "If brickd is not running, start it with 'systemctl start brickd'; 'journalctl -u \
+         brickd' shows why it exited";
     let client = session.client().await;
     let mut client = client.map_err(|Failure(why)| Failure(format!("{why}\n{hint}")))?;
     let reply = session.call(client.doctor(Empty {})).await?;
@@ -32,7 +33,7 @@ fn text(reply: &DoctorReply) -> String {
     };
     list(&mut text, &faults);
     if !faults.is_empty() && !hints.is_empty() {
-        text.push_str("No fault, but worth knowing:\n");
+        text.push_str("Hints (not faults):\n");
     }
     list(&mut text, &hints);
     let _ = writeln!(text, "{}", reply.who_may);

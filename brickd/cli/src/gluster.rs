@@ -36,13 +36,13 @@ const COMMANDS: [UnsupportedCommand; 15] = [
     volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
         "quota",
-        "the size of the bricks' file systems limits a volume; 'mortar volume status NAME detail' \
-         shows it",
+        "a volume is limited only by the size of its bricks' file systems, which 'mortar volume \
+         status NAME detail' shows",
     ),
     volume(
         "inode-quota",
-        "the inodes of the bricks' file systems limit a volume; 'mortar volume status NAME detail' \
-         shows them",
+        "a volume is limited only by the inode count of its bricks' file systems, which 'mortar \
+         volume status NAME detail' shows",
     ),
     volume(
         "bitrot",
@@ -56,11 +56,12 @@ const COMMANDS: [UnsupportedCommand; 15] = [
     ),
     volume(
         "statedump",
-        "'mortar volume status NAME detail', 'mortar registry status' and the logs show the state",
+        "to inspect a volume, use 'mortar volume status NAME detail', 'mortar registry status' \
+         and the logs",
     ),
     volume(
         "log",
-        "brickd and mounts reopen their log files on SIGHUP, which logrotate can send",
+        "to rotate logs, use logrotate: brickd and mounts reopen their log files on SIGHUP",
     ),
     volume(
         "barrier",

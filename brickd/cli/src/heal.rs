@@ -221,8 +221,8 @@ fn entry_suffix(entry: &HealEntry) -> String {
     }
 }
 
-/// Formats the suffix of a split-brain entry that says where the file's other version is. Returns
-/// an empty string if the brick gave no details.
+/// Formats the text printed after a split-brain file's path in `heal info`, which says where the
+/// conflicting version is. Returns an empty string if the brick gave no details.
 fn split_brain_suffix(entry: &HealEntry) -> String {
     match entry.why.as_str() {
         "" => String::new(),

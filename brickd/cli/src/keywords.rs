@@ -315,8 +315,8 @@ fn parse_status_view(word: &str) -> Option<StatusView> {
     }
 }
 
-/// Builds gluster's "unrecognized word" error for the first argument that is not in `known`, or for
-/// the last argument if all are known.
+/// Builds gluster's "unrecognized word" error for the first argument that is not one of the `known`
+/// keywords. If all are known keywords, blames the last argument.
 fn unrecognized(words: &[String], known: &[&str]) -> Failure {
     let wrong = words
         .iter()

@@ -64,7 +64,8 @@ pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Fa
     let directory = fs::File::open(&to).map_err(failed)?;
     if directory.try_lock().is_err() {
         return Err(failed(
-            "another 'mortar migrate' is already copying into this directory",
+            "the destination directory cannot be locked: probably another 'mortar migrate' is \
+             already copying into this directory",
         ));
     }
     let source = Source::open(from)?;
@@ -86,7 +87,8 @@ pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Fa
     let submounts: Vec<_> = submounts.iter().map(|it| it.to_string_lossy()).collect();
     if !submounts.is_empty() {
         text += &format!(
-            ". Nested file systems were NOT copied: {}. Migrate each of them after the last pass",
+            ". Nested file systems were NOT copied: {}. Migrate each of them separately after \
+             the final pass (--last)",
             submounts.join(", ")
         );
     }
@@ -127,20 +129,20 @@ fn mark_destination(source: &Source, to: &Path) -> Result<(), Failure> {
     let (path, file_system) = (source.path.as_os_str().as_bytes(), source.file_system());
     if fs::read_dir(to).map_err(wrong)?.next().is_some() {
         let refusal = match (read(SOURCE_PATH_XATTR)?, read(SOURCE_FS_XATTR)?) {
-            (None, _) => Some("is not empty, and its files would be deleted: specify".to_owned()),
+            (None, _) => Some("is not empty, and its files would be deleted: specify an empty directory".to_owned()),
             (Some(other), _) if other != path => Some(format!(
-                "is a copy of {}: specify",
+                "is a copy of {}, which is a different source: specify an empty directory",
                 String::from_utf8_lossy(&other)
             )),
             (_, Some(other)) if other != file_system.as_bytes() => Some(format!(
                 "is a copy from {}, but the source is now on {file_system}: mount the old volume \
-                 again, or specify",
+                 again, or specify an empty directory",
                 String::from_utf8_lossy(&other)
             )),
             (Some(_), _) => None,
         };
         if let Some(why) = refusal {
-            return Err(failed(format!("{} {why} an empty directory", to.display())));
+            return Err(failed(format!("{} {why}", to.display())));
         }
     }
     for (name, value) in [
@@ -183,7 +185,7 @@ impl Migration {
             if passes > 1 && took <= SHORT_PASS || took <= SHORT_PASS / 10 {
                 break ("the last pass was short", took);
             } else if passes == PASSES_MAX {
-                break ("the source keeps changing; last pass", took);
+                break ("the source keeps changing; duration of the last pass", took);
             }
         };
         let text = format!(
@@ -194,8 +196,9 @@ impl Migration {
         Ok((passes, text))
     }
 
-    /// Runs the final rsync pass, verifies by checksum that source and destination are identical,
-    /// and removes the migration markers. Returns the success message.
+    /// Runs the final rsync pass and verifies by checksum that source and destination are
+    /// identical. Then removes the xattrs that mark the destination as a migration target. Returns
+    /// the success message.
     fn finish(&self) -> Result<String, Failure> {
         self.pass(ChangeDetection::BySizeAndTime)?;
         if !self.differences()?.is_empty() {
@@ -206,7 +209,7 @@ impl Migration {
         if let Some(first) = differ.first() {
             return Err(failed(format!(
                 "{} files or directories changed during the last pass (for example {first}): an \
-                 application is still writing. Stop it and repeat the command",
+                 application is probably still writing. Stop it and repeat the command",
                 differ.len()
             )));
         }
@@ -216,7 +219,9 @@ impl Migration {
         for name in [SOURCE_PATH_XATTR, SOURCE_FS_XATTR] {
             if let Err(error) = rustix::fs::removexattr(&self.to, name) {
                 print_status(&format!(
-                    "cannot remove the xattr {name} from the destination: {error}"
+                    "cannot remove the xattr {name}, which marks the destination as a migration \
+                     target: {error}. Do not migrate into it again, because that would delete \
+                     newer files"
                 ));
             }
         }

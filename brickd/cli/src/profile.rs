@@ -66,8 +66,8 @@ async fn bricks(name: &str, session: &Session<'_>) -> Result<Vec<BrickState>, Fa
     Ok(replies.into_iter().flat_map(|reply| reply.bricks).collect())
 }
 
-/// Returns the brick state `now` with its byte and operation counters reduced to the increase since
-/// the earlier sample.
+/// Returns a copy of the brick state `now` whose byte and operation counters hold only the increase
+/// since the sample `earlier`.
 pub(super) fn brick_delta(now: &BrickState, earlier: &BrickState) -> BrickState {
     BrickState {
         bytes_read: now.bytes_read.saturating_sub(earlier.bytes_read),

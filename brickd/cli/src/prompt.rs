@@ -41,8 +41,8 @@ impl Prompter {
                 prompt_yes_no(&mut input, &mut std::io::stderr(), command, question)
             }
             Prompter::Unavailable => Err(Failure(format!(
-                "{command}: failed: {question} Cannot prompt because standard input is not a \
-                 terminal: add --mode=script to answer yes"
+                "{command}: failed: confirmation is required, but standard input is not a \
+                 terminal: add --mode=script to answer yes. The question was: {question}"
             ))),
         }
     }

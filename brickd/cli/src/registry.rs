@@ -43,8 +43,9 @@ pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Repo
     }
 }
 
-/// Saves the registry view (the `GetView` reply) as JSON to `file`, or to standard output for `-`.
-/// Refuses to overwrite an existing file if the peer's view may be stale.
+/// Saves the registry state (peers, volumes and options) as JSON to `file`, or to standard output
+/// for `-`. Refuses to overwrite an existing file if the peer has no quorum, because its state may
+/// be stale.
 async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     let failed = |why: String| Failure(format!("registry backup: failed: {why}"));
     let mut client = session.client().await?;
@@ -98,13 +99,14 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
     let text = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
     let view: View = serde_json::from_slice(&text).map_err(|_| {
         failed(
-            "not a valid backup: 'mortar registry backup' writes no file in this format".to_owned(),
+            "not a valid backup: the file cannot be parsed as registry JSON ('mortar registry \
+             backup' writes no file like this)".to_owned(),
         )
     })?;
     if view.pool == 0 || view.peers.is_empty() {
         return Err(failed(
-            "not a valid backup: 'mortar registry backup' writes no file without a pool ID and \
-             peers"
+            "not a valid backup: the pool ID or the peer list is missing ('mortar registry \
+             backup' writes no file without them)"
                 .to_owned(),
         ));
     }

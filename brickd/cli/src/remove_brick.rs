@@ -25,8 +25,8 @@ const ESTIMATE_THRESHOLD_DIVISOR: u64 = 1000;
 const REDUCE_REPLICAS_QUESTION: &str = "The removed bricks will no longer be kept up to date, and the volume will have fewer \
      replicas of each file. Do you want to continue?";
 
-const ABANDON_SET_QUESTION: &str = "If these bricks form a replica set that is down, all its files will be lost. Do you want to \
-     continue?";
+const ABANDON_SET_QUESTION: &str = "This abandons the replica set that these bricks form, and is allowed only if the set is \
+     down. All its files will be lost. Do you want to continue?";
 
 /// Runs `mortar volume remove-brick` on volume `name`, asking for confirmation before a forced
 /// removal. With `watch`, the status repeats until the migration completes.
@@ -135,8 +135,9 @@ async fn show_status(
     Ok(report.with_next(next))
 }
 
-/// Estimates the progress of migrating `set` to its new bricks from the heal counters. The used
-/// space of the fullest old brick's file system stands in for the total to copy.
+/// Estimates the progress of migrating `set` to its new bricks, from the bytes and objects that
+/// self-heal has copied. The total to copy is approximated by the highest disk usage among the old
+/// bricks.
 fn estimate_progress<'a>(
     volume: &Volume,
     set: &ReplicaSet,

@@ -21,8 +21,8 @@ impl SetHeadings {
         }
     }
 
-    /// Appends a "Replica set N:" heading to `text` if headings are enabled and the next brick,
-    /// which belongs to `set`, is the first of that set.
+    /// Appends a "Replica set N:" heading to `text` if `set` differs from that of the previous
+    /// call. Does nothing if headings are disabled.
     pub fn write_if_new_set(&mut self, text: &mut String, set: u32) {
         if self.enabled && self.last.replace(set) != Some(set) {
             let _ = writeln!(text, "Replica set {set}:");

@@ -28,7 +28,7 @@ const STOP_QUESTION: &str =
 const DELETE_QUESTION: &str =
     "Deleting volume will erase all information about the volume. Do you want to continue?";
 const TWO_VOTERS_QUESTION: &str = "Replica 2 volumes in a pool of two voters are prone to split-brain: during a network \
-     partition between the two hosts, each may continue standalone, without quorum. A third peer \
+     partition between the two hosts, each may keep accepting writes without quorum. A third peer \
      as witness prevents this; it needs no brick ('mortar peer probe HOST'). Do you still want to \
      continue?";
 /// Minimum number of voters with which one can break a tie.

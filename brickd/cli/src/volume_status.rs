@@ -293,9 +293,9 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
     })
 }
 
-/// Returns whether `volume status` shows the brick as online: it is running, and is a primary, a
-/// backup or being healed. A brick that is starting, evicted, or waiting for other replicas or the
-/// administrator receives no changes and counts as offline.
+/// Returns whether `volume status` shows the brick as online: it is running as a primary or backup,
+/// or is being healed. A brick that is starting, evicted or waiting receives no writes and counts
+/// as offline.
 fn is_online(brick: &BrickState) -> bool {
     let is_active = match brick.role() {
         CopyRole::CopyPrimary | CopyRole::CopyBackup | CopyRole::CopySyncing => true,

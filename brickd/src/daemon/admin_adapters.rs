@@ -22,8 +22,8 @@ impl AdminRegistry {
                 ProposeError::NotApplied(match self.0.generation_status() {
                     GenerationStatus::Superseded(newer) => newer.advice(&self.0.local().host),
                     GenerationStatus::Current | GenerationStatus::Unknown => format!(
-                        "{error}. If the other peers are permanently lost, 'mortar registry recover \
-                     --force' continues without them"
+                        "{error}. If the other peers are permanently lost, run 'mortar registry \
+                         recover --force' to continue without them"
                     ),
                 })
             }
@@ -106,8 +106,8 @@ impl admin::Registry for AdminRegistry {
         Box::pin(async move {
             self.0.recover(true).await.map_err(Refusal::new)?;
             Ok(
-                "registry recovered as a new pool generation with only this peer; probe the \
-                 other peers again"
+                "registry recovered with this peer as its only voter; probe the other peers \
+                 again ('mortar peer probe HOST') so that they rejoin"
                     .to_owned(),
             )
         })
@@ -128,7 +128,7 @@ fn split_port(host: &str) -> Result<(String, u16), Refusal> {
         Some((name, port)) if !name.contains(':') => {
             let port = port
                 .parse()
-                .map_err(|_| Refusal(format!("'{port}' in '{host}' is not a port")))?;
+                .map_err(|_| Refusal(format!("'{port}' in '{host}' is not a port number")))?;
             Ok((name.to_owned(), port))
         }
         _ => Ok((host.to_owned(), super::DEFAULT_PORT)),

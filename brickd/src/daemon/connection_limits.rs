@@ -70,8 +70,9 @@ pub struct ControlConnection {
 }
 
 impl ControlConnection {
-    /// Wraps an accepted socket for async I/O. `page` is the permit of an HTTP/1 connection and
-    /// enables the idle timeout; it is `None` for gRPC. Must be called in a tokio runtime context.
+    /// Wraps an accepted socket for async I/O, holding its connection-limit permits until it
+    /// closes. `page` is the extra permit of an HTTP/1 connection, which also gets an idle timeout;
+    /// it is `None` for gRPC. Must be called in a tokio runtime context.
     pub fn new(
         stream: std::net::TcpStream,
         descriptor: Permit,

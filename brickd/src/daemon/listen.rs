@@ -86,12 +86,12 @@ fn accept(
                 .map_or_else(|_| "?".to_owned(), |a| a.to_string());
             if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &limits) {
                 match error {
-                    FrameError::Closed => debug!(from, "connection closed by the remote end"),
+                    FrameError::Closed => debug!(from, "incoming connection closed, normally by the remote end"),
                     FrameError::Io(error) => {
-                        debug!(from, %error, "connection ended with an I/O error")
+                        debug!(from, %error, "incoming connection ended with an I/O error")
                     }
                     malformed => {
-                        info!(from, %malformed, "closing connection after a protocol error")
+                        info!(from, %malformed, "closing an incoming connection after a protocol error")
                     }
                 }
             }
@@ -160,11 +160,11 @@ fn serve(
     dispatch(connection, hello, host)
 }
 
-/// Peeks at the first four bytes of a connection to identify its protocol, leaving them in the
-/// socket for the server that handles it. Fails if they match no known protocol.
+/// Peeks at the first four bytes of a connection to identify its protocol, without consuming them.
+/// Fails if they match no known protocol or do not arrive within `HELLO_TIMEOUT`.
 ///
-/// A peek returns partial data immediately, so the socket's read timeout cannot bound the wait for
-/// the rest. An explicit deadline does.
+/// The deadline is explicit because a peek returns partial data immediately, so the socket's read
+/// timeout would never fire.
 fn peek_prefix(connection: &TcpStream) -> Result<[u8; 4], FrameError> {
     let deadline = Instant::now() + HELLO_TIMEOUT;
     let mut first = [0; 4];

@@ -19,11 +19,11 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Stack size of the thread that forwards from the brick to the client.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Connects to a brick's host on behalf of a relayed client and forwards the client's Hello.
-/// Returns the connection and the brick's Hello reply.
+/// Connects to a brick's host on behalf of a client that cannot reach it directly, and forwards the
+/// client's Hello handshake. Returns the connection and the brick's Hello reply.
 ///
 /// # Errors
-/// Returns a message if the brick is unreachable from this host too.
+/// Returns a message if this host cannot connect to the brick's host either.
 pub fn open(hello: &Hello, target: &ConnectTarget) -> Result<(TcpStream, Hello), String> {
     let onward = Hello {
         relayed: true,

@@ -58,8 +58,8 @@ impl HostList {
         }
     }
 
-    /// Returns the wildcard prefixes in the list (without the `*`) that no IP address in canonical
-    /// text form can start with.
+    /// Returns the list's wildcard patterns that can never match an IP address, such as `300.*`,
+    /// each without its trailing `*`.
     pub fn unmatchable_patterns(&self) -> impl Iterator<Item = &str> {
         let can_match = |text_prefix: &str| {
             let endings = ["1", "1.1", "1.1.1", ":1", "1::1"].into_iter();

@@ -56,8 +56,8 @@ pub fn brick_histograms(bricks: &[BrickMetrics]) -> impl Collector {
     }
 }
 
-/// Returns a collector of the operation latency histograms that mounts report. Only the host with
-/// the primary of a volume's first replica set exports them.
+/// Returns a collector of the operation latency histograms that mounts report. To avoid duplicates,
+/// only the host with the primary of a volume's first replica set exports them.
 pub fn client_histograms(bricks: &[BrickMetrics]) -> impl Collector {
     let exports_clients =
         |brick: &&BrickMetrics| brick.set == 0 && brick.state.role() == CopyRole::CopyPrimary;

@@ -84,8 +84,8 @@ const GAUGES: [MetricSpec; 15] = [
     },
     MetricSpec {
         name: "brick_quarantined_entries",
-        help: "Quarantined files and directories of the replica set, which no directory entry \
-             refers to",
+        help: "Files and directories of the replica set that were quarantined because no directory \
+             entry refers to them",
         unit: None,
         of: |copy| Some(copy.state.quarantined),
     },

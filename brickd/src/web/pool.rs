@@ -68,8 +68,8 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
     }))
 }
 
-/// Returns the usable (total, free) bytes of a volume: the sum over its replica sets of each set's
-/// smallest disk. Sets on the same disks count once.
+/// Returns the (total, free) bytes of a volume. Each replica set contributes its smallest disk, and
+/// sets that share the same disks count once. Free bytes exclude reserved space.
 fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
     let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
     let mut sum = (0, 0);

@@ -93,8 +93,9 @@ impl ProcessGroup {
         }
     }
 
-    /// Returns whether `signal` must be forwarded to the command. SIGINT and SIGQUIT need not be in
-    /// a shared process group, because the terminal signals the whole foreground group.
+    /// Returns whether `signal` must be forwarded to the child command. Returns `false` only for
+    /// SIGINT and SIGQUIT when the child shares this process group, because the terminal already
+    /// signals the whole group.
     pub fn needs_forwarding(self, signal: Signal) -> bool {
         self == ProcessGroup::Own || !matches!(signal, Signal::INT | Signal::QUIT)
     }
@@ -147,7 +148,7 @@ pub struct ChildCommand {
 
 impl ChildCommand {
     /// Spawns a command line (program and arguments) as a child that is killed when this process
-    /// exits. Fails like [`spawn`].
+    /// exits. On failure, returns the error message and the exit status that a shell would give.
     pub fn start(words: &[OsString]) -> Result<Self, (Failure, ExitCode)> {
         let group = ProcessGroup::for_stdin();
         let start = |command| tokio::process::Command::from(command).spawn();
@@ -177,7 +178,7 @@ pub fn kill_on_parent_exit(command: &mut Command) {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         match getppid() {
             Some(now) if now == parent => Ok(()),
-            _ => Err(io::Error::other("the parent process has exited")),
+            _ => Err(io::Error::other("the command was not started because its parent process has exited")),
         }
     };
     // SAFETY: between fork and exec the closure makes two system calls and takes no lock. It

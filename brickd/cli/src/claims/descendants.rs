@@ -74,9 +74,9 @@ impl Descendants {
         self.by_parent.get(&self.own_pid).map_or(&[], Vec::as_slice)
     }
 
-    /// Sends SIGKILL to all descendants except the subtrees rooted at the PIDs in `spared`, and
-    /// returns how many were not yet zombies. A process can fork after the snapshot, so the caller
-    /// must repeat with new snapshots until the count is 0.
+    /// Sends SIGKILL to all descendants in this snapshot, except the subtrees rooted at the PIDs in
+    /// `spared`. Returns how many of them were alive (not zombies). A process can fork after the
+    /// snapshot, so repeat with new snapshots until the count is 0.
     pub fn kill(mut self, spared: &BTreeSet<i32>) -> usize {
         let mut alive = 0;
         let mut pending = vec![self.own_pid];

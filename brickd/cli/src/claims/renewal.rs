@@ -73,8 +73,8 @@ impl PoolClient {
         }
     }
 
-    /// Tries to acquire `claim` in the registry. The inner `Err` means that someone else holds it,
-    /// and names the holder; the outer `Err` is any other failure.
+    /// Tries to acquire `claim`, a lease on a lock or group membership, in the registry. The inner
+    /// `Err` is a message that names the current holder; the outer `Err` is any other failure.
     pub async fn acquire(&mut self, claim: Claim) -> Result<Result<GrantedClaim, String>, Failure> {
         let (id, requested_at) = (claim.id, now());
         self.pending_claim = Some(id);
@@ -88,29 +88,29 @@ impl PoolClient {
         }
     }
 
-    /// Releases the claim of an interrupted acquire request, if any, since the registry may have
-    /// granted it.
+    /// Releases the lease that an interrupted acquire request asked for, if any, since the registry
+    /// may have granted it.
     pub async fn release_pending(&mut self) {
         if let Some(id) = self.pending_claim.take() {
             self.release(id).await;
         }
     }
 
-    /// Releases the claim `id`.
+    /// Releases the lease (lock or group membership) with the given `id`, whoever holds it.
     pub async fn try_release(&mut self, id: u64) -> Result<(), Failure> {
         let release =
             async |client: &mut ClaimsClient<Channel>| client.release(ClaimId { id }).await;
         self.call_with_failover(release).await.map(drop)
     }
 
-    /// Releases this process's own claim `id`. Errors are ignored, because a claim that is no longer
-    /// renewed expires after its TTL.
+    /// Releases this process's own lease `id`. Errors are ignored, because a lease that is no
+    /// longer renewed expires after its TTL.
     pub async fn release(&mut self, id: u64) {
         drop(self.try_release(id).await);
     }
 
-    /// Lists all claims in the registry, and adds the peers named in the reply to the failover
-    /// list.
+    /// Lists all leases (locks and group memberships) in the registry. Also adds the peers named in
+    /// the reply to this client's failover list.
     pub async fn list(&mut self) -> Result<ClaimList, Failure> {
         let list = async |client: &mut ClaimsClient<Channel>| client.list(Empty {}).await;
         let list = self.call_with_failover(list).await?;
@@ -144,7 +144,7 @@ impl PoolClient {
             self.client = None;
             self.current = (self.current + 1) % self.addresses.len();
         }
-        Err(first.unwrap_or_else(|| Failure("no peer address is known".to_owned())))
+        Err(first.unwrap_or_else(|| Failure("cannot contact the pool: no peer address is known".to_owned())))
     }
 
     async fn call_current_peer<T>(
@@ -169,7 +169,8 @@ impl PoolClient {
             Ok(Err(status)) => Err(match status.code() {
                 Code::Unimplemented => (
                     Failure(
-                        "brickd does not support this command: it runs a different version"
+                        "brickd does not support this command: it runs a different Mortar \
+                         version than this CLI"
                             .to_owned(),
                     ),
                     IsFinal::Yes,
@@ -208,7 +209,7 @@ enum State {
 }
 
 impl ClaimRenewer {
-    /// Spawns a local task that periodically renews the acquired claim.
+    /// Spawns a task on the current thread that periodically renews the granted lease `taken`.
     pub fn start(pool: PoolClient, taken: GrantedClaim, ttl: Duration) -> Self {
         let (state_sender, state) = watch::channel(State::Held(taken.requested_at));
         let task = tokio::task::spawn_local(renew(pool.clone(), taken.id, ttl, state_sender));
@@ -221,8 +222,8 @@ impl ClaimRenewer {
         }
     }
 
-    /// Returns the percentage of the claim's TTL that has elapsed since the last successful
-    /// renewal, or 100 if the claim is lost.
+    /// Returns the percentage of the lease's TTL that has elapsed since the last successful
+    /// renewal, or 100 if the lease is lost.
     pub fn ttl_elapsed_percent(&self) -> u128 {
         match &*self.state.borrow() {
             State::Held(last) => {
@@ -233,16 +234,17 @@ impl ClaimRenewer {
         }
     }
 
-    /// Waits until the registry reports that the claim has ended, and returns the reason.
+    /// Waits until the lease is lost (expired, revoked, or no longer being renewed), and returns
+    /// the reason.
     pub async fn lost(&mut self) -> String {
         let lost = self.state.wait_for(|state| matches!(state, State::Lost(_)));
         match lost.await.as_deref() {
             Ok(State::Lost(why)) => why.clone(),
-            Ok(State::Held(_)) | Err(_) => "the claim is no longer being renewed".to_owned(),
+            Ok(State::Held(_)) | Err(_) => "the task that renews the lease has stopped".to_owned(),
         }
     }
 
-    /// Stops renewing the claim and releases it in the registry.
+    /// Stops renewing the lease and releases it in the registry.
     pub async fn release(&mut self) {
         self.task.abort();
         self.pool.release(self.id).await;

@@ -42,8 +42,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Starts a command line under a supervisor process, which kills it if heartbeats stop for a
-    /// quarter of the lock's `ttl`.
+    /// Starts the command of `mortar lock` under a supervisor process. The supervisor kills the
+    /// command if this process sends no heartbeat for a quarter of the lock's `ttl`.
     pub fn start(argv: &[OsString], ttl: Duration) -> io::Result<Self> {
         // If the supervisor is killed, this process inherits its children.
         set_child_subreaper(Some(getpid()))?;
@@ -67,8 +67,9 @@ impl Service {
         })
     }
 
-    /// Runs the service until it exits or the lock is lost or about to expire, forwarding signals
-    /// to it. Then kills its remaining processes, and returns why it ended once none is left.
+    /// Waits until the command of `mortar lock` exits, or the lock is lost or about to expire, and
+    /// forwards signals meanwhile. Then kills the command's remaining processes and returns why it
+    /// ended.
     pub async fn run(mut self, signals: &mut Signals, renewer: &mut ClaimRenewer) -> ServiceExit {
         let ended = self.run_while_held(signals, renewer).await;
         self.send(Signal::KILL.as_raw() as u8);
@@ -105,7 +106,8 @@ impl Service {
                 break;
             }
         }
-        let why = "the pool is unreachable and the lock is about to expire";
+        let why = "the lock could not be renewed in time (the pool is unreachable or has no quorum) \
+             and is about to expire";
         ServiceExit::LockLost(why.to_owned())
     }
 

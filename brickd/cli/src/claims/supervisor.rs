@@ -58,7 +58,7 @@ pub fn run(
     heartbeat_timeout: Duration,
     argv: &[OsString],
 ) -> Result<ExitCode, Failure> {
-    let failed = |error: io::Error| Failure(format!("cannot supervise the command: {error}"));
+    let failed = |error: io::Error| Failure(format!("cannot set up the supervisor process, so the command was not started: {error}"));
     let (pipe, wakeups) = prepare(pipe).map_err(failed)?;
     let group = ProcessGroup::for_stdin();
     // SAFETY: getpgid(2) has no preconditions. It returns 0 for a group of an outer PID namespace.
@@ -182,8 +182,8 @@ impl Supervisor {
         self.signal_orphans(signal);
     }
 
-    /// Sends `signal` to the supervised command or its process group. Does nothing once the command
-    /// is reaped and no child remains in its group, because the ID may have been reused.
+    /// Sends `signal` to the supervised command or its process group. Does nothing if the command
+    /// has been reaped and its group has no children left, because the PID may have been reused.
     fn signal_command(&self, signal: Signal) {
         let id = self.command.as_raw_nonzero().get();
         let has_member = |all: Descendants| all.children().iter().any(|child| child.group == id);
@@ -194,8 +194,8 @@ impl Supervisor {
         }
     }
 
-    /// Sends `signal` to each adopted child outside the command's process group that has not
-    /// received it yet.
+    /// Sends `signal` to the orphaned descendants that this subreaper has adopted. Skips those in
+    /// the command's process group and those already signalled.
     fn signal_orphans(&mut self, signal: Signal) {
         let Ok(all) = Descendants::find() else { return };
         let id = self.command.as_raw_nonzero().get();

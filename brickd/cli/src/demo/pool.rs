@@ -375,7 +375,8 @@ impl Network {
             .find(|network| (0..3).all(|peer| is_free(&network.address(peer))))
             .ok_or_else(|| {
                 format!(
-                    "port {DEFAULT_PORT} is in use on every loopback network that the demo can use"
+                    "no free loopback network for the demo: on each 127.77.N.0 network, port \
+                     {DEFAULT_PORT} cannot be bound or another demo is running"
                 )
             })
     }

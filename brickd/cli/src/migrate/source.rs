@@ -31,7 +31,8 @@ pub struct Source {
 
 impl Source {
     /// Opens the migration source at the canonical `path`. Fails if a copy would silently lose
-    /// data: the source is empty, hides ACLs, or is a partial GlusterFS brick.
+    /// data: the source is empty, is a GlusterFS mount that hides ACLs, or is a GlusterFS brick
+    /// that holds only part of its volume.
     pub fn open(path: PathBuf) -> Result<Self, Failure> {
         let unreadable = |error| unreadable(&path, &error);
         let source = Source {
@@ -74,7 +75,7 @@ impl Source {
             }
         }
         Err(failed(format!(
-            "the source {} is empty: mount the old volume there",
+            "the source {} is empty, so there is nothing to copy: mount the old volume there",
             self.path.display()
         )))
     }

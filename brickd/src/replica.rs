@@ -152,8 +152,8 @@ pub fn now_ms() -> u64 {
 
 impl Replica {
     /// Starts a replica and its timer threads on an opened brick. The replica determines its own
-    /// role from the brick's stored state, the registry `view` (if one is available yet) and its
-    /// partners.
+    /// role from the brick's stored state, from the other replicas, and from `view` (the registry's
+    /// record of the replica set, if known yet).
     pub fn start(
         setting: ReplicaSettings,
         limits: Limits,
@@ -291,18 +291,19 @@ impl Replica {
         (core.last_number(), core.complete())
     }
 
-    /// Passes an updated registry view to the core state machine and executes the resulting
-    /// commands.
+    /// Passes the registry's updated record of this replica set to the replication state machine,
+    /// and executes the resulting commands.
     pub fn on_registry_view(self: &Arc<Self>, view: RegistryView) {
         self.event(|core, now| core.view(view, now));
     }
 
-    /// Updates the volume's limits: the maxima that every replica of the volume supports.
+    /// Sets the volume's file system limits, which are the largest values that all of its bricks
+    /// support.
     pub fn set_limits(&self, limits: Limits) {
         *lock(&self.limits) = limits;
     }
 
-    /// Adopts version `version` of the volume's layout (the slot-to-replica-set map), and wakes
+    /// Adopts `version` of the volume's layout, which maps hash slots to replica sets. Wakes
     /// waiting requests if the version changed. `layout` is `None` for a volume with one replica
     /// set.
     pub fn set_layout(&self, layout: Option<Layout>, version: u64) {
@@ -325,17 +326,17 @@ impl Replica {
         self.layout_version.load(Ordering::Acquire)
     }
 
-    /// Disconnects the replication stream to `brick`, whose peer is unreachable but not proven
+    /// Disconnects the replication stream to `brick`, whose host is unreachable but not proven
     /// dead. The stream's thread then reconnects.
     ///
-    /// Only that thread reports to the core that the stream is down or up. Reporting it down from
-    /// here would leave the core waiting for a reconnect of a stream that never broke.
+    /// Only that thread reports the stream as down or up to the state machine. A report from here
+    /// could leave the state machine waiting for the reconnect of a stream that never broke.
     pub fn on_peer_unreachable(&self, brick: BrickId) {
         self.streams.disconnect(brick);
     }
 
-    /// Notifies the core state machine that `incarnation` of the partner replica `brick` is proven
-    /// dead; `gone` is the cause.
+    /// Notifies the replication state machine that `incarnation` (one run, from start to stop) of
+    /// replica `brick` is proven dead. `gone` is the cause.
     pub fn on_replica_gone(
         self: &Arc<Self>,
         brick: BrickId,
@@ -356,20 +357,18 @@ impl Replica {
         self.event(|core, now| core.on_process_gone(brick, process, gone, now));
     }
 
-    /// Makes this replica the authoritative one on the administrator's request (`volume start V
-    /// force BRICK`).
+    /// Makes this replica's data authoritative, for example to resolve a split-brain. Called for
+    /// the administrator's `volume start V force BRICK`.
     pub fn choose_as_survivor(self: &Arc<Self>) {
         self.event(|core, now| core.choose_as_survivor(now));
     }
 
-    /// Stops serving requests and proposing epochs, and closes all streams and connections.
-    /// In-flight client requests first get a short time to complete, because their outcome could
-    /// not be reported later.
+    /// Stops serving requests and proposing epochs, and closes all replication streams and
+    /// connections. In-flight client requests first get a short time to complete.
     ///
-    /// A partner takes over when it receives this replica's goodbye message, which must be sent
-    /// only after the halt. The replica does not hand over by itself: with two voters the partner
-    /// continues standalone on the goodbye, and two epochs with the same number would be a
-    /// split-brain.
+    /// The caller must send the shutdown notice (`Goodbye`) only afterwards; another replica then
+    /// takes over. This replica proposes no successor: in a two-voter pool, that could race with
+    /// the other replica's takeover without quorum and cause a split-brain.
     pub fn halt(self: &Arc<Self>) {
         self.connections.shut(DRAIN_TIMEOUT);
         self.stop.stop();
@@ -379,18 +378,20 @@ impl Replica {
         self.connections.close_all();
     }
 
-    /// Completes a clean shutdown after [`Replica::halt`]: stops the apply threads, syncs the brick
-    /// and persists the partners' sync progress. Failures are only logged.
+    /// Completes a clean shutdown after [`Replica::halt`]: stops the apply threads, syncs the
+    /// brick, and stores the change number up to which each other replica has synced its disk.
+    /// Failures are only logged.
     pub fn finish_stop(&self) {
         self.apply_pool.stop();
         if let Err(error) = self.store.sync_all() {
-            warn!(%error, "cannot sync the brick at shutdown");
+            warn!(%error, "shutdown: cannot flush the brick's file system to disk");
             return;
         }
         // Leave this replica's own sync point unchanged; persist only the partners' progress
         // received since the last store.
         if let Err(error) = self.store_synced(0) {
-            warn!(%error, "cannot persist the sync progress of the other replicas at shutdown");
+            warn!(%error, "shutdown: cannot store the change numbers up to which the other replicas have \
+                 synced their disks");
         }
     }
 
@@ -399,14 +400,15 @@ impl Replica {
         self.stop.is_stopped()
     }
 
-    /// Returns this replica's pairing state (such as paired, standalone or fenced), by which this
-    /// host's replicas of the volume's other sets pick the same side of a network partition.
+    /// Returns this replica's replication state, such as in sync with another replica, serving
+    /// without quorum, or fenced. The volume's other replicas on this host use it to pick the same
+    /// side of a network partition.
     pub fn pairing(&self) -> Pairing {
         self.lock_core().pairing()
     }
 
-    /// Reads the pairing state of this host's replicas of the volume's other sets and passes it to
-    /// the core state machine.
+    /// Passes the replication state of the volume's other replicas on this host to the state
+    /// machine, so that all replica sets pick the same side of a network partition.
     pub fn refresh_siblings(self: &Arc<Self>) {
         let siblings = self.ports.siblings();
         self.event(|core, now| core.siblings(siblings, now));

@@ -22,9 +22,9 @@ impl Replica {
         }
     }
 
-    /// Checks that the brick's directory entries were not removed externally. Skipped unless
-    /// another in-sync replica could restore them. `look` selects a periodic check, which must fail
-    /// twice, or an immediate one.
+    /// Checks that no files were deleted directly from the brick directory, bypassing Mortar.
+    /// Skipped unless another in-sync replica could restore them. A periodic check (`look`) reports
+    /// an error only when it fails twice; an immediate check reports it at once.
     pub(in crate::replica) fn check_entries_if_healable(
         &self,
         look: DeletionCheck,
@@ -46,8 +46,9 @@ impl Replica {
         }
     }
 
-    /// Returns the root cause of a change that the brick refused with `failure`: the brick check's
-    /// error if files were removed from the brick externally, otherwise `failure` itself.
+    /// Returns the root cause of `failure`, the error with which the brick rejected a change. If
+    /// files turn out to have been deleted directly from the brick directory, returns that error;
+    /// otherwise returns `failure`.
     pub(in crate::replica) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
         let is_difference =
             matches!(failure, BrickError::Refused { .. }) && !failure.is_out_of_resources();

@@ -121,7 +121,8 @@ impl Replica {
                     brick,
                     epoch = number,
                     ?role,
-                    "replica is fenced and does not serve clients"
+                    "replica does not serve clients: it has failed, or is fenced after a \
+                     split-brain"
                 );
             }
             _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),

@@ -295,10 +295,10 @@ impl Core {
     }
 
     /// Returns whether this replica is primary and `epoch` is neither its current epoch nor an
-    /// ancestor.
+    /// ancestor of it.
     ///
-    /// For an epoch in which a client was served, this means that the other replica of a
-    /// split-brain served the client, and its changes are not merged yet.
+    /// If a client was last served in such an epoch, it was served by the other side of a
+    /// split-brain, whose changes are not merged here yet.
     pub fn is_primary_without_epoch(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
         epoch != here && self.is_primary() && !history::descends_from(here, &self.history, epoch)
@@ -321,7 +321,7 @@ impl Core {
         self.epoch.in_sync.iter().map(history::member_ids).collect()
     }
 
-    /// Returns the number up to which all changes are applied on every in-sync replica.
+    /// Returns the change number up to which all changes are applied on every in-sync replica.
     pub fn complete(&self) -> u64 {
         self.complete
     }
@@ -353,7 +353,7 @@ impl Core {
         self.links.keys().copied().collect()
     }
 
-    /// Returns the replicas that this primary is healing and whose stream is up.
+    /// Returns the replicas that this primary is healing and whose replication stream is connected.
     pub fn syncing(&self) -> Vec<BrickId> {
         self.syncing
             .iter()
@@ -362,8 +362,8 @@ impl Core {
             .collect()
     }
 
-    /// Returns the numbers of received changes that are not known to be applied on all in-sync
-    /// replicas. After an eviction, this replica may have these changes while others lack them.
+    /// Returns the numbers of the changes that this replica has received but that are not known to
+    /// be applied on all in-sync replicas. A replica that is evicted now may lack them.
     pub fn tail(&self) -> Vec<u64> {
         self.received.iter().copied().collect()
     }
@@ -373,8 +373,8 @@ impl Core {
         self.states.get(&brick).map(|seen| &seen.state)
     }
 
-    /// Returns the registry's voting mode, assuming a normal quorum until the first registry view
-    /// arrives.
+    /// Returns whether the registry has two voters, which lets a replica continue without quorum,
+    /// or always requires a majority. Assumes the latter until the registry has been read.
     pub fn votes(&self) -> VotingMode {
         self.view
             .as_ref()
@@ -398,7 +398,7 @@ impl Core {
         }
     }
 
-    /// Returns a nonzero pseudo-random epoch id (splitmix64, seeded per incarnation).
+    /// Returns a nonzero pseudo-random epoch id (splitmix64, seeded at each start of the replica).
     fn random_id(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.random;

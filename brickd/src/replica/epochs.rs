@@ -10,8 +10,9 @@ use super::Replica;
 use super::core::{ProposalOutcome, Role};
 
 impl Replica {
-    /// Durably stores `epoch` with its history and standalone flag, then notifies the state
-    /// machine. Does nothing if a newer epoch is already stored.
+    /// Durably stores `epoch`, its ancestors (`history`) and whether it was created without quorum
+    /// (`standalone`), then notifies the state machine. Does nothing if a newer epoch is already
+    /// stored.
     pub(super) fn store_epoch(
         self: &Arc<Self>,
         epoch: Epoch,
@@ -48,7 +49,7 @@ impl Replica {
     }
 
     /// Records in `.mortar/volume` that all changes up to number `up_to` are durable on this
-    /// replica, along with the other replicas' sync progress.
+    /// replica. Also stores the corresponding numbers reported by the other replicas.
     pub(super) fn store_synced(&self, up_to: u64) -> Result<(), crate::brick::BrickError> {
         let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
         let _one_at_a_time = self
@@ -65,13 +66,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the change number up to which `.mortar/volume` records this replica as durable.
+    /// Returns the change number up to which this replica's changes are durable, as recorded in
+    /// `.mortar/volume`.
     pub fn recorded_sync(&self) -> u64 {
         self.recorded_sync.load(Ordering::Relaxed)
     }
 
-    /// Stores the other replicas' sync progress if it has changed, so that a later rollback of one
-    /// of them can be detected.
+    /// Stores the change number up to which each other replica has synced its disk, if any has
+    /// changed. The numbers later reveal a replica whose disk was rolled back.
     pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
         if self.store.stored_state().recorded == self.heal_tracker.recorded_syncs() {
             return;

@@ -14,7 +14,7 @@ use super::core::{Role, StandaloneChanges};
 use super::{Replica, lock, now_ms};
 
 impl Replica {
-    /// Handles a link message addressed to this replica: a heartbeat, a state query, or a reply to
+    /// Handles a control message from another replica: a heartbeat, a state query, or a reply to
     /// either.
     pub fn handle_link_message(self: &Arc<Self>, message: link_message::What) {
         match message {
@@ -59,9 +59,9 @@ impl Replica {
         }
     }
 
-    /// Records the sync points carried by a heartbeat, if this replica is a backup and `from` is
-    /// its primary in the same `epoch`. Changes carry sync points too, but an idle volume has no
-    /// changes.
+    /// Records `synced`, the change number up to which each replica has synced its disk, from a
+    /// heartbeat. Ignored unless this replica is a backup and `from` is its primary in the same
+    /// `epoch`. Replicated changes carry these numbers too, but an idle volume has none.
     fn record_heartbeat_syncs(&self, from: BrickId, epoch: EpochRef, synced: &[CopySynced]) {
         let (role, mine) = self.role();
         let same_epoch = EpochRef {

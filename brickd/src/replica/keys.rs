@@ -92,8 +92,8 @@ impl Mode {
         }
     }
 
-    /// Returns whether a holder of a key in this mode blocks a later request for that key in mode
-    /// `later`.
+    /// Returns whether holding a lock (conflict key) in this mode blocks a later request for the
+    /// same lock in mode `later`.
     pub fn blocks(self, later: Mode) -> bool {
         match self {
             Mode::Sync => later == Mode::Remove,
@@ -102,7 +102,7 @@ impl Mode {
         }
     }
 
-    /// Returns the weakest mode that covers both `self` and `other`.
+    /// Returns the weakest lock mode that permits everything that `self` and `other` permit.
     fn join(self, other: Mode) -> Mode {
         match (self, other) {
             (one, two) if one == two => one,
@@ -127,7 +127,8 @@ impl Keys {
         Keys::default()
     }
 
-    /// Returns the conflict keys needed to change the entry `name` in directory `parent`.
+    /// Returns the conflict keys (locks that order conflicting changes) needed to change the entry
+    /// `name` in directory `parent`.
     pub fn for_entry(parent: Gfid, name: &[u8]) -> Self {
         let mut keys = Keys::none();
         keys.add_entry(Some(parent), name);
@@ -175,8 +176,8 @@ impl Keys {
         }
     }
 
-    /// Adds the keys for changing the entry `name` in `parent`: the entry exclusively and the
-    /// directory shared. Does nothing if `parent` is `None`.
+    /// Adds the locks needed to change the entry `name` in `parent`: exclusive on the entry and
+    /// shared on the directory. Does nothing if `parent` is `None`.
     fn add_entry(&mut self, parent: Option<Gfid>, name: &[u8]) {
         if let Some(parent) = parent {
             self.add(Key::Name(parent, name_hash(parent, name)), Mode::Change);
@@ -184,8 +185,8 @@ impl Keys {
         }
     }
 
-    /// Adds the keys for creating the entry `name` in `parent`. An empty name means an unnamed
-    /// object, which needs only the shared directory key.
+    /// Adds the locks needed to create the entry `name` in `parent`. An empty name means an unnamed
+    /// object (`O_TMPFILE`), which needs only the shared lock on the directory.
     fn add_new_entry(&mut self, parent: Option<Gfid>, name: &[u8]) {
         if name.is_empty() {
             self.add_object(parent, Mode::Use);
@@ -218,11 +219,12 @@ impl Keys {
     }
 }
 
-/// Returns the conflict keys that can be derived from a client operation before planning. An
-/// omitted gfid stands for `previous`, the object returned by the preceding operation.
+/// Returns the conflict keys (locks that order conflicting changes) that can be derived from a
+/// client operation without reading the disk. An omitted gfid stands for `previous`, the object
+/// returned by the preceding operation of the request.
 ///
-/// Reads need no keys: they see only applied changes, and a change is applied only once every
-/// replica that could take over holds it.
+/// Reads need no keys: they see only applied changes, and a change is applied only after every
+/// in-sync replica has received it.
 pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
     let mut keys = Keys::none();
     let Some(op) = &op.op else { return keys };
@@ -319,8 +321,8 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
     keys
 }
 
-/// Returns the conflict keys of an ordered change. Any two changes whose order matters share a key
-/// in conflicting modes.
+/// Returns the conflict keys of a replicated change: the locks that it holds while it is applied.
+/// Any two changes whose order matters share a key in conflicting modes.
 ///
 /// A `SyncStep` has no keys, because applying it waits for all earlier changes.
 pub fn keys_of_step(change: &Change) -> Keys {
@@ -330,8 +332,8 @@ pub fn keys_of_step(change: &Change) -> Keys {
         .map_or_else(Keys::none, |step| keys_of(step, SessionId(change.session)))
 }
 
-/// Returns the conflict keys of a step that is not ordered yet, like [`keys_of_step`]. `session` is
-/// the session of the request.
+/// Returns the conflict keys (locks that order conflicting changes) of `step`, a change that has no
+/// sequence number yet. `session` is the session that requested it.
 pub fn keys_of(step: &Step, session: SessionId) -> Keys {
     let mut keys = Keys::none();
     for effect in step_info(step).effects() {

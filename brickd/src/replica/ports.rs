@@ -15,8 +15,9 @@ use super::core::{ProposalOutcome, RegistryView, Siblings};
 /// Calls that need a reply block.
 pub trait Ports: Send + Sync {
     /// Replaces the replica set's epoch in the registry with `next` if it is still `expect`
-    /// (compare-and-set). `unregistered_ancestors` lists the standalone ancestors of `next` that are not registered
-    /// yet. No attempt is started once `wanted` returns `false`.
+    /// (compare-and-set). `unregistered_ancestors` are the ancestors of `next` that the registry
+    /// has not seen, such as epochs created without quorum. No attempt is started once `wanted`
+    /// returns `false`.
     fn propose(
         &self,
         expect: EpochRef,
@@ -32,7 +33,8 @@ pub trait Ports: Send + Sync {
     /// # Errors
     /// As [`crate::link::open`].
     fn connect(&self, to: BrickId, hello: Hello) -> Result<(TcpStream, Hello), FrameError>;
-    /// Sends a link message to the peer that hosts brick `to`, without blocking.
+    /// Sends a control message, such as a heartbeat, to the peer that hosts brick `to`, without
+    /// blocking.
     fn send(&self, to: BrickId, message: link_message::What);
     /// Returns the newest epoch known to list `brick` as in sync, or `None` if there is none.
     fn last_in_sync(&self, brick: BrickId) -> Option<EpochRef>;
@@ -49,13 +51,14 @@ pub trait Ports: Send + Sync {
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
     /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
     fn min_peer_level(&self) -> u32;
-    /// Returns whether the volume merges the two replicas of a split-brain automatically.
+    /// Returns whether the volume resolves a split-brain automatically, by merging the changes of
+    /// both replicas.
     fn auto_merges_split_brain(&self) -> bool;
-    /// Returns the pairing state of this host's replicas of the volume's other replica sets, by
-    /// which all sets pick the same side of a network partition.
+    /// Returns the replication state of the volume's other replicas on this host. All replica sets
+    /// use it to pick the same side of a network partition.
     fn siblings(&self) -> Siblings;
-    /// Makes this host's replicas of the volume's other replica sets re-read their siblings'
-    /// pairing state.
+    /// Tells the volume's other replicas on this host to re-read each other's replication state,
+    /// because this replica's role has changed.
     fn notify_siblings(&self);
     /// Executes `ops` on another replica set of the volume, and returns one result per operation up
     /// to the first failure. Returns `None` if the set does not reply within `timeout`.

@@ -63,8 +63,9 @@ impl SyncSchedule {
         }
     }
 
-    /// Returns whether a sync is due by idle time, interval or bytes written. `number` is the
-    /// newest change number and `written_bytes` the total written so far.
+    /// Returns whether the brick should be flushed to disk now: changes have paused for
+    /// `SYNC_QUIET`, `SYNC_EVERY` has elapsed, or `SYNC_BYTES` were written since the last flush.
+    /// `number` is the newest change number and `written_bytes` the total written so far.
     fn is_due(&mut self, number: u64, written_bytes: u64) -> bool {
         if number != self.newest_number {
             self.newest_number = number;

@@ -79,8 +79,8 @@ impl Follower {
         self.lock().received_max
     }
 
-    /// Records that change `number` was fetched from another backup instead of the stream. Returns
-    /// whether it is newer than all changes received so far.
+    /// Records that change `number` was fetched from another backup during failover, not received
+    /// from the primary. Returns whether it is newer than all changes received so far.
     pub(in crate::replica) fn note_fetched(&self, number: u64) -> bool {
         let mut state = self.lock();
         let new = number > state.received_max;
@@ -144,7 +144,7 @@ impl Replica {
         info!(
             primary = self.ports.name_of(from),
             joined = hello.joined,
-            "receiving the replication stream from the primary"
+            "accepted a replication stream from the primary"
         );
         let ended = self.read_stream(&mut connection, from, stream);
         let mut state = self.follower.lock();
@@ -212,7 +212,8 @@ impl Replica {
                 Err(refusal) => {
                     info!(
                         number = change.number,
-                        refusal, "closing the replication stream: a change was refused"
+                        refusal, "closing the replication stream: this replica rejected a change from \
+                             the primary"
                     );
                     return Err(FrameError::Closed);
                 }
@@ -335,8 +336,9 @@ impl Replica {
         }
     }
 
-    /// Applies a received change and returns 0. For a sync step, instead waits for all earlier
-    /// changes, syncs the brick and returns the step's change number as the new sync point.
+    /// Applies a change received from the primary and returns 0. If the change is a sync request,
+    /// instead waits for all earlier changes, flushes the brick to disk, and returns the request's
+    /// change number.
     fn apply_received(self: &Arc<Self>, numbered: &OrderedChange) -> Result<u64, BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {
@@ -378,7 +380,7 @@ impl State {
         if self.ack_socket.is_some()
             && let Err(error) = frame::send(&mut self.outbox, Kind::Ack, ack, &[])
         {
-            debug!(%error, "cannot encode an ack: closing the replication stream");
+            debug!(%error, "cannot encode an ack for the primary: closing the replication stream");
             self.break_stream();
         }
     }
@@ -390,7 +392,7 @@ impl State {
         if let Some(socket) = &mut self.ack_socket
             && let Err(error) = socket.write_all(&self.outbox)
         {
-            debug!(%error, "cannot send an ack: closing the replication stream");
+            debug!(%error, "cannot send an ack to the primary: closing the replication stream");
             self.break_stream();
         }
         self.outbox.clear();
@@ -410,9 +412,9 @@ fn is_waited_for(step: &Step) -> bool {
     kind_of(step) != StepKind::Open
 }
 
-/// Returns whether a change is acknowledged as held before it is applied inline. This is the case
-/// for namespace changes, which take long enough that the primary should apply them in parallel;
-/// smaller changes finish faster than an extra ack is sent.
+/// Returns whether the backup acknowledges receipt of a change before applying it, so that the
+/// primary can apply it in parallel. True only for namespace changes: other inline changes finish
+/// faster than an extra ack is sent.
 fn needs_early_ack(numbered: &OrderedChange) -> bool {
     numbered.change.step.as_ref().map(kind_of) == Some(StepKind::Namespace)
 }

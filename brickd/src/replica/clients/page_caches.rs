@@ -5,11 +5,10 @@ use mortar_proto::data::PageCache;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Returns the page cache identities of this replica and of the in-sync backups that it streams
-    /// to.
+    /// Returns the boot id of the host of this replica and of each in-sync backup. The id
+    /// identifies that host's page cache: if it changes, unsynced writes may have been lost.
     ///
-    /// A host's page cache identity changes with each boot. A disk that is removed without a reboot
-    /// fails instead.
+    /// A disk that is removed without a reboot fails instead.
     pub fn page_caches(&self) -> Vec<PageCache> {
         let mut caches = vec![self.own_page_cache()];
         let streams = self.streams.lock();

@@ -65,8 +65,9 @@ impl SessionTable {
         Self::default()
     }
 
-    /// Applies the effects of an ordered change to sessions, opens, locks and orphans, and caches
-    /// its result for retried requests. Called for every change, after it is applied to the disk.
+    /// Updates the sessions, opens, locks and orphans (unlinked but open files) from a replicated
+    /// change, and caches its result for retried requests. Called for every change, after it is
+    /// applied to the disk.
     ///
     /// Opens, locks and results for an unknown or ended session are ignored.
     pub fn apply(&mut self, change: &Change) {
@@ -166,18 +167,18 @@ impl SessionTable {
 
     // ------------------------------------------------------------ reply cache
 
-    /// Stores an operation's result in the reply cache until the next sequence number arrives on
-    /// its slot. Idempotent. Ignores a result that is older than the slot's sequence number, out of
-    /// bounds, or for an unknown session.
+    /// Stores an operation's result in the reply cache, until the next request arrives on the same
+    /// request slot (as in NFSv4.1 sessions). Idempotent. Ignores a result with an outdated
+    /// sequence number, an out-of-range slot or index, or an unknown session.
     pub fn cache_result(&mut self, recorded: Recorded) {
         if let Some(session) = self.sessions.get_mut(SessionId(recorded.session)) {
             session.reply_cache.record(recorded);
         }
     }
 
-    /// Registers the arrival of request `seq` on a session's `slot`, and returns whether to execute
-    /// it, replay its earlier failure or drop it as stale. A higher `seq` discards the slot's
-    /// cached results.
+    /// Registers the arrival of request `seq` on a session's request `slot` (as in NFSv4.1).
+    /// Returns whether to execute the request, replay its earlier failure or drop it as stale. A
+    /// higher `seq` discards the slot's cached results.
     pub fn begin_request(&mut self, session: SessionId, slot: u32, seq: u64) -> RequestDisposition {
         match self.sessions.get_mut(session) {
             Some(session) => session.reply_cache.begin(slot, seq),
@@ -185,8 +186,8 @@ impl SessionTable {
         }
     }
 
-    /// Looks up operation `index` of request `seq` in the reply cache of a session's `slot`, to
-    /// detect whether it was already executed.
+    /// Looks up operation `index` of request `seq` in the reply cache of a session's request
+    /// `slot`, to detect whether it was already executed.
     pub fn cached_result(
         &self,
         session: SessionId,
@@ -219,8 +220,8 @@ impl SessionTable {
 
     /// Returns whether exactly one client has a session.
     ///
-    /// Sessions of other replica sets are not counted: they act for clients that have a session
-    /// here too, or take longer for a change than a directory listing takes.
+    /// Sessions opened by other replica sets are not counted. They either act for a client that
+    /// also has a session here, or need longer for a change than a directory listing takes.
     pub fn has_single_client(&self) -> bool {
         let clients = self.sessions.iter();
         let clients = clients.filter(|(_, session)| session.mount_point != INTER_SET_MOUNT_POINT);
@@ -233,8 +234,8 @@ impl SessionTable {
         known.is_some_and(|known| known.mount_point == INTER_SET_MOUNT_POINT)
     }
 
-    /// Returns a snapshot of `session` (host, pid, mount point, opens, locks and slots), or `None`
-    /// if it is not open.
+    /// Returns a snapshot of `session` (host, pid, mount point, opens, locks and request sequence
+    /// numbers), or `None` if it is not open.
     pub fn session_state(&self, session: SessionId) -> Option<SessionState> {
         let known = self.sessions.get(session)?;
         Some(self.state_of(session, known))
@@ -272,8 +273,8 @@ impl SessionTable {
 
     // ------------------------------------------------------------ opens and orphans
 
-    /// Returns whether any session has object `gfid` open. Always `true` while sessions are still
-    /// reclaiming their opens.
+    /// Returns whether any session has object `gfid` open. Always `true` during the grace period
+    /// after a failover, in which sessions reclaim their opens.
     pub fn is_open(&self, gfid: Gfid) -> bool {
         self.reclaim == Reclaim::Running || self.opens.is_open(gfid)
     }
@@ -320,14 +321,14 @@ impl SessionTable {
         self.sessions.mount_of(session)
     }
 
-    /// Returns the open session with the same host, pid and mount point as `mount`. Used to find
-    /// this set's session of a mount that another replica set refers to.
+    /// Returns the open session with the same host, pid and mount point as `mount`. A client has
+    /// one session per replica set, so other sets identify it by its mount.
     pub fn session_of(&self, mount: &SessionOpen) -> Option<SessionId> {
         self.sessions.session_of(mount)
     }
 
-    /// Records a pending deferred unlink of the local entry `name` of file `gfid`, whose pointer in
-    /// another replica set has been removed.
+    /// Records that the local link `name` of file `gfid` is about to be unlinked, because the
+    /// directory entry that pointed to it from another replica set has been removed.
     pub fn add_pending_unlink(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
         self.pointers.add_pending_unlink(gfid, name, now_ms);
     }
@@ -338,46 +339,47 @@ impl SessionTable {
         self.pointers.migrated_to(file)
     }
 
-    /// Returns the number of links of `object` with a pending deferred unlink, which are subtracted
-    /// from the link count reported to clients.
+    /// Returns how many links of `object` await a deferred unlink, because their directory entries
+    /// in other replica sets are already removed. Clients see the link count minus this number.
     pub fn pending_unlink_count(&self, object: Gfid, now_ms: u64) -> u32 {
         self.pointers.pending_unlinks(object, now_ms)
     }
 
-    /// Returns the total number of completed deferred unlinks, as a snapshot to pass to
-    /// [`Self::unlink_completed_since`].
+    /// Returns the total number of completed deferred unlinks (removals of links whose directory
+    /// entry was in another replica set). Pass it to [`Self::unlink_completed_since`] later.
     pub fn completed_unlink_count(&self) -> u64 {
         self.pointers.completed_count()
     }
 
-    /// Returns whether a deferred unlink of `object` may have completed since [`Self::completed_unlink_count`]
-    /// returned `count`.
+    /// Returns whether `object` may have lost a link through a deferred unlink from another replica
+    /// set since [`Self::completed_unlink_count`] returned `count`.
     pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
         self.pointers.completed_since(object, count)
     }
 
-    /// Returns the recently created pointers to file `gfid` that may not be durable yet, each with
-    /// the replica set that holds it.
+    /// Returns the recently created remote dentries of file `gfid` (entries in other replica sets
+    /// that point to it) that may not be durable yet. Each is returned as its own gfid and its
+    /// replica set.
     pub fn unsynced_pointers(&self, gfid: Gfid) -> Vec<(Gfid, SetIndex)> {
         self.pointers.unsynced_of(gfid)
     }
 
-    /// Records that all pointers to file `gfid` are durable, so that an fsync of the file need not
-    /// sync them.
+    /// Records that all directory entries that point to file `gfid` from other replica sets are
+    /// durable, so that an fsync of the file need not sync them.
     pub fn mark_pointers_synced(&mut self, gfid: Gfid) {
         self.pointers.mark_synced(gfid);
     }
 
-    /// Returns the deferred unlinks: removed pointers whose remote targets still have to be
-    /// unlinked.
+    /// Returns the gfids of removed remote dentries (entries that point to another replica set)
+    /// whose targets still have to be unlinked in that set.
     pub fn deferred_unlinks(&self) -> Vec<Gfid> {
         let orphans = self.orphans.iter().copied();
         orphans.filter(|gfid| gfid.is_pointer()).collect()
     }
 
-    /// Returns the orphans, other than pointers, that no session has open. The primary orders a
-    /// `FreeStep` for each, after acquiring the step's conflict keys and rechecking
-    /// [`SessionTable::may_free`].
+    /// Returns the unlinked objects that no session has open, excluding remote dentries (pointers
+    /// to other replica sets). The primary must lock each one and recheck
+    /// [`SessionTable::may_free`] before freeing it.
     pub fn freeable(&self) -> Vec<Gfid> {
         self.orphans
             .iter()
@@ -386,14 +388,16 @@ impl SessionTable {
             .collect()
     }
 
-    /// Returns whether any orphan is expected to be freed without a client closing it first: one
-    /// that no session has open, or any orphan while sessions are still reclaiming their opens.
+    /// Returns whether any orphan (unlinked object) will be freed without waiting for a client to
+    /// close it. During the grace period after a failover, when opens are not known yet, every
+    /// orphan counts.
     pub fn frees_soon(&self) -> bool {
         let mut orphans = self.orphans.iter();
         orphans.any(|gfid| self.reclaim == Reclaim::Running || !self.opens.is_open(*gfid))
     }
 
-    /// Returns whether object `gfid` is an orphan that no session can have open.
+    /// Returns whether object `gfid` has no directory entry left and is known not to be open in any
+    /// session.
     pub fn may_free(&self, gfid: Gfid) -> bool {
         self.is_orphan(gfid) && !self.is_open(gfid)
     }
@@ -424,8 +428,8 @@ impl SessionTable {
         self.locks.holds_any(gfid, lock, scope)
     }
 
-    /// Returns whether object `gfid` can take two more lock ranges within the limit. One request
-    /// can split a range into three.
+    /// Returns whether object `gfid` has room for two more lock ranges within the per-object limit.
+    /// One request adds at most two, by splitting a range into three.
     pub fn can_add_lock(&self, gfid: Gfid) -> bool {
         self.locks.count(gfid) + 2 <= LOCKS_PER_OBJECT_MAX
     }
@@ -498,8 +502,9 @@ impl SessionTable {
         }
     }
 
-    /// Resets everything except the orphans and the reclaim state, in preparation for
-    /// [`SessionTable::import`].
+    /// Discards all sessions, opens, locks and cached replies, in preparation for
+    /// [`SessionTable::import`]. Keeps the list of orphans (unlinked objects) and the grace period
+    /// state.
     pub fn clear(&mut self) {
         let orphans = std::mem::take(&mut self.orphans);
         *self = SessionTable {

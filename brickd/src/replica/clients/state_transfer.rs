@@ -57,8 +57,8 @@ impl Parts {
     }
 }
 
-/// Splits one session's opens, locks and slots into bounded chunks, each of which repeats the
-/// session's identity.
+/// Splits one session's opens, locks and request slots into bounded chunks, each of which repeats
+/// the session's identity.
 fn split_session(state: SessionState) -> Vec<SessionState> {
     let identity = SessionState {
         opens: Vec::new(),

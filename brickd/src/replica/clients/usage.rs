@@ -48,7 +48,7 @@ pub struct ClientStats {
 
 impl Usage {
     /// Returns the statistics entry of `session` for a new connection, creating it if needed.
-    /// `speaks` is the client's release and level from the handshake.
+    /// `speaks` is the client's release and supported protocol versions, from the handshake.
     pub fn connect(&self, session: SessionId, speaks: VersionSupport) -> Arc<ClientStats> {
         let mut clients = self.clients();
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&session) {

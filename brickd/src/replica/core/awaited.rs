@@ -46,13 +46,14 @@ impl Awaited {
                 "waiting for registry quorum: both voters must be online".to_owned()
             }
             Awaited::Epoch(number) => {
-                format!("waiting for epoch {number} to appear in the registry")
+                format!("waiting for the registry to report epoch {number}, which another replica \
+                     has already entered")
             }
             Awaited::Newer(_) => format!("waiting for {name}: it holds newer data"),
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),
             Awaited::LostState => {
-                "this brick's disk was rolled back to an older state: waiting for a replica that \
-                 has the newer data"
+                "this brick's disk was rolled back to an older state or has lost files: waiting \
+                 for a replica that has the newer data"
                     .to_owned()
             }
         }

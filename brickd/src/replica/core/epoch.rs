@@ -16,8 +16,8 @@ const RANGED_EPOCHS: u64 = 1 << 23;
 const RANGE_BITS: u32 = 40;
 
 impl Core {
-    /// Handles a registry view of this replica set, either pushed or returned by a requested read.
-    /// Adopts a newer epoch, and fences this replica if its epoch has diverged from the registry's.
+    /// Handles `view`, the registry's record of this replica set. Adopts the registry's epoch if it
+    /// is newer, and fences this replica if the two epoch histories have diverged (split-brain).
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.registry_read_done |= view.linearizable;
@@ -108,8 +108,8 @@ impl Core {
 
     /// Completes a new primary's recovery and starts serving.
     ///
-    /// The driver calls this after applying all received changes and the longest tail of the other
-    /// replicas. `last_number` is the highest number among those changes.
+    /// Call it after applying all changes that this or any other in-sync replica received from the
+    /// old primary. `last_number` is the highest number among them.
     pub fn on_recovered(&mut self, last_number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.role != Role::Recovering || self.newer.is_some() {
@@ -185,8 +185,8 @@ impl Core {
     /// Returns whether another replica is known to be in an epoch that diverges from `epoch`, whose
     /// ancestors are `history`.
     ///
-    /// This happens if that replica went standalone before the registry committed a delayed
-    /// proposal.
+    /// This happens if that replica continued without quorum before the registry committed a
+    /// delayed proposal.
     fn diverges_from_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
         self.newer.is_some_and(|newer| {
             newer.number <= epoch.number && newer != epoch_ref(epoch) && !history.contains(&newer)
@@ -229,8 +229,8 @@ impl Core {
         self.store(storing, out);
     }
 
-    /// Returns whether this replica, in its current incarnation, is the primary and only member of
-    /// `epoch`.
+    /// Returns whether this replica is the primary and only member of `epoch`, and has not
+    /// restarted since it became a member.
     fn is_sole_member_of(&self, epoch: &Epoch) -> bool {
         let me = Copy {
             brick: self.me.0,
@@ -239,11 +239,12 @@ impl Core {
         epoch.in_sync == [me] && epoch.primary == self.me.0
     }
 
-    /// Creates a standalone epoch that descends from both the current epoch and the registry's
-    /// diverged one, when this replica is the only member of both.
+    /// Resolves a harmless divergence: the current epoch and the registry's epoch differ, but this
+    /// replica is the only member of both. Creates, without quorum, an epoch that descends from
+    /// both.
     ///
-    /// This happens if the old primary handed over to this replica while it was going standalone.
-    /// No change was made in the registry's epoch, so nothing is lost.
+    /// This happens if the old primary handed over to this replica while this replica was already
+    /// taking over without quorum. No change was made in the registry's epoch, so nothing is lost.
     fn supersede(&mut self, view: &RegistryView, out: &mut Vec<Command>) {
         if self.storing.is_some() || !self.is_sole_member_of(&self.epoch) {
             return;
@@ -302,9 +303,9 @@ impl Core {
         self.read_registry(now_ms, out);
     }
 
-    /// Handles a registry view that shows the current epoch: clears the standalone flag. If this
-    /// replica is that epoch's primary and was fenced by a split-brain, it is the survivor and
-    /// starts recovery.
+    /// Handles the registry's confirmation of the current epoch, which then no longer counts as
+    /// created without quorum. If this replica is that epoch's primary but was fenced by a
+    /// split-brain, it has won and starts primary recovery.
     fn on_epoch_confirmed(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         self.unregistered = false;
         self.unregistered_ancestors.clear();
@@ -322,10 +323,11 @@ impl Core {
         }
     }
 
-    /// Returns whether this replica, rather than `other`, survives a split-brain.
+    /// Returns whether this replica, rather than `other`, keeps serving after a split-brain.
     ///
-    /// Unless the volume's other replica sets decide, it survives if the registry still shows the
-    /// last common epoch and this replica was its primary.
+    /// A decision for the whole volume (`is_survivor_by_siblings`) takes precedence. Otherwise this
+    /// replica wins if the registry still holds an ancestor of its epoch, and it was primary in
+    /// that ancestor.
     pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => StandaloneChanges::None,
@@ -423,7 +425,7 @@ impl Core {
         }
     }
 
-    /// Drops the incoming stream unless its sender is the primary of the current epoch.
+    /// Drops the incoming replication stream unless its sender is the primary of the current epoch.
     fn drop_stale_stream(&mut self) {
         let epoch = &self.epoch;
         self.incoming = self.incoming.filter(|stream| {
@@ -432,8 +434,8 @@ impl Core {
         });
     }
 
-    /// Applies the membership change from epoch `old` on a replica that remains primary: starts
-    /// dirty tracking for evicted replicas and ends the heals of those that joined.
+    /// Applies the membership change from epoch `old` on a replica that remains primary: starts a
+    /// heal log for each evicted replica, and ends the heals of the replicas that joined.
     fn change_members(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
         for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
             let stays = history::member_incarnation(&self.epoch, brick) == Some(incarnation);
@@ -508,8 +510,8 @@ impl Core {
         out.push(Command::Recover);
     }
 
-    /// Starts dirty tracking for each replica that was in sync in `old` and is not in the current
-    /// epoch. Every in-sync replica keeps such a heal log, not only the primary.
+    /// Starts a heal log (a record of missed changes) for each replica that was in sync in epoch
+    /// `old` and is not in the current epoch. Backups keep these logs too, not only the primary.
     fn mark_evicted(&self, old: &Epoch, out: &mut Vec<Command>) {
         for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
             if brick != self.me
@@ -526,12 +528,13 @@ impl Core {
         }
     }
 
-    /// Requests a full comparison for an evicted replica that may hold changes which this replica
-    /// never received from the primary of `old`.
+    /// Makes the heal of the evicted `brick` compare its objects with the local ones, instead of
+    /// relying on the heal log alone. The brick may hold changes from epoch `old` that this replica
+    /// never received.
     ///
-    /// None is needed if the evicted replica was that primary and its inherited tail has arrived
-    /// here. Apart from that tail, which it sends first, a primary applies only changes that all
-    /// replicas hold.
+    /// Skipped if `brick` was the primary of `old` and the changes it inherited from its
+    /// predecessor have arrived here. A primary applies any other change only after all replicas
+    /// have received it.
     fn suspect_divergence(
         &self,
         brick: BrickId,

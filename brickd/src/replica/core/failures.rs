@@ -19,8 +19,8 @@ const DEAD_MAX: usize = 64;
 const HEAL_RETRY_MS: u64 = 2_000;
 
 impl Core {
-    /// Handles proof that the given incarnation of `brick` has ended, which may trigger its
-    /// eviction or a failover.
+    /// Handles proof that `incarnation` (one run, from start to stop) of replica `brick` has ended.
+    /// This may trigger its eviction or a failover.
     pub fn on_replica_gone(
         &mut self,
         brick: BrickId,
@@ -34,10 +34,10 @@ impl Core {
         out
     }
 
-    /// Handles proof that the brickd `process` which ran `brick` has ended.
+    /// Handles proof that the brickd `process` that hosted replica `brick` has ended.
     ///
-    /// Only the brick's incarnations in that process are marked dead, because the brick may already
-    /// be running in a newer process.
+    /// Marks only the replica's instances in that process as dead, because it may already be
+    /// running again in a newer process.
     pub fn on_process_gone(
         &mut self,
         brick: BrickId,
@@ -108,10 +108,11 @@ impl Core {
         }
     }
 
-    /// Stops this replica for the rest of its incarnation because its disk has failed.
+    /// Stops this replica until it is restarted, because its disk has failed.
     ///
-    /// A primary proposes another replica as its successor. With two voters it does not: the driver
-    /// should send a goodbye for the brick, so that the other replica takes over immediately.
+    /// A primary proposes another replica as its successor, except in a two-voter pool. There the
+    /// caller should send a shutdown notice (`Goodbye`), so that the other replica takes over
+    /// immediately.
     pub fn disk_failed(&mut self, reason: String, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail(reason, &mut out);
@@ -121,8 +122,8 @@ impl Core {
 
     /// Stops this replica on request, without proposing a successor.
     ///
-    /// The driver sends a goodbye to the other replicas, one of which takes over. A handover would
-    /// race with that.
+    /// The caller sends a shutdown notice (`Goodbye`) to the other replicas, one of which takes
+    /// over. Proposing a successor would race with that takeover.
     pub fn stop(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail("the brick was stopped".to_owned(), &mut out);
@@ -131,8 +132,9 @@ impl Core {
         out
     }
 
-    /// Moves this replica to the final `Stopped` role. A primary also schedules a handover, unless
-    /// the registry has only two voters.
+    /// Moves this replica to the final `Stopped` role. A primary also schedules a handover to a
+    /// backup, unless it is one of two in-sync replicas in a two-voter pool, where the backup takes
+    /// over by itself.
     pub(super) fn fail(&mut self, reason: String, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Stopped(_)) {
             return;
@@ -148,7 +150,7 @@ impl Core {
     }
 
     /// Tears down the primary's state: abandons pending changes without a reply, stops all heals
-    /// and closes all outgoing streams.
+    /// and closes all outgoing replication streams.
     pub(super) fn lose_primaryship(&mut self, out: &mut Vec<Command>) {
         let abandoned: Vec<u64> = std::mem::take(&mut self.pending).into_keys().collect();
         if !abandoned.is_empty() {
@@ -181,16 +183,16 @@ impl Core {
         self.states = states;
     }
 
-    /// Returns whether `brick` was removed from the replica set, according to the registry view,
-    /// and is not in the current epoch either.
+    /// Returns whether the registry no longer lists `brick` in this replica set, and the brick is
+    /// not in the current epoch either.
     pub(super) fn is_removed(&self, brick: BrickId) -> bool {
         let left = |view: &super::RegistryView| !view.bricks.contains(&brick);
         self.view.as_ref().is_some_and(left)
             && history::member_incarnation(&self.epoch, brick).is_none()
     }
 
-    /// Stops healing `brick`, cancels its join, and marks the changes that it has not acknowledged
-    /// as dirty again.
+    /// Stops healing `brick`, cancels its pending join into the epoch, and returns the changes that
+    /// it has not acknowledged to its heal log.
     pub(super) fn stop_syncing(&mut self, brick: BrickId, out: &mut Vec<Command>) {
         if let Some(replica) = self.syncing.remove(&brick) {
             self.mark_unacked_dirty(brick, replica, out);
@@ -269,8 +271,8 @@ impl Core {
         }
     }
 
-    /// Returns how and when the given incarnation of `brick` ended, or `None` if it is not known to
-    /// have ended.
+    /// Returns how and when `incarnation` (one run) of replica `brick` ended, or `None` if it is
+    /// not known to have ended.
     pub(super) fn death_of(&self, brick: BrickId, incarnation: Incarnation) -> Option<&Death> {
         let ended = self.ended_processes.get(&brick);
         let with_it = ended.filter(|(process, _)| incarnation.belongs_to(*process));
@@ -278,13 +280,13 @@ impl Core {
         known.or(with_it.map(|(_, death)| death))
     }
 
-    /// Returns whether the given incarnation of `brick` is known to have ended.
+    /// Returns whether `incarnation` (one run) of replica `brick` is known to have ended.
     pub(super) fn is_dead(&self, brick: BrickId, incarnation: Incarnation) -> bool {
         self.death_of(brick, incarnation).is_some()
     }
 
-    /// Returns whether the given incarnation of `brick` ended together with its brickd process, so
-    /// that the peer's registry vote is lost too.
+    /// Returns whether `incarnation` (one run) of replica `brick` ended because its whole brickd
+    /// process ended. That host then cannot vote in the registry's Raft group either.
     pub(super) fn died_with_its_vote(&self, brick: BrickId, incarnation: Incarnation) -> bool {
         self.death_of(brick, incarnation).is_some_and(|death| {
             matches!(

@@ -28,13 +28,13 @@ pub fn epoch_ref(epoch: &Epoch) -> EpochRef {
     }
 }
 
-/// Returns the brick id and incarnation of an epoch member.
+/// Returns the brick id and the incarnation (id of one run of that brick) of an epoch member.
 pub fn member_ids(member: &Copy) -> (BrickId, Incarnation) {
     (BrickId(member.brick), Incarnation(member.incarnation))
 }
 
-/// Returns the incarnation in which `brick` is a member of `epoch`, or `None` if it is not a
-/// member.
+/// Returns the incarnation (id of one run) with which `brick` is listed as in sync in `epoch`, or
+/// `None` if it is not listed.
 pub fn member_incarnation(epoch: &Epoch, brick: BrickId) -> Option<Incarnation> {
     epoch
         .in_sync
@@ -58,8 +58,8 @@ pub struct EpochLineage<'a> {
 impl EpochLineage<'_> {
     /// Returns whether the epoch of `older` is this epoch or one of its ancestors.
     ///
-    /// A truncated history is assumed to include any epoch older than its oldest entry, except a
-    /// standalone epoch, which may hold changes that exist nowhere else.
+    /// If the history is truncated, any epoch older than its oldest entry counts as an ancestor. An
+    /// epoch created without quorum does not, because it may hold changes that exist nowhere else.
     fn descends_from(&self, older: &EpochLineage<'_>) -> bool {
         let past = older.epoch;
         if past.number == 0 || self.epoch == past || self.history.contains(&past) {

@@ -25,11 +25,11 @@ pub(super) const OPEN_RETRY_MS: u64 = 250;
 const STATE_FRESH_MS: u64 = 3_000;
 
 impl Core {
-    /// Handles an outgoing replication stream to `brick` coming up. Starts the heal if the replica
-    /// is syncing, and closes the stream if it is no longer wanted.
+    /// Handles a newly connected replication stream to `brick`. Starts the heal if that replica is
+    /// out of sync, and closes the stream if it is no longer needed.
     ///
-    /// The receiver holds every change it was sent up to `last_number`. The driver retransmits
-    /// unacknowledged changes.
+    /// `last_number` is the highest change number that the replica has received. The caller
+    /// retransmits unacknowledged changes.
     pub fn stream_up(
         &mut self,
         brick: BrickId,
@@ -66,16 +66,17 @@ impl Core {
         out
     }
 
-    /// Returns whether the stream requested by a [`Command::OpenStream`] with these arguments is
-    /// still needed.
+    /// Returns whether the replication stream requested by a [`Command::OpenStream`] with these
+    /// arguments is still needed. `joined` is whether the request was for an in-sync backup rather
+    /// than a heal target.
     pub fn wants_stream(&self, brick: BrickId, incarnation: Incarnation, joined: bool) -> bool {
         let required = self.links.get(&brick).map(|link| link.incarnation);
         let healed = self.syncing.get(&brick).map(|replica| replica.incarnation);
         required.or(healed.filter(|_| !joined)) == Some(incarnation)
     }
 
-    /// Handles the loss of the outgoing replication stream to `brick`. Starts the stream timeout
-    /// for a backup, or suspends the heal of a syncing replica.
+    /// Handles the loss of the outgoing replication stream to `brick`. For an in-sync backup,
+    /// starts the timeout after which it is evicted. For a heal target, suspends the heal.
     pub fn stream_down(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(link) = self.links.get_mut(&brick) {
@@ -105,8 +106,8 @@ impl Core {
     ) -> Result<Vec<Command>, String> {
         let mine = self.epoch_ref();
         match self.role {
-            Role::Stopped(ref reason) => return Err(format!("this replica is stopped: {reason}")),
-            Role::Split => return Err("this replica is fenced after a split-brain".to_owned()),
+            Role::Stopped(ref reason) => return Err(format!("replication stream refused: this replica is stopped: {reason}")),
+            Role::Split => return Err("replication stream refused: this replica is fenced after a split-brain".to_owned()),
             Role::Primary
             | Role::Recovering
             | Role::Starting
@@ -122,18 +123,20 @@ impl Core {
                 self.next_read_ms = now_ms;
             }
             return Err(format!(
-                "epoch mismatch: the stream is for epoch {}, but this replica is in epoch {}",
+                "replication stream refused: it is for epoch {}, but this replica is in epoch {} \
+                 or is just leaving that epoch",
                 epoch.number, mine.number
             ));
         }
         if self.newer.is_some() {
             return Err(
-                "the stream's epoch is stale: this replica has learned of a newer epoch".to_owned(),
+                "replication stream refused: its epoch is stale, because this replica has \
+                 learned of a newer epoch".to_owned(),
             );
         }
         if self.is_primary() {
             return Err(format!(
-                "this replica is itself the primary in epoch {}",
+                "replication stream refused: this replica is itself the primary in epoch {}",
                 mine.number
             ));
         }
@@ -141,7 +144,8 @@ impl Core {
             || history::member_incarnation(&self.epoch, from) != Some(incarnation)
         {
             return Err(format!(
-                "brick {from} is not the primary in epoch {}",
+                "replication stream refused: the sending instance of brick {from} is not the \
+                 primary in epoch {}",
                 mine.number
             ));
         }
@@ -149,7 +153,8 @@ impl Core {
         if listed != joined {
             let word = if listed { "is" } else { "is not" };
             return Err(format!(
-                "membership mismatch: this replica {word} in sync in epoch {}",
+                "replication stream refused: this replica {word} in sync in epoch {}, but the \
+                 primary assumes the opposite",
                 mine.number
             ));
         }
@@ -182,7 +187,8 @@ impl Core {
         }
         if self.incoming.is_none_or(|stream| stream.from != from) {
             return Err(format!(
-                "brick {from} has no open replication stream to this replica"
+                "replicated change rejected: its sender, brick {from}, is not the source of this \
+                 replica's current replication stream"
             ));
         }
         if epoch.number > self.epoch.number {
@@ -196,7 +202,7 @@ impl Core {
             }
         } else if !self.knows_epoch(epoch) {
             return Err(format!(
-                "the change's epoch {} is not in this replica's epoch history",
+                "replicated change rejected: its epoch {} is not in this replica's epoch history",
                 epoch.number
             ));
         }
@@ -217,8 +223,8 @@ impl Core {
         Ok(out)
     }
 
-    /// Records that no dirty records remain for the syncing replica `brick`, so that its join into
-    /// the epoch can begin.
+    /// Records that the heal log of replica `brick` is empty, so that the replica can be added to
+    /// the in-sync set.
     pub fn on_heal_complete(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(replica) = self.syncing.get_mut(&brick) {
@@ -254,8 +260,8 @@ impl Core {
         });
     }
 
-    /// Returns whether `brick` is waiting for the session state, the step of its join that follows
-    /// the heal and the drain of changes in flight.
+    /// Returns whether the healed replica `brick` is at the stage of rejoining the in-sync set at
+    /// which it receives the session state (sessions, locks and reply cache).
     pub fn awaits_session_state(&self, brick: BrickId) -> bool {
         self.join
             .is_some_and(|join| join.brick == brick && join.stage == JoinStage::SendingSessionState)
@@ -289,8 +295,9 @@ impl Core {
         out
     }
 
-    /// Advances a pending join: sends the session state once all changes in flight are
-    /// acknowledged. Aborts a join that takes too long, because ordering is paused meanwhile.
+    /// Advances a healed replica's join into the in-sync set: sends it the session state once all
+    /// changes in flight are acknowledged. Aborts a join that takes too long, because new changes
+    /// are blocked meanwhile.
     pub(super) fn advance_join(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(join) = self.join else { return };
         if join.stage == JoinStage::Proposed {
@@ -354,8 +361,8 @@ impl Core {
         }
     }
 
-    /// Updates the heal targets: replicas that replied recently, are out of sync, and whose epoch
-    /// is the current one or an ancestor.
+    /// Updates the set of replicas to heal. A replica qualifies if it is out of sync, has replied
+    /// recently, and is in the current epoch or an ancestor of it (no split-brain).
     fn find_heal_targets(&mut self, now_ms: u64) {
         let bricks = self
             .view
@@ -410,7 +417,8 @@ impl Core {
         }
     }
 
-    /// Returns whether this replica, in its current incarnation, is a member of the current epoch.
+    /// Returns whether the current epoch lists this replica as in sync, and the replica has not
+    /// restarted since it was listed.
     pub(super) fn is_member(&self) -> bool {
         history::member_incarnation(&self.epoch, self.me) == Some(self.incarnation)
     }

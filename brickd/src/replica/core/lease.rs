@@ -29,16 +29,16 @@ impl Core {
         }
     }
 
-    /// Records a client's report that the primary has just replied to it. With two voters, this
-    /// keeps a backup from going standalone.
+    /// Records a client's report that the primary has just replied to it. In a two-voter pool, this
+    /// keeps a backup that has lost contact with the primary from taking over without quorum.
     pub fn note_client_reached_primary(&mut self, now_ms: u64) {
         self.client_heard_ms = Some(now_ms);
     }
 
     /// Records a request or keepalive from a client with a session.
     ///
-    /// With two voters, the first one after an idle period restarts the other replicas' timeouts,
-    /// because it may mean that this host's own network has just come back.
+    /// In a two-voter pool, the first request after an idle period restarts the liveness timeouts
+    /// of the other replicas: this host's own network may just have come back.
     pub fn note_client_request(&mut self, now_ms: u64) {
         let recent = self
             .client_request_ms
@@ -49,8 +49,9 @@ impl Core {
         self.client_request_ms = Some(now_ms);
     }
 
-    /// Records the lease duration announced by a primary. It can exceed the local one if that brick
-    /// started with a longer `network.ping-timeout`.
+    /// Records the read lease duration that a primary announced, so that a takeover waits for that
+    /// lease to expire. It can exceed the local duration if the primary started with a longer
+    /// `network.ping-timeout`.
     pub fn note_primary_lease(&mut self, lease_ms: u64) {
         self.longest_lease_ms = self.longest_lease_ms.max(lease_ms);
     }
@@ -110,7 +111,8 @@ impl Core {
     }
 
     /// Handles a heartbeat reply from replica `from`, which is in `epoch`. If that is the current
-    /// or the upcoming epoch, renews the read lease from `sent`, the heartbeat's send time.
+    /// epoch, or one that this replica is proposing or storing, renews the read lease starting at
+    /// `sent`, the heartbeat's send time.
     pub fn on_heartbeat_reply(
         &mut self,
         from: BrickId,
@@ -222,11 +224,11 @@ impl Core {
         self.is_silent(link, now_ms) && !known
     }
 
-    /// Returns whether the replica behind `link` has been silent, or its stream down, for the ping
-    /// timeout.
+    /// Returns whether the backup described by `link` has timed out: it has not replied, or its
+    /// replication stream has been down, for the ping timeout.
     ///
-    /// With two voters, the stall timeout applies to the stream instead, because an eviction could
-    /// be committed late, after that replica has gone standalone.
+    /// For two replicas in a two-voter pool, the stream may be down for the stall timeout instead.
+    /// An eviction could otherwise be committed after that backup has taken over without quorum.
     pub(super) fn is_silent(&self, link: &Link, now_ms: u64) -> bool {
         let timeout_ms = self.timing.ping_timeout_ms;
         let stream_ms = if self.is_two_voter_pair() {

@@ -56,8 +56,8 @@ impl Core {
         })
     }
 
-    /// Handles the ack of change `number` from replica `from`, and applies or replies to the
-    /// changes that it unblocks.
+    /// Handles the ack of change `number` from replica `from`. Returns commands to apply, or to
+    /// reply to, the changes that were waiting for this ack.
     pub fn on_ack(
         &mut self,
         from: BrickId,
@@ -165,7 +165,8 @@ impl Core {
                 Some(replica) if replica.up && replica.unacked.len() < IN_FLIGHT_MAX => Ok(()),
                 Some(replica) if replica.up => Err(NotServing::Wait),
                 _ => Err(NotServing::Unavailable(format!(
-                    "brick {brick} is not being healed"
+                    "cannot send a heal change to brick {brick}: it is not connected as a heal \
+                     target"
                 ))),
             },
         }
@@ -180,8 +181,9 @@ impl Core {
             Role::Backup | Role::Syncing | Role::Out => NotServing::NotPrimary(self.primary()),
             Role::Waiting(awaited) => NotServing::Awaits(*awaited),
             Role::Split => NotServing::Unavailable(
-                "split-brain: both replicas continued standalone; choose the surviving brick \
-                 with 'volume start V force BRICK'"
+                "split-brain: this replica is fenced because its history has diverged from \
+                 another replica's; choose the brick whose data to keep with 'volume start V \
+                 force BRICK'"
                     .to_owned(),
             ),
             Role::Stopped(reason) => match self.primary() {
@@ -191,8 +193,8 @@ impl Core {
         }
     }
 
-    /// Returns the replicas that change `number` must be sent to, and records it as unacknowledged
-    /// for each syncing replica among them.
+    /// Returns the replicas that change `number` must be sent to: the backups and the connected
+    /// heal targets. Records the change as unacknowledged for each heal target.
     fn record_recipients(&mut self, number: u64, now_ms: u64) -> Vec<BrickId> {
         let mut to: Vec<BrickId> = self.links.keys().copied().collect();
         for (brick, replica) in self.syncing.iter_mut().filter(|(_, replica)| replica.up) {
@@ -202,8 +204,8 @@ impl Core {
         to
     }
 
-    /// Emits a local apply for each pending change that all backups hold, and a client reply for
-    /// each one that is applied on all replicas.
+    /// Emits an `Apply` command for each pending change that all backups have received, and a
+    /// `Reply` command for each one that all in-sync replicas have applied.
     pub(super) fn advance_pending(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let mut completed = Vec::new();
         for (number, pending) in &mut self.pending {

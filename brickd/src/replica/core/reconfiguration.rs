@@ -36,7 +36,7 @@ impl Core {
         if self.is_primary() && self.is_local_disk_stalled(now_ms) {
             let secs = self.timing.stall_timeout_ms / 1000;
             self.fail(
-                format!("disk stalled: a change has not completed for {secs} s"),
+                format!("disk stalled: applying a change to this brick has taken at least {secs} s"),
                 &mut out,
             );
         }
@@ -172,8 +172,8 @@ impl Core {
         self.open_streams(now_ms, out);
     }
 
-    /// Resumes ordering if a join's proposal is stuck without quorum. This is safe because the
-    /// joining replica's acks are already required.
+    /// Unblocks new changes if the epoch that adds a healed replica cannot be committed because the
+    /// registry has no quorum. This is safe because changes already wait for that replica's acks.
     fn resume_without_quorum(&mut self) {
         let no_quorum = self
             .proposal
@@ -202,7 +202,8 @@ impl Core {
         }
     }
 
-    /// Aborts the join of `brick` unless it is in the epoch, and marks its unacked changes dirty.
+    /// Cancels the pending join of the healed replica `brick` into the in-sync set, and returns its
+    /// unacknowledged changes to its heal log. Does nothing if the current epoch already lists it.
     pub(super) fn abort_join(&mut self, brick: BrickId, out: &mut Vec<Command>) {
         if history::member_incarnation(&self.epoch, brick).is_none()
             && let Some(link) = self.links.remove(&brick)
@@ -252,7 +253,9 @@ impl Core {
         self.propose_members(in_sync, self.me, now_ms, out);
     }
 
-    /// Returns whether the primary is dead or timed out, and it is this backup's turn to take over.
+    /// Returns whether this backup should take over now, because the primary is dead or has timed
+    /// out. Backups wait for staggered delays. For two replicas in a two-voter pool, only proof of
+    /// death counts here, not a timeout.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
         let Some(incarnation) = history::member_incarnation(&self.epoch, primary) else {
@@ -278,12 +281,15 @@ impl Core {
         now_ms >= self.last_heartbeat_ms + silent_ms && !self.is_two_voter_pair()
     }
 
-    /// Returns whether there are two voters and two members, so timeouts lead to standalone mode.
+    /// Returns whether the registry has exactly two voters and the epoch has exactly two in-sync
+    /// replicas. In that case, a replica continues without quorum when the other one times out.
     pub(super) fn is_two_voter_pair(&self) -> bool {
         self.votes() == VotingMode::Two && self.epoch.in_sync.len() == 2
     }
 
-    /// Returns whether the primary has timed out and no client hears from it either (two voters).
+    /// Returns whether this backup may treat the primary as lost in a two-voter pool: its
+    /// heartbeats have timed out, no client has reached it recently, and the volume's other replica
+    /// sets allow a takeover.
     fn primary_is_silent(&self, now_ms: u64) -> bool {
         let silent_ms = self.primary_timeout_ms() + self.timing.client_activity_ms;
         now_ms >= self.last_heartbeat_ms + silent_ms
@@ -291,8 +297,8 @@ impl Core {
             && !self.clients_reach_primary(now_ms)
     }
 
-    /// Returns whether a client sent a request recently. Without one, going standalone benefits
-    /// nobody: an isolated primary waits, and is healed once it learns that its partner continued.
+    /// Returns whether a client sent a request recently. A primary that is cut off from its backup
+    /// continues without quorum only if it has such a client.
     pub(super) fn has_active_client(&self, now_ms: u64) -> bool {
         self.client_request_ms
             .is_some_and(|here| now_ms < here + self.timing.client_activity_ms)
@@ -321,7 +327,9 @@ impl Core {
         }
     }
 
-    /// Proposes the current epoch if the registry holds an ancestor, unless a split-brain was lost.
+    /// Proposes the current epoch to the registry if the registry still holds an older one, for
+    /// example after running without quorum. Fences this replica instead if it is the losing side
+    /// of a split-brain.
     fn register_current_epoch(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(expect) = self.stale_registry_epoch() else {
             return;
@@ -347,7 +355,8 @@ impl Core {
         );
     }
 
-    /// Returns the registry's epoch if it is an ancestor of the unregistered current epoch.
+    /// Returns the registry's epoch if the registry lags behind: it has not recorded the current
+    /// epoch and still holds an ancestor of it.
     pub(super) fn stale_registry_epoch(&self) -> Option<EpochRef> {
         let theirs = self.view.as_ref().map(|view| epoch_ref(&view.epoch))?;
         let older = theirs != self.epoch_ref() && self.descends_from(theirs);
@@ -369,8 +378,11 @@ impl Core {
             .collect()
     }
 
-    /// Returns the ancestors newer than `expect` that a restored registry lacks. Without them, a
-    /// replica that is still in one of these epochs would assume a split-brain.
+    /// Returns the ancestors of the current epoch that are newer than `expect`, the epoch of a
+    /// registry restored from an older state. Skips those in `unregistered_ancestors`.
+    ///
+    /// The registry must learn them, or a replica that is still in one of them would assume a
+    /// split-brain.
     pub(super) fn ancestors_after(&self, expect: EpochRef) -> impl Iterator<Item = Epoch> + '_ {
         let is_unregistered = |past: &EpochRef| {
             self.unregistered_ancestors

@@ -41,8 +41,9 @@ pub enum Pairing {
 }
 
 impl Pairing {
-    /// Returns whether a replica in this state can be one side of a split-brain. The
-    /// administrator's choice of a survivor applies to all such replicas of a host.
+    /// Returns whether a replica in this state can be one side of a split-brain. When the
+    /// administrator chooses which host's data to keep, the choice applies to all such replicas of
+    /// that host.
     pub fn is_split_brain_candidate(self) -> bool {
         match self {
             Pairing::Standalone | Pairing::Sole | Pairing::Fenced => true,
@@ -80,8 +81,9 @@ pub enum Siblings {
 }
 
 impl Siblings {
-    /// Builds the input for the lead set's replica from the states of the host's `others` replicas,
-    /// and from whether the host made changes while standalone.
+    /// Summarizes this host's state for the lead set, the replica set that picks the side of a
+    /// network partition for the whole volume. `others` are the states of the host's replicas of
+    /// the other sets. `changed` is whether the host made changes without quorum.
     pub fn for_lead(others: impl Iterator<Item = Pairing>, changed: StandaloneChanges) -> Self {
         let (mut all_in_sync, mut all_followed) = (true, true);
         for pairing in others {
@@ -100,8 +102,9 @@ impl Siblings {
 }
 
 impl Core {
-    /// Returns this replica's replication state for its siblings, the same host's replicas of the
-    /// volume's other replica sets.
+    /// Returns this replica's replication state, such as in sync with another replica, serving
+    /// without quorum, or fenced. The volume's other replicas on this host use it to pick the same
+    /// side of a network partition.
     pub fn pairing(&self) -> Pairing {
         match &self.role {
             Role::Primary | Role::Recovering | Role::Backup => match self.epoch.in_sync.len() {
@@ -115,8 +118,9 @@ impl Core {
         }
     }
 
-    /// Handles a state update from this host's replicas of the volume's other replica sets.
-    /// Following the lead set may fence this replica, unfence it or make it standalone.
+    /// Handles a state update from the volume's other replicas on this host. All replica sets must
+    /// pick the same side of a network partition, so this replica may be fenced, be unfenced, or
+    /// continue without quorum as a result.
     pub fn siblings(&mut self, siblings: Siblings, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.siblings != siblings {
@@ -138,24 +142,26 @@ impl Core {
         out
     }
 
-    /// Returns whether this replica is a fenced primary that can resume, because the registry still
-    /// holds an ancestor of its epoch.
+    /// Returns whether this replica, a primary fenced after a split-brain, can resume serving
+    /// because the registry still holds an ancestor of its epoch.
     fn can_unfence(&self) -> bool {
         let serves = self.is_member() && self.epoch.primary == self.me.0;
         self.role == Role::Split && serves && self.stale_registry_epoch().is_some()
     }
 
-    /// Returns whether, with two voters, this replica may continue without a partner that has
-    /// merely timed out. This requires an active client and the consent of the sibling sets.
+    /// Returns whether, in a two-voter pool, this replica may continue without the other replica,
+    /// which has timed out but is not proven dead. A client must be active, and the volume's other
+    /// replica sets must be able to continue on this host too.
     pub(super) fn may_evict_on_timeout(&self, now_ms: u64) -> bool {
         self.siblings_allow_timeout(now_ms) && self.has_active_client(now_ms)
     }
 
-    /// Returns whether the sibling sets allow this replica to act on its partner's timeout, with
-    /// two voters.
+    /// Returns whether the volume's other replica sets allow this replica to continue alone after a
+    /// timeout in a two-voter pool. Always `true` if this set decides independently.
     ///
-    /// Coordinated sets also require an active client: where split-brains are not merged, diverging
-    /// without one benefits nobody.
+    /// Otherwise a client must be active. In addition, the set that decides for the volume needs
+    /// all other sets to be in sync on this host. Any other set needs the deciding set to have only
+    /// this host in sync.
     pub(super) fn siblings_allow_timeout(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
@@ -164,8 +170,9 @@ impl Core {
         }
     }
 
-    /// Returns whether this replica must go standalone because the lead set's replica on this host
-    /// has done so.
+    /// Returns whether this replica must continue without quorum because this host's replica of the
+    /// lead set has done so. The lead set picks the side of a network partition for all replica
+    /// sets of the volume.
     pub(super) fn must_follow_lead_standalone(&self) -> bool {
         self.siblings == Siblings::Follow(Pairing::Standalone)
             && self.votes() == VotingMode::Two
@@ -174,8 +181,9 @@ impl Core {
             && !matches!(self.role, Role::Split | Role::Stopped(_))
     }
 
-    /// Returns whether the sibling sets allow this replica to resolve a possible split-brain now,
-    /// by fencing itself or by registering its standalone epoch.
+    /// Returns whether this replica may resolve a possible split-brain now, by fencing itself or by
+    /// registering the epoch that it created without quorum. It may have to wait for the volume's
+    /// other replica sets, because all must keep the same host's data.
     pub(super) fn may_resolve_split_brain(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
@@ -189,8 +197,9 @@ impl Core {
         }
     }
 
-    /// Returns whether the partner has reported its state since this replica went standalone, or
-    /// has failed to for the ping timeout although the registry has quorum.
+    /// Returns whether another replica has reported its state since this replica entered its epoch.
+    /// Also `true` once the ping timeout has passed since the registry was first read with quorum
+    /// in this epoch.
     fn partner_reported_or_timed_out(&self, now_ms: u64) -> bool {
         let mut others = self.states.values();
         let since_ms = self.entered_ms;
@@ -199,8 +208,8 @@ impl Core {
                 .is_some_and(|quorum_ms| now_ms >= quorum_ms + self.timing.ping_timeout_ms)
     }
 
-    /// Returns whether this replica is in the lead set and a diverged partner is known to be the
-    /// survivor of the split-brain.
+    /// Returns whether this replica is known to be the losing side of a split-brain. Always `false`
+    /// unless its replica set is the one that decides split-brains for the whole volume.
     pub(super) fn loses_split_brain(&self) -> bool {
         let has_diverged = |state: &PartnerState| self.relation_to(state) == Relation::Diverged;
         let mut others = self.states.values().map(|reported| &reported.state);
@@ -208,9 +217,11 @@ impl Core {
             && others.any(|state| has_diverged(state) && !self.is_survivor(state))
     }
 
-    /// Returns whether this replica survives a split-brain, if the lead set has decided or only one
-    /// host made changes (`theirs` is the other host's). `None` leaves the decision to the
-    /// registry.
+    /// Returns whether this replica wins a split-brain according to the volume-wide rules, or
+    /// `None` if the registry must decide.
+    ///
+    /// One replica set decides for the volume, and the others follow it. In that set, a host wins
+    /// if it alone made changes during the partition. `theirs` is whether the other host made any.
     pub(super) fn is_survivor_by_siblings(&self, theirs: StandaloneChanges) -> Option<bool> {
         match self.siblings {
             Siblings::Follow(Pairing::Sole) => Some(true),
@@ -222,8 +233,9 @@ impl Core {
         }
     }
 
-    /// Returns whether this host made changes while standalone, for reporting to the partner. A
-    /// replica outside the lead set always reports that it did.
+    /// Returns whether this host made changes while running without quorum, which helps pick the
+    /// winner of a split-brain. Only the replica set that decides for the volume tracks this; the
+    /// others always report changes.
     pub fn standalone_changes(&self) -> StandaloneChanges {
         match self.siblings {
             Siblings::Lead { changed, .. } => changed,

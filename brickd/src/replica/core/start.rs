@@ -142,9 +142,9 @@ impl Core {
         out
     }
 
-    /// Flags this replica as rolled back if the other replica's `state` records a higher synced
-    /// change number for it than its disk had at startup. Syncs of the current incarnation do not
-    /// count.
+    /// Flags this replica's disk as rolled back if, according to another replica's `state`, it once
+    /// synced a higher change number than it had at startup. Does nothing once this replica has
+    /// accepted changes since startup.
     fn detect_rollback(&mut self, state: &PartnerState) {
         let mine = |synced: &&CopySynced| synced.brick == self.me.0;
         let known = state.recorded.iter().find(mine);
@@ -153,8 +153,9 @@ impl Core {
         }
     }
 
-    /// Handles the administrator's choice of this replica as the survivor (`volume start V force
-    /// BRICK`). On a primary, this discards the standalone changes of other replicas.
+    /// Handles the administrator's choice of this replica's data as authoritative (`volume start V
+    /// force BRICK`). On a primary, this discards the changes that other replicas made during a
+    /// split-brain.
     pub fn choose_as_survivor(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if !matches!(self.role, Role::Stopped(_)) {
@@ -168,8 +169,8 @@ impl Core {
         out
     }
 
-    /// Records that the standalone changes of `brick`, up to `epoch`, are merged into this replica,
-    /// which then resolves the split-brain as the survivor.
+    /// Records that the changes `brick` made during a split-brain, up to `epoch`, are merged into
+    /// this replica. This replica then proposes the epoch that ends the split-brain.
     ///
     /// Returns `false` if `brick` has since moved to another epoch or this replica is no longer
     /// primary.
@@ -186,11 +187,11 @@ impl Core {
         true
     }
 
-    /// Returns whether to keep waiting, up to `STATES_WITHIN_MS`, for a replica that has not
-    /// reported its epoch since `since_ms`.
+    /// Returns whether to delay resolving a split-brain because some replica has not reported its
+    /// epoch since `since_ms`. Waits at most `STATES_WITHIN_MS`.
     ///
-    /// The registry may not know that epoch, and the replica stays fenced unless the new epoch
-    /// lists it as an ancestor.
+    /// The new epoch must list that replica's epoch as an ancestor, or the replica would stay
+    /// fenced.
     fn awaits_partner_epochs(&self, since_ms: u64, now_ms: u64) -> bool {
         let has_reported = |brick: &BrickId| {
             let is_recent = |reported: &ReportedState| reported.at_ms >= since_ms;
@@ -202,8 +203,9 @@ impl Core {
         now_ms < since_ms + STATES_WITHIN_MS && !bricks.all(has_reported)
     }
 
-    /// Proposes an epoch with this replica, the chosen survivor, as primary and all known diverged
-    /// epochs as ancestors. Waits until no other proposal is in flight.
+    /// Ends a split-brain in favour of this replica, as chosen by the administrator or after a
+    /// merge. Proposes an epoch with this replica as primary and all known diverged epochs as
+    /// ancestors. Postponed while another proposal is in flight.
     pub(super) fn reconcile_survivor_choice(
         &mut self,
         choice: SurvivorChoice,
@@ -295,8 +297,8 @@ impl Core {
         self.propose(proposal, out);
     }
 
-    /// Decides the next step of a replica that is neither in sync nor being healed: wait, go
-    /// standalone or propose a takeover.
+    /// Decides the next step of a replica that is neither in sync nor being healed: wait, continue
+    /// without quorum, or propose itself as primary.
     pub(super) fn reconcile_startup(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         if self.proposal.is_some() {
             return;
@@ -347,8 +349,9 @@ impl Core {
         self.rolled_back
     }
 
-    /// Returns the number of the newest change on disk at startup, which ranks this replica for a
-    /// takeover, or 0 if it is not a candidate. Reported as `CopyState.applied_at_start`.
+    /// Returns this replica's rank when restarted replicas choose a primary: the number of the
+    /// newest change on its disk at startup. Returns 0 if it is not a candidate. Reported as
+    /// `CopyState.applied_at_start`.
     pub fn takeover_rank(&self) -> u64 {
         match self.role {
             Role::Starting | Role::Waiting(_) | Role::Out if !self.rolled_back => {
@@ -358,15 +361,16 @@ impl Core {
         }
     }
 
-    /// Returns whether the brick was a file-level copy, not yet compared with another replica, when
-    /// it started. Reported as `CopyState.copied`.
+    /// Returns whether, at startup, the brick directory was a file-by-file copy of a brick (such as
+    /// a restored backup) that had not been compared with another replica yet. Reported as
+    /// `CopyState.copied`.
     pub fn was_copied(&self) -> bool {
         self.copied_at_start
     }
 
-    /// Returns another restarted epoch member that is a better takeover candidate than this
-    /// replica, if any. An original brick ranks above a file-level copy; after that, newer changes
-    /// rank higher.
+    /// Returns another restarted member of the epoch that should become primary instead of this
+    /// replica, if any. An original brick beats one restored by copying its files; among equals,
+    /// the one with the newest change wins.
     fn better_candidate(&self, now_ms: u64) -> Option<BrickId> {
         let rank = (!self.copied_at_start, self.applied_at_start);
         let is_better = |(brick, reported): &(&BrickId, &ReportedState)| {
@@ -389,8 +393,9 @@ impl Core {
         self.report_waiting(now_ms, Awaited::Newer(primary), out);
     }
 
-    /// Returns the other epoch members that are not proven dead. With two voters, also returns dead
-    /// members that are not yet known to have a compatible epoch history.
+    /// Returns the other members of the epoch that may hold newer data: those not proven dead. In a
+    /// two-voter pool, a dead member may have continued without quorum, so it is included until it
+    /// restarts and reports a compatible epoch.
     fn members_not_known_dead(&self) -> Vec<BrickId> {
         let others = self
             .epoch
@@ -409,8 +414,9 @@ impl Core {
             .collect()
     }
 
-    /// Returns whether `brick` has restarted since the given incarnation and reported this
-    /// replica's epoch or an ancestor, which proves that it did not go standalone.
+    /// Returns whether `brick` has restarted since its run `partner_incarnation`, and has reported
+    /// this replica's epoch or an ancestor. That proves that it did not continue on its own without
+    /// quorum.
     fn restarted_without_diverging(
         &self,
         brick: BrickId,
@@ -423,12 +429,11 @@ impl Core {
         })
     }
 
-    /// Returns whether, with two voters, the dead replica `brick` may have gone standalone before
-    /// it died.
+    /// Returns whether the dead replica `brick` may have continued without quorum before it died,
+    /// which only a two-voter pool allows.
     ///
-    /// That is possible if this replica, paused or partitioned, last heard from it (`heard_ms`) at
-    /// least a ping timeout before its death. A report from its next incarnation settles the
-    /// question.
+    /// That is possible if it was last heard from (`heard_ms`) at least a ping timeout before its
+    /// death. It is ruled out once the replica restarts and reports a compatible epoch.
     pub(super) fn may_have_gone_standalone(
         &self,
         brick: BrickId,
@@ -442,8 +447,8 @@ impl Core {
             && !self.restarted_without_diverging(brick, partner_incarnation)
     }
 
-    /// Returns whether `brick` reported its state within the ping timeout, in the incarnation that
-    /// the epoch lists, and has not died since.
+    /// Returns whether `brick` is a live member of the epoch: it reported its state within the ping
+    /// timeout, has not restarted since it joined, and is not known to be dead.
     fn is_known_alive(&self, brick: BrickId, now_ms: u64) -> bool {
         self.states.get(&brick).is_some_and(|reported| {
             let partner_incarnation = Incarnation(reported.state.incarnation);
@@ -453,9 +458,9 @@ impl Core {
         })
     }
 
-    /// Returns whether this restarted replica may go standalone while a two-voter registry has no
-    /// quorum. It must have been standalone before the restart, or be following a standalone lead
-    /// set.
+    /// Returns whether this restarted replica may serve although a two-voter registry has had no
+    /// quorum for the ping timeout. That is allowed if it already ran without quorum before the
+    /// restart, or if this host's replica of the set that decides for the volume does so now.
     fn may_resume_standalone(&self, now_ms: u64) -> bool {
         let lead_is_standalone = self.siblings == Siblings::Follow(Pairing::Standalone);
         self.votes() == VotingMode::Two
@@ -466,8 +471,9 @@ impl Core {
             && now_ms >= self.started_ms + self.timing.ping_timeout_ms
     }
 
-    /// Proposes an epoch with only this restarted replica, after all incarnations in the current
-    /// epoch have died. Attempts are staggered, with the former primary first.
+    /// Proposes an epoch with this restarted replica as its only member, after all members of the
+    /// current epoch have died or restarted. The members' attempts are staggered, with the former
+    /// primary first.
     fn take_over(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let listed: Vec<u64> = self
             .epoch
@@ -497,8 +503,9 @@ impl Core {
         self.propose_members(vec![me], self.me, now_ms, out);
     }
 
-    /// Proposes epoch 1 of a new replica set with all bricks that have reported. The first brick
-    /// proposes as soon as all have; otherwise each brick waits for a staggered timeout.
+    /// Proposes epoch 1 of a new replica set, with this brick and all bricks that have replied to a
+    /// state query. The set's first brick proposes as soon as all have replied. Otherwise each
+    /// brick proposes after a staggered timeout.
     fn reconcile_first_start(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(view) = &self.view else { return };
         let Some(turn) = view.bricks.iter().position(|brick| *brick == self.me) else {
@@ -534,9 +541,9 @@ impl Core {
         }
     }
 
-    /// Stops treating `theirs` as a newer epoch once it turns out to have diverged from this
-    /// replica's registered epoch. Resumes as primary if this replica had stepped down and is the
-    /// only member.
+    /// Stops waiting for the supposedly newer epoch `theirs`, which has turned out to be the losing
+    /// side of a split-brain. Resumes as primary if this replica had stepped down for it and is the
+    /// only member of its own epoch.
     fn dismiss_diverged_epoch(&mut self, theirs: EpochRef, now_ms: u64, out: &mut Vec<Command>) {
         if self.newer != Some(theirs) {
             return;
@@ -552,8 +559,9 @@ impl Core {
         }
     }
 
-    /// Sets the `Waiting` role while a newer epoch is known only by number and id. The registry may
-    /// not have that epoch, so the role names the replica that is in it, if known.
+    /// Moves a starting replica, or a backup whose primary has timed out, to the `Waiting` role
+    /// while it knows of a newer epoch but not its members. The role names the replica that
+    /// reported that epoch, if any, because the registry may not have it.
     pub(super) fn await_newer(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(newer) = self.newer else { return };
         let silent_ms = self.timing.ping_timeout_ms + self.timing.client_activity_ms;

@@ -54,9 +54,9 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
         Self::default()
     }
 
-    /// Queues `ticket` behind all earlier tickets that share one of its `keys`. Returns `true` if
-    /// it can run immediately; otherwise a later [`KeyQueue::done`] returns it. A ticket must not
-    /// be admitted again before it is done.
+    /// Queues the request `ticket` for the locks `keys`, behind earlier requests for the same
+    /// locks. Returns `true` if it can run immediately; otherwise a later [`KeyQueue::done`]
+    /// returns it. A ticket must not be admitted again before it is done.
     pub fn admit(&mut self, ticket: T, keys: Keys) -> bool {
         debug_assert!(!self.tickets.contains_key(&ticket), "ticket admitted twice");
         let mut missing = 0;
@@ -76,8 +76,9 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
         missing == 0
     }
 
-    /// Releases the keys of a finished ticket, or cancels a waiting one. Returns the tickets that
-    /// became runnable, in the order in which they did. Ignores an unknown ticket.
+    /// Releases the locks of the finished request `ticket`, or cancels it if it is still waiting.
+    /// Returns the requests that can now run, in the order in which they were unblocked. Ignores an
+    /// unknown ticket.
     pub fn done(&mut self, ticket: &T) -> Vec<T> {
         let Some(finished) = self.tickets.remove(ticket) else {
             return Vec::new();
@@ -117,7 +118,8 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
         ready
     }
 
-    /// Returns whether `ticket` has been granted all its keys and is not done yet.
+    /// Returns whether the request `ticket` has been granted all its locks and has not released
+    /// them yet.
     #[cfg(test)]
     pub fn is_running(&self, ticket: &T) -> bool {
         self.tickets

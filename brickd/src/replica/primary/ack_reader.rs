@@ -84,8 +84,9 @@ impl AckReader {
         }
     }
 
-    /// Tries to make the calling request thread the reader. If another thread is reading, queues
-    /// `waiter` as a follower that waits for `stage`.
+    /// Tries to take the backup's ack socket, so that the calling request thread can read acks
+    /// itself. If another thread is reading, queues `waiter` to sleep until its change reaches
+    /// `stage` or the socket is offered to it.
     pub fn acquire_or_follow(&self, waiter: &Arc<Waiter>, stage: Stage) -> ReadTurn {
         let mut state = self.lock();
         state.read_attempts += 1;
@@ -102,20 +103,22 @@ impl AckReader {
         }
     }
 
-    /// Returns the socket and wakes the next waiting request thread to take over reading.
+    /// Gives the ack socket back after reading, and wakes the next waiting request thread to take
+    /// over reading.
     pub fn release(&self, reader: AckSocket) {
         let mut state = self.lock();
         state.socket = SocketState::Free(reader);
         state.wake_next_follower();
     }
 
-    /// Offers the reader role to the next waiting request thread. Called by a thread that was
-    /// offered the role but no longer needs it.
+    /// Wakes the next waiting request thread to take over reading acks. Called by a thread that was
+    /// woken for that purpose but whose own change is already acknowledged.
     pub fn hand_over(&self) {
         self.lock().wake_next_follower();
     }
 
-    /// Marks the connection as broken after a read error, and wakes the stream thread.
+    /// Marks the ack connection as broken after a read error, and wakes the replication stream's
+    /// thread, which reconnects.
     pub fn mark_broken(&self, error: FrameError) {
         let mut state = self.lock();
         state.socket = SocketState::Broken(Some(error));
@@ -124,11 +127,11 @@ impl AckReader {
         self.ended.notify_all();
     }
 
-    /// Blocks until the socket is free and request threads are idle, then takes it for the stream
-    /// thread.
+    /// Takes the ack socket for the replication stream's background thread, blocking until the
+    /// socket is free and request threads have stopped reading acks themselves.
     ///
-    /// `read_attempts` is the count of read attempts by request threads that the previous call returned.
-    /// If it is unchanged, the socket is taken at once. Returns the socket and the current count.
+    /// `read_attempts` is their count of reads, as returned by the previous call. If it is
+    /// unchanged, they count as idle at once. Returns the socket and the current count.
     ///
     /// # Errors
     /// The error that broke the connection.

@@ -31,7 +31,8 @@ pub struct KeyGuard<'a> {
 }
 
 impl ConflictScheduler {
-    /// Blocks until no earlier request conflicts with `keys`, and returns a guard that holds them.
+    /// Acquires the locks `keys`, blocking until no earlier request conflicts with them. Returns a
+    /// guard that releases them on drop.
     pub fn acquire(&self, keys: Keys) -> KeyGuard<'_> {
         let (ticket, grant) = {
             let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -61,7 +62,7 @@ impl ConflictScheduler {
         }
     }
 
-    /// Returns the number of requests that are blocked on their keys.
+    /// Returns the number of requests that are blocked by an earlier conflicting request.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);

@@ -125,8 +125,8 @@ pub struct BrickMove {
 }
 
 impl Replica {
-    /// Sets the planned move of this replica set to new bricks, which throttles the heals that fill
-    /// them. `None` means that no move is in progress.
+    /// Records that this replica set is being moved to new bricks, so that the heals that fill
+    /// those bricks are throttled. `None` means that no move is in progress.
     pub fn set_brick_move(&self, brick_move: Option<BrickMove>) {
         *lock(&self.heal_driver.brick_move) = brick_move;
     }
@@ -223,12 +223,13 @@ impl Replica {
         }
     }
 
-    /// Handles `volume heal V [full]` for out-of-sync replicas. With `full`, marks everything dirty
-    /// in their heal logs, so that all objects are compared. Otherwise does nothing.
+    /// Handles `volume heal V [full]` for out-of-sync replicas. With `full`, makes their heals
+    /// compare every object instead of relying on the heal log. Without it, does nothing, because
+    /// heals start automatically.
     pub fn launch_heal(self: &Arc<Self>, full: bool) {
         for marks in self.heal_tracker.heal_logs() {
             if full && let Err(failure) = marks.require_comparison(CompareScope::All) {
-                warn!(%failure, "cannot start a full heal");
+                warn!(%failure, "cannot start a full heal: recording the request in the heal log failed");
             }
         }
     }
@@ -277,7 +278,7 @@ impl Replica {
             whole.total += 1;
             whole.entries.push(HealEntry {
                 path: "/".to_owned(),
-                why: format!("{} is not in sync yet", self.ports.name_of(target)),
+                why: format!("brick {} is not in sync yet", self.ports.name_of(target)),
                 ..HealEntry::default()
             });
         }
@@ -298,9 +299,9 @@ impl Replica {
         whole
     }
 
-    /// Returns the out-of-sync bricks of this set that are not in `reported`, the bricks already
-    /// reported. Their heal logs may be empty or not exist yet. Returns nothing unless this replica
-    /// is in sync.
+    /// Returns the out-of-sync bricks of this replica set that are not in `reported`, so that
+    /// `volume heal V info` also lists bricks whose heal log is empty or missing. Returns nothing
+    /// unless this replica is in sync.
     fn unreported_out_of_sync(&self, reported: &[BrickId]) -> Vec<BrickId> {
         let (role, epoch) = self.role();
         if !matches!(role, Role::Primary | Role::Backup) {
@@ -344,8 +345,9 @@ impl DriverPort {
         }
     }
 
-    /// Blocks until `done` returns true, given the last change number that the heal target has made
-    /// durable and its unacknowledged changes. Fails on timeout or if the heal stops.
+    /// Blocks until `done(synced, unacked)` returns true. `synced` is the last change number that
+    /// the heal target has made durable, and `unacked` are its unacknowledged changes. Fails on
+    /// timeout or if the heal stops.
     fn wait_for(
         &self,
         done: impl Fn(u64, &BTreeMap<u64, Arc<OrderedChange>>) -> bool,
@@ -367,8 +369,9 @@ impl DriverPort {
         Err(TargetLost)
     }
 
-    /// Pauses the heal in favour of applications if its target is a new brick of a planned move.
-    /// Redundancy is not reduced during such a move, so the heal is not urgent.
+    /// Pauses the heal briefly in favour of client I/O, if it fills a new brick to which the
+    /// replica set is being moved. Redundancy is not reduced during such a move, so the heal is not
+    /// urgent.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
         let brick_move = lock(&replica.heal_driver.brick_move).clone();
@@ -386,11 +389,11 @@ impl DriverPort {
         Ok(())
     }
 
-    /// Fetches the dirty records that the heal target wrote while it ran standalone in a
-    /// split-brain, and merges them into the local heal log for it.
+    /// Fetches the heal target's list of the objects that it changed during a split-brain, and adds
+    /// them to the local heal log for that target.
     ///
-    /// Only the target knows of those changes. It keeps the records until it is in sync, so this
-    /// call can be repeated.
+    /// Only the target knows of those changes. It keeps the list until it is in sync, so this call
+    /// can be repeated.
     fn import_standalone_records(&self) -> Result<(), HealError> {
         let me = self.replica()?.setting().me;
         let mut after = None;
@@ -409,7 +412,8 @@ impl DriverPort {
                 None if answer.errno == 0 => return Ok(()),
                 _ => {
                     return Err(invalid_reply(
-                        "the query for its split-brain dirty records failed",
+                        "the heal target did not return the list of objects that it changed \
+                         during a split-brain",
                     ));
                 }
             };
@@ -418,7 +422,8 @@ impl DriverPort {
             self.marks.merge_batch(&record)?;
             let last = answer.objects.first().and_then(|object| object.gfid);
             after = Some(last.ok_or_else(|| {
-                invalid_reply("a page of its split-brain dirty records has no cursor")
+                invalid_reply("the heal target's list of objects changed during a split-brain has a page \
+                     without a continuation cursor")
             })?);
         }
     }
@@ -499,7 +504,8 @@ impl HealPort for DriverPort {
         {
             info!(
                 copy = replica.ports.name_of(self.target),
-                "heal paused: the target brick has no free space beyond storage.reserve"
+                "heal paused: the target brick has too little free space or too few inodes; the \
+                 heal resumes when space is freed"
             );
         }
     }
@@ -515,7 +521,7 @@ impl HealPort for DriverPort {
     fn sync_target(&self, up_to: u64) -> Result<(), TargetLost> {
         // The sync step is numbered after every change sent so far.
         let number = self.send(Step::Sync(SyncStep {}), Vec::new())?;
-        debug!(copy = %self.target, up_to, number, "requesting a sync from the heal target");
+        debug!(copy = %self.target, up_to, number, "heal: asked the target replica to flush the healed data to disk");
         self.wait_for(|synced, _| synced >= number)
     }
 

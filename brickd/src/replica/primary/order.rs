@@ -72,12 +72,12 @@ struct OutgoingChange<'a> {
 }
 
 impl Replica {
-    /// Assigns a change its number and timestamp and sends it to the other replicas. Retries for up
-    /// to `timeout` while the replica set is not ready. Returns the change and a handle to wait
-    /// for its acks.
+    /// Assigns a change its sequence number and timestamp and sends it to the other replicas.
+    /// Retries for up to `timeout` while the replica set is not ready. Returns the change and a
+    /// handle to wait for its acks.
     ///
-    /// `step_at` builds the step once the timestamp is known. If it returns `None`, the change
-    /// carries no step.
+    /// `step_at` builds the change's operation from the timestamp. If it returns `None`, the change
+    /// is a no-op.
     pub(in crate::replica) fn order(
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
@@ -158,9 +158,9 @@ impl Replica {
         Ok((numbered, waiter))
     }
 
-    /// Writes a change to the replication streams of `targets`, and returns the commands that the
-    /// core emits. A syncing replica that lacks the change's prerequisites is skipped; the change
-    /// goes to its heal log instead.
+    /// Writes a change to the replication streams of `targets`, and returns the resulting state
+    /// machine commands. Skips a heal target on which the affected objects are not healed yet, and
+    /// records the change in its heal log instead.
     fn send_to_streams(
         &self,
         streams: &mut HashMap<BrickId, OutgoingStream>,
@@ -197,9 +197,9 @@ impl Replica {
         commands
     }
 
-    /// Completes an ordered change: waits until all in-sync backups have received it, applies it
-    /// locally, releases the conflict keys in `guard`, and waits until all in-sync replicas have
-    /// applied it.
+    /// Completes a change that has been sent to the backups. Waits until all in-sync backups have
+    /// received it, applies it locally, releases the locks in `guard`, and waits until all in-sync
+    /// replicas have applied it.
     pub(in crate::replica) fn complete_change(
         self: &Arc<Self>,
         numbered: &Arc<OrderedChange>,
@@ -261,18 +261,21 @@ impl Replica {
         Ok(())
     }
 
-    /// Logs a failure to apply change `number`, as an error unless the failure is expected.
+    /// Logs a failure to apply change `number`. Two expected failures are logged at debug level,
+    /// all others as errors.
     ///
-    /// Two failures are expected. A syncing replica may lack the change's prerequisites, and the
-    /// primary then marks the change dirty again. A disk may be full, which is reported elsewhere.
+    /// A replica that is being healed may reject a change to an object that is not healed yet; the
+    /// heal covers it later. A lack of space or other resources is reported elsewhere.
     fn log_apply_failure(&self, number: u64, failure: &BrickError) {
         let is_refused = matches!(failure, BrickError::Refused { .. });
         if is_refused && *self.lock_core().role() == Role::Syncing {
-            debug!(number, %failure, "change rejected: the heal has not yet copied its prerequisites");
+            debug!(number, %failure, "replicated change rejected by this replica, which is still being healed; the \
+                 heal will cover the change");
         } else if failure.is_out_of_resources() {
-            debug!(number, %failure, "change not applied: no free space on the brick");
+            debug!(number, %failure, "replicated change not applied: the brick is out of disk space, quota, file \
+                 descriptors or memory");
         } else {
-            error!(number, %failure, "cannot apply an ordered change to the brick");
+            error!(number, %failure, "cannot apply a replicated change to the local brick");
         }
     }
 

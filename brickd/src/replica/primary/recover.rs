@@ -33,8 +33,8 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Appends a change to the tail, and drops the changes up to number `complete`, which all
-    /// in-sync replicas have applied.
+    /// Retains a change for retransmission after a failover. Drops the retained changes up to
+    /// number `complete`, which all in-sync replicas have applied.
     pub fn push(&self, numbered: &Arc<OrderedChange>, complete: u64) {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes.insert(numbered.change.number, Arc::clone(numbered));
@@ -47,7 +47,7 @@ impl Tail {
         }
     }
 
-    /// Returns the changes with the given `numbers` that are still in the tail.
+    /// Returns those of the changes with the given `numbers` that are still retained in memory.
     pub fn get(&self, numbers: &[u64]) -> Vec<Arc<OrderedChange>> {
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         numbers
@@ -65,12 +65,12 @@ impl Tail {
             .collect()
     }
 
-    /// Returns the changes on which an evicted replica may differ from this one: the retained ones
-    /// that the core `named`, the rest of the tail, and those `unacked` on its stream. May
-    /// contain duplicates.
+    /// Returns the changes on which an evicted replica may differ from this one: all changes
+    /// retained here, starting with the numbers in `named`, plus those that it has not acknowledged
+    /// (`unacked`). May contain duplicates.
     ///
-    /// The whole tail is included because the evicted replica may have applied changes that this
-    /// one has not applied yet. If this process dies first, the evicted replica is ahead.
+    /// Acknowledged changes count too: the evicted replica may have applied one that this replica
+    /// never applies because it crashes first.
     pub fn possibly_divergent(
         &self,
         named: &[u64],
@@ -84,8 +84,8 @@ impl Tail {
 }
 
 impl Replica {
-    /// Prepares this replica to serve as primary: applies all received changes and the tails of the
-    /// other in-sync replicas, then notifies the core.
+    /// Prepares this replica to serve as primary: applies every change that it or another in-sync
+    /// replica received from the old primary, then notifies the state machine.
     ///
     /// Executes [`crate::replica::core::Command::Recover`] on a dedicated thread. Returns early if
     /// the epoch changes, because a new recovery has then been started.
@@ -133,7 +133,7 @@ impl Replica {
                     return true;
                 }
                 Err(error) => {
-                    debug!(copy = self.ports.name_of(from), %error, "cannot fetch a replica's latest changes; retrying")
+                    debug!(copy = self.ports.name_of(from), %error, "primary recovery: cannot fetch a backup's latest changes; retrying")
                 }
             }
             if self.stop.sleep(RETRY_DELAY) {
@@ -197,7 +197,8 @@ impl Replica {
                 String::new()
             } else {
                 format!(
-                    "this replica is {:?} in epoch {}",
+                    "cannot send recent changes to the new primary: this replica is not a backup \
+                     in the requested epoch (it is {:?} in epoch {})",
                     core.role(),
                     core.epoch().number
                 )

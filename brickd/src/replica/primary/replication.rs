@@ -106,7 +106,7 @@ impl Replica {
         if !answer.refusal.is_empty() {
             debug!(
                 copy = self.ports.name_of(to),
-                answer.refusal, "the replica refused the replication stream"
+                answer.refusal, "another replica refused this primary's replication stream; will retry"
             );
             return Ok(());
         }
@@ -120,7 +120,7 @@ impl Replica {
             debug!(
                 copy = self.ports.name_of(to),
                 ?state,
-                "closing the replication stream: the replica has restarted"
+                "closing the replication stream: the receiving replica has restarted"
             );
             self.on_replica_gone(
                 to,
@@ -144,9 +144,9 @@ impl Replica {
         ended
     }
 
-    /// Handles the loss of the connection of stream `serial` to brick `to`, and returns the
-    /// commands that the core emits. Holds the order lock throughout, so that a newer stream to
-    /// that brick is not mistaken for the broken one.
+    /// Handles the loss of the connection of replication stream `serial` to brick `to`, and returns
+    /// the resulting state machine commands. Keeps the stream table locked meanwhile, so that a
+    /// newer stream to that brick is not mistaken for the broken one.
     fn detach_stream(
         &self,
         to: BrickId,
@@ -193,8 +193,8 @@ impl Replica {
         Some((acks, commands))
     }
 
-    /// Reads a backup's acks on the stream thread until the connection breaks, yielding to request
-    /// threads that read acks themselves.
+    /// Reads a backup's acks on the replication stream's background thread until the connection
+    /// breaks. Leaves the socket to request threads while they read acks themselves.
     fn read_acks(self: &Arc<Self>, acks: &AckReader) -> Result<(), FrameError> {
         let mut read_attempts = 0;
         loop {
@@ -297,11 +297,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Handles an ack that reports a failure to apply a change, and returns the outcome to pass to
-    /// the core.
+    /// Handles an ack in which replica `from` reports that it failed to apply a change, and returns
+    /// the outcome for the state machine.
     ///
-    /// A syncing replica may just lack the change's prerequisites, so the affected objects are
-    /// marked dirty again. For an in-sync replica the outcome is `Failed`, which evicts it.
+    /// If a heal target merely rejected the change, the heal covers it later and the outcome is
+    /// `Applied`. Otherwise the outcome is `Failed`, which evicts the replica or aborts its heal.
     fn handle_failed_ack(
         self: &Arc<Self>,
         from: BrickId,
@@ -316,7 +316,8 @@ impl Replica {
         {
             debug!(
                 copy = self.ports.name_of(from),
-                ack.reason, "a syncing replica rejected a change; it will be healed later"
+                ack.reason, "heal: the target replica rejected a change; the affected objects will be \
+                     healed again"
             );
             if is_heal(&numbered.change) {
                 self.heal_driver.fail(from); // The heal restarts from the dirty records, which still exist.
@@ -327,7 +328,8 @@ impl Replica {
         }
         warn!(
             copy = self.ports.name_of(from),
-            ack.number, ack.reason, "a replica failed to apply a change"
+            ack.number, ack.reason, "another replica failed to apply a replicated change: evicting it or aborting \
+                 its heal"
         );
         // The backup may be right: this brick may be the one that has lost files.
         if joined && let Err(failure) = self.check_entries_if_healable(DeletionCheck::Immediate) {
@@ -336,8 +338,8 @@ impl Replica {
         ChangeAck::Failed
     }
 
-    /// Moves the unacknowledged changes of a broken stream to the heal log of brick `to`, if that
-    /// replica is still syncing.
+    /// Moves the unacknowledged changes of a broken replication stream to the heal log of brick
+    /// `to`. Does nothing if that replica is in sync or joining the in-sync set.
     fn mark_unacked_dirty(&self, to: BrickId, stream: &mut OutgoingStream) {
         if stream.joined || self.is_in_sync(to) {
             return;
@@ -356,8 +358,9 @@ impl Replica {
             .any(|(listed, _)| *listed == brick)
     }
 
-    /// Builds the eviction record for incarnation `incarnation` of `brick`, last in sync in `epoch`. The
-    /// record includes the ID of the brick's page cache, or 0 if unknown.
+    /// Builds the record of the eviction of `brick`: its last in-sync `epoch`, its `incarnation`
+    /// (id of its current run), and an id of its host's page cache (0 if unknown). The id later
+    /// shows whether unsynced writes may have been lost.
     pub(in crate::replica) fn eviction_record(
         &self,
         brick: BrickId,
@@ -377,8 +380,8 @@ impl Replica {
     }
 
     /// Writes the changes that the evicted `brick` may have missed to its heal log: those in
-    /// `numbers`, the retained tail, and its unacknowledged changes. With two voters, also records
-    /// that this replica continues standalone.
+    /// `numbers`, those still retained in memory, and those it has not acknowledged. In a two-voter
+    /// pool, also starts the log of local changes that a split-brain merge would need.
     pub(in crate::replica) fn log_missed_changes(
         self: &Arc<Self>,
         brick: BrickId,
@@ -408,7 +411,8 @@ impl Replica {
                     .start_standalone_log(brick, eviction, ordered, changes())
             };
             if let Err(failure) = self.retry_while_disk_full(note) {
-                error!(%failure, "cannot record on disk that this replica continues standalone");
+                error!(%failure, "cannot write the log of changes made without the evicted replica, which a \
+                     split-brain merge would need; taking this brick offline");
                 return self.disk_failed(&failure);
             }
         }
@@ -417,7 +421,7 @@ impl Replica {
                 .on_partner_evicted(brick, eviction.epoch, changes())
         };
         if let Err(failure) = self.retry_while_disk_full(note) {
-            error!(%failure, "cannot write the heal log for an evicted replica");
+            error!(%failure, "cannot write the heal log for an evicted replica; taking this brick offline");
             self.disk_failed(&failure);
         }
     }
@@ -442,11 +446,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the number of the newest change that this replica has ordered as primary or received
-    /// as a follower.
+    /// Returns the number of the newest change that this replica has issued as primary, or received
+    /// as a backup or heal target.
     ///
-    /// A follower cannot use the core's counter: after a crash, it restarts above every number that
-    /// may have been used, far ahead of the replication stream.
+    /// A receiver cannot use the state machine's counter: after a crash, that counter skips far
+    /// ahead of the numbers on the replication stream.
     pub(in crate::replica) fn newest_change_number(&self) -> u64 {
         let (role, last) = {
             let core = self.lock_core();
@@ -465,7 +469,9 @@ impl Replica {
         self.heal_tracker.retain_partners(|| self.ports.bricks());
     }
 
-    /// Trims the dirty time spans that are durable everywhere, if all replicas are in sync.
+    /// Discards the on-disk records of recently modified objects, which a heal needs after a crash,
+    /// once those changes are durable on every replica. Does nothing unless all replicas are in
+    /// sync.
     pub(in crate::replica) fn trim_dirty_spans(self: &Arc<Self>) {
         let (role, epoch) = self.role();
         let me = self.setting().me;
@@ -502,8 +508,8 @@ impl Replica {
         }
     }
 
-    /// Makes all applied changes durable on the local brick and records the synced change number. A
-    /// replica other than the primary also confirms that number to the primary.
+    /// Flushes the local brick to disk and records the change number up to which it is now durable.
+    /// A replica other than the primary also reports that number to the primary.
     pub(in crate::replica) fn sync_and_confirm(self: &Arc<Self>) {
         let is_primary = matches!(self.role().0, crate::replica::core::Role::Primary);
         let up_to = if is_primary {

@@ -110,11 +110,11 @@ enum Remedy {
 
 /// Preserves both versions of a differing file, so that an administrator can choose between them.
 pub trait KeepVersions {
-    /// Durably saves the other replica's version of the file as a conflict, then overwrites all
-    /// replicas with the primary's version.
+    /// Durably saves the other replica's version of the file as a conflict copy for the
+    /// administrator, then overwrites all replicas with the primary's version.
     ///
     /// # Errors
-    /// Fails if the version cannot be saved. The file is then reported as differing.
+    /// Fails if the version cannot be saved. The scrub then lists the file as damaged.
     fn keep(&self, scrubber: &Scrubber<'_>, mismatch: &DataMismatch) -> Result<(), ScrubError>;
 }
 
@@ -133,11 +133,13 @@ impl Replica {
         crate::replica::lock(&self.scrub).clone()
     }
 
-    /// Prepares a scrub, which the caller runs. Returns `None` unless this replica is the primary
-    /// of a set of several replicas that are all in sync.
+    /// Prepares a scrub, which the caller runs. Returns `None` unless this replica is primary, has
+    /// other replicas, and all are in sync.
     ///
-    /// If a scrub is already running, a scheduled request is dropped (`None`). A full request
-    /// replaces a scheduled scrub, and makes a running full scrub repeat (`None`).
+    /// If a scrub is already running:
+    /// - a scheduled request returns `None`;
+    /// - a full request replaces a running scheduled scrub;
+    /// - a full request makes a running full scrub repeat, and returns `None`.
     pub fn begin_scrub(self: &Arc<Self>, extent: ScrubScope) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
@@ -174,8 +176,8 @@ impl<'a> Scrubber<'a> {
         }
     }
 
-    /// Runs the scrub to completion, repeats it if requested meanwhile, and logs the outcome.
-    /// `versions` handles differing files for which no replica is known to be correct.
+    /// Runs the scrub to completion, repeats it if requested meanwhile, and logs the outcome. If a
+    /// file differs and no replica is known to be correct, `versions` saves both versions.
     pub fn run(self, versions: &dyn KeepVersions) {
         let volume = &self.replica.setting().volume_name;
         info!(volume, "scrub started");
@@ -240,8 +242,9 @@ impl<'a> Scrubber<'a> {
         self.checksums_to_store(gfid, Version::of(&object), findings)
     }
 
-    /// Rechecks each `suspected` difference of object `gfid` under its conflict key. Repairs data
-    /// by majority, and reports or preserves the differences that remain.
+    /// Rechecks each `suspected` difference between the replicas of object `gfid`, with changes to
+    /// it blocked. Repairs data by majority vote, passes data without a majority to
+    /// `handle_mismatch`, and reports differing attributes and directory entries.
     fn recheck(
         &self,
         gfid: Gfid,
@@ -291,9 +294,9 @@ impl<'a> Scrubber<'a> {
         self.handle_mismatch(DataMismatch { gfid, ranges }, findings, versions)
     }
 
-    /// Handles differing ranges for which no replica is known to be correct. The file becomes a
-    /// conflict that keeps both versions. If that is not possible, reads of the ranges return EIO
-    /// and each brick keeps its data.
+    /// Handles file ranges that differ between replicas when no replica is known to be correct.
+    /// Tries to keep both versions as a conflict for the administrator. Failing that, lists the
+    /// file as damaged and, if all peers support it, makes reads of the ranges return EIO.
     fn handle_mismatch(
         &self,
         mismatch: DataMismatch,
@@ -307,7 +310,8 @@ impl<'a> Scrubber<'a> {
                 %gfid,
                 ranges = ranges.len(),
                 first = ?&ranges[..ranges.len().min(RANGES_LOGGED_MAX)],
-                "data mismatch between the replicas of a file; no replica is known to be correct"
+                "scrub: data mismatch between the replicas of a file; no replica is known to be \
+                 correct"
             );
         }
         findings.differing_bytes += ranges.iter().map(|it| it.end - it.start).sum::<u64>();
@@ -318,7 +322,8 @@ impl<'a> Scrubber<'a> {
         if let Err(error) = kept {
             let can_lose = self.replica.ports.min_peer_level() >= LEVEL_LOSE;
             if !std::mem::replace(&mut findings.reported, true) {
-                info!(%gfid, %error, "cannot keep both versions of a mismatched file as a conflict");
+                info!(%gfid, %error, "scrub: cannot keep both versions of a file whose replicas differ; listing \
+                     the file as damaged");
                 if !can_lose {
                     self.report_finding(gfid, "content differs", Remedy::Overwrite);
                 }
@@ -333,20 +338,22 @@ impl<'a> Scrubber<'a> {
 
     fn finish_object(&self, gfid: Gfid, findings: &ObjectFindings) -> Result<(), ScrubError> {
         if findings.differing_bytes > 0 {
-            info!(%gfid, bytes = findings.differing_bytes, "total size of the mismatched ranges of a file");
+            info!(%gfid, bytes = findings.differing_bytes, "scrub: finished checking a file whose replicas differ; the bytes field is the \
+                 total size of the differing ranges");
         }
         if findings.repaired {
             self.sync(gfid)?;
             self.check_running()?; // An evicted replica is not repaired yet: the repair is only in its heal log.
             let path = self.replica.store().path_of(gfid).unwrap_or_default();
-            warn!(path, %gfid, "corrupt data on one replica was repaired from another replica");
+            warn!(path, %gfid, "scrub: corrupt data in a file was repaired from an intact replica");
             self.scrub.add_repaired();
         }
         Ok(())
     }
 
-    /// Acquires the conflict key for the `what` part of object `gfid`, and waits until all earlier
-    /// changes are applied on every in-sync replica. Returns `None` if that wait times out.
+    /// Blocks new changes to the part of object `gfid` that `what` names, and waits until all
+    /// earlier changes are applied on every in-sync replica. Returns the lock guard, or `None` if
+    /// that wait times out.
     fn lock_and_drain(
         &self,
         gfid: Gfid,
@@ -390,8 +397,10 @@ impl<'a> Scrubber<'a> {
         };
         let others = names.join(", ");
         let why =
-            format!("{what} between this brick and {others}, although both are in sync: {remedy}");
-        warn!(%gfid, what, "scrub: an object's copies differ although their replicas are in sync");
+            format!("{what} between this brick and {others}, although the bricks are marked in sync: \
+                 {remedy}");
+        warn!(%gfid, what, "scrub: the on-disk copies differ between in-sync replicas for this file or \
+             directory; not repaired automatically, see 'volume heal V info' for the remedy");
         self.scrub.add_finding(Finding { gfid, why });
     }
 

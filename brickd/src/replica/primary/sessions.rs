@@ -28,9 +28,12 @@ const RECLAIM_TIME: Duration = Duration::from_secs(5);
 const READY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// Initializes a new primary: resets all session timeouts, starts the grace period in which
-    /// clients reclaim their opens, and in the background loads orphans and removes hidden
-    /// pointers.
+    /// Initializes a new primary: resets all session timeouts and starts the grace period in which
+    /// clients reclaim their opens.
+    ///
+    /// In the background, loads the orphans (unlinked files) and cleans up after a crash: removes
+    /// each entry that points to another replica set but is hidden by a local object of the same
+    /// name.
     pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
         self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
         let mut memory = self.lock_session_state();
@@ -46,8 +49,9 @@ impl Replica {
         });
     }
 
-    /// Runs the primary's periodic maintenance: expires timed-out sessions, frees orphans that are
-    /// no longer open, and starts deferred unlinks and quarantine passes.
+    /// Runs the primary's periodic maintenance: expires timed-out sessions and frees unlinked files
+    /// that are no longer open. Also starts the background tasks that unlink objects in other
+    /// replica sets and that quarantine objects without a directory entry.
     pub(in crate::replica) fn maintain_sessions(self: &Arc<Self>) {
         if self.role().0 != Role::Primary {
             return;
@@ -83,15 +87,15 @@ impl Replica {
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });
             if let Err(reason) = self.run_internal_step(&step) {
-                debug!(?reason, "freeing of an orphan postponed");
+                debug!(?reason, "cannot free an unlinked file now; will retry");
                 return;
             }
         }
     }
 
-    /// Orders an internal `step`, which no client requested, and waits until all in-sync replicas
-    /// have applied it. Skips a free of an object that may no longer be freed, and an fsync of a
-    /// deleted object.
+    /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
+    /// replicas have applied it. Skips freeing an object that is linked or open again, and skips an
+    /// fsync of a deleted object.
     pub(in crate::replica) fn run_internal_step(
         self: &Arc<Self>,
         step: &Step,
@@ -100,8 +104,9 @@ impl Replica {
         self.run_internal_step_locked(step, guard)
     }
 
-    /// Orders an internal `step` whose conflict keys the caller already holds in `guard`, and waits
-    /// until it is applied. Skips a free or fsync that has become obsolete.
+    /// Replicates `step`, an internal change whose locks the caller already holds in `guard`, and
+    /// waits until all in-sync replicas have applied it. Skips freeing an object that is linked or
+    /// open again, and skips an fsync of a deleted object.
     pub(in crate::replica) fn run_internal_step_locked(
         self: &Arc<Self>,
         step: &Step,
@@ -131,8 +136,8 @@ impl Replica {
 
     /// Returns whether object `gfid` still exists on the local brick.
     ///
-    /// Call this with the object's conflict key held before ordering an fsync. An fsync of a
-    /// deleted object would fail on every replica, and each would treat that as its own fault.
+    /// Call this with the object locked before replicating an fsync. An fsync of a deleted object
+    /// would fail on every replica, and each would treat that as its own failure.
     pub(in crate::replica) fn object_exists(&self, gfid: Gfid) -> bool {
         !matches!(self.store.object(gfid), Err(BrickError::Refused { .. }))
     }

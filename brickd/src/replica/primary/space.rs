@@ -140,8 +140,9 @@ impl SpaceTracker {
             .any(|(free, disk)| is_low_on_space(free, &disk))
     }
 
-    /// Remeasures the local disk, and returns whether the known free space reports of the `in_sync`
-    /// replicas were all requested after `since_ms`.
+    /// Remeasures the local disk, and returns whether every stored free space report of the
+    /// `in_sync` replicas was requested after `since_ms`. Replicas that have never reported are
+    /// ignored.
     fn has_fresh_reports(&self, measure: Measure<'_>, in_sync: &[BrickId], since_ms: u64) -> bool {
         self.local_free(measure, Duration::ZERO);
         let inner = self.lock();

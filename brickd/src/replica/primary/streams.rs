@@ -87,12 +87,12 @@ impl Streams {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a stream to the given incarnation of brick `to`, closing any stream to another
-    /// incarnation. Changes are queued until it connects. `joined` says that changes must wait for
-    /// its acks.
+    /// Registers a replication stream to brick `to` in its run `incarnation`, closing any stream to
+    /// another run of it. Changes are queued until the stream connects. `joined` is whether changes
+    /// must wait for the brick's acks.
     ///
     /// Returns the new stream's serial, for which the caller must spawn the stream thread. Returns
-    /// `None` if the stream already exists, or if `is_wanted`, which runs under the order lock,
+    /// `None` if the stream already exists, or if `is_wanted`, called with the stream table locked,
     /// returns false.
     pub fn register(
         &self,
@@ -128,7 +128,7 @@ impl Streams {
         Some(serial)
     }
 
-    /// Returns whether `serial` is still the current stream to brick `to`.
+    /// Returns whether `serial` still identifies the current replication stream to brick `to`.
     pub fn is_current(&self, to: BrickId, serial: StreamSerial) -> bool {
         self.lock()
             .get(&to)
@@ -194,17 +194,17 @@ impl Streams {
         }
     }
 
-    /// Records that a stream has buffered changes for the next flush. Call with the order lock
-    /// held.
+    /// Records that a replication stream has buffered changes for the next [`Streams::flush`]. Call
+    /// with the stream table locked.
     pub fn mark_unflushed(&self) {
         self.unflushed.store(true, Ordering::Release);
     }
 
-    /// Attaches a new connection to `stream` and retransmits its unacknowledged changes. Call with
-    /// the order lock held; `stream` is the table entry for brick `to`.
+    /// Attaches a new connection to `stream`, the replication stream to brick `to`, and retransmits
+    /// its unacknowledged changes. Call with the stream table locked.
     ///
-    /// `tail` holds the changes inherited from the previous primary that the replica has not
-    /// received. They are sent first.
+    /// `tail` holds further changes that the replica has not received, such as those inherited from
+    /// the previous primary. All are sent in sequence order.
     pub fn attach(
         &self,
         to: BrickId,
@@ -237,8 +237,10 @@ impl Streams {
 
 impl OutgoingStream {
     /// Sends one change and retains it until it is acknowledged. If the stream is disconnected, the
-    /// change is sent on reconnect. `complete` (the number up to which all replicas have applied
-    /// changes) and the `synced` confirmations are piggybacked.
+    /// change is sent on reconnect.
+    ///
+    /// The message also carries `complete`, the change number up to which all in-sync replicas have
+    /// applied, and `synced`, the number up to which each has synced its disk.
     pub fn send(
         &mut self,
         to: BrickId,
@@ -284,7 +286,7 @@ impl OutgoingStream {
     }
 
     fn handle_write_error(&mut self, to: BrickId, error: &dyn std::fmt::Display) {
-        debug!(brick = %to, %error, "write to a replication stream failed");
+        debug!(brick = %to, %error, "write to a replication stream failed: closing the connection");
         if let Some(writer) = self.writer.take() {
             // The thread that reads acks then sees EOF and reports the failure.
             let _ = writer.get_ref().shutdown(Shutdown::Both);

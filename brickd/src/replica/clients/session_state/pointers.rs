@@ -106,8 +106,9 @@ pub(super) struct Pointers {
 }
 
 impl Pointers {
-    /// Updates the unsynced pointers, pending deferred unlinks and migrated files from an applied
-    /// `change`, and expires old unsynced pointers.
+    /// Updates the cross-set bookkeeping from an applied `change`: which entries that point here
+    /// from other replica sets are not durable yet, which deferred unlinks have completed, and
+    /// where files have migrated.
     pub fn apply(&mut self, change: &Change) {
         let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
@@ -168,22 +169,24 @@ impl Pointers {
         leaving.insert(name.to_vec(), now_ms);
     }
 
-    /// Returns the number of links of `object` with a pending deferred unlink that has not timed
-    /// out.
+    /// Returns how many links of `object` await a deferred unlink, because their directory entries
+    /// in other replica sets are already removed. Unlinks pending for longer than
+    /// `PENDING_UNLINK_TTL_MS` are not counted.
     pub fn pending_unlinks(&self, object: Gfid, now_ms: u64) -> u32 {
         let leaving = self.pending_unlinks.get(&object);
         let leaves = |since_ms: &&u64| now_ms < *since_ms + PENDING_UNLINK_TTL_MS;
         leaving.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
-    /// Returns the total number of completed deferred unlinks, as a snapshot to pass to
-    /// [`Self::completed_since`].
+    /// Returns the total number of completed deferred unlinks (removals of links whose directory
+    /// entry was in another replica set). Pass it to [`Self::completed_since`] later.
     pub fn completed_count(&self) -> u64 {
         self.completed_count
     }
 
-    /// Returns whether a deferred unlink of `object` may have completed since the total was
-    /// `count`. Also `true` if the history does not reach back that far.
+    /// Returns whether `object` may have lost a link through a deferred unlink from another replica
+    /// set since [`Self::completed_count`] returned `count`. Also `true` if the bounded history
+    /// does not reach back that far.
     pub fn completed_since(&self, object: Gfid, count: u64) -> bool {
         // A replica that has rejoined counts from 0 again; the difference then wraps and the result
         // is `true`.

@@ -114,8 +114,8 @@ impl ReplyCache {
             .flat_map(|slot| slot.done.iter().copied())
     }
 
-    /// Returns the sequence numbers of the slots that have no cached result and are therefore
-    /// missing from [`ReplyCache::all`]. Without them, a joining replica would mistake a stale
+    /// Returns the latest sequence number of each request slot (as in NFSv4.1 sessions) that has no
+    /// cached result. A joining replica needs these numbers too, or it would mistake a stale
     /// duplicate for a new request.
     pub(super) fn without_results(&self) -> impl Iterator<Item = SlotSeq> + '_ {
         self.slots
@@ -137,8 +137,9 @@ impl Slot {
     }
 }
 
-/// Builds the reply cache entry that every replica stores for `change`. Returns `None` if its step
-/// has no result, or it belongs to no client request (session 0: heal and internal changes).
+/// Builds the reply cache entry that every replica stores for `change`. Returns `None` if the
+/// change has no result to cache, or was not requested by a client (heals and other internal
+/// changes).
 pub fn cache_entry_of(change: &Change) -> Option<Recorded> {
     if change.session == 0 {
         return None;

@@ -7,9 +7,9 @@ use crate::replica::core::history::{self, epoch_ref, extended};
 use crate::replica::core::{Command, Core, Role, StoringEpoch, VotingMode};
 
 impl Core {
-    /// Returns whether this replica may act in an epoch that a two-voter registry has not
-    /// committed: its partner is dead or has timed out, or it is the chosen survivor and there is
-    /// no quorum.
+    /// Returns whether this replica may continue alone, without registry quorum. Only a two-voter
+    /// pool allows that: if the other replica is dead or has timed out, or if this replica was
+    /// chosen to resolve a split-brain and that proposal found no quorum.
     pub(super) fn may_go_standalone(&self, now_ms: u64) -> bool {
         if self.votes() != VotingMode::Two || self.newer.is_some() || self.unregistered {
             return false;
@@ -56,7 +56,8 @@ impl Core {
         }
     }
 
-    /// Creates and stores a standalone epoch (without quorum) with this replica as its only member.
+    /// Creates and stores a new epoch with this replica as its only member, without waiting for
+    /// registry quorum.
     pub(in crate::replica::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,

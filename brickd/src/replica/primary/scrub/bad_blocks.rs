@@ -37,9 +37,9 @@ pub struct BadBlocks {
 }
 
 impl Replica {
-    /// Reads a file range for which the local disk returned EIO, using the other in-sync replicas,
-    /// and rewrites the bad blocks. Returns `None` if some block is unreadable on all of them. The
-    /// caller must hold no conflict key.
+    /// Reads a file range for which the local disk returned EIO from the other in-sync replicas,
+    /// and rewrites the bad blocks. Returns `None` if some block is unreadable on all replicas.
+    /// Locks the file, so the caller must hold no lock (conflict key).
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
@@ -158,7 +158,8 @@ impl Scrubber<'_> {
         {
             true => Ok(()),
             false => Err(disk_failure(format!(
-                "reading more than {FETCHED_MAX} blocks"
+                "more than {FETCHED_MAX} blocks of this brick have been unreadable since it \
+                 started"
             ))),
         }
     }
@@ -170,10 +171,10 @@ impl Scrubber<'_> {
         self.check_running()?;
         for offset in rewritten {
             if let Err(BrickError::Unreadable(_)) = self.replica.store().read_block(gfid, *offset) {
-                return Err(disk_failure(format!("reading a rewritten block of {gfid}")));
+                return Err(disk_failure(format!("a bad block of file {gfid} is still unreadable after it was rewritten")));
             }
         }
-        warn!(%gfid, blocks = rewritten.len(), "unreadable blocks were repaired from another replica");
+        warn!(%gfid, blocks = rewritten.len(), "unreadable blocks of a file were repaired from a replica that could read them");
         self.scrub.add_repaired();
         Ok(())
     }

@@ -52,9 +52,10 @@ impl Scrubber<'_> {
         self.recheck(gfid, suspected, findings, versions)
     }
 
-    /// Repairs a suspect `piece` of a file: first its bad blocks, then from any replica that
-    /// matches the stored checksum. Returns the ranges that must still be decided by majority.
-    /// `donor` is an out-of-sync replica that may also supply the correct data.
+    /// Tries to repair a file range (`piece`) that differs between replicas or is unreadable.
+    /// Rewrites its bad blocks, or else copies it from a replica that matches the stored checksum;
+    /// the out-of-sync replica `donor` may be that source. Returns the subranges left for a
+    /// majority vote.
     pub(super) fn repair_piece(
         &self,
         gfid: Gfid,
@@ -81,8 +82,9 @@ impl Scrubber<'_> {
         Ok(readable.map(Mismatch::Bytes).collect())
     }
 
-    /// Repairs `piece` from an in-sync replica, or from `donor`, whose data matches the stored
-    /// checksum. Returns whether the piece was repaired.
+    /// Repairs the file range `piece` from the first replica whose data matches the stored
+    /// checksum. Tries the in-sync replicas, then the out-of-sync replica `donor`. Returns whether
+    /// the range was repaired.
     fn repair_by_checksum(
         &self,
         gfid: Gfid,

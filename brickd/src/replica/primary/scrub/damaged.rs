@@ -41,13 +41,13 @@ impl Damage {
             Damage::Unreadable => {
                 "the file has an unreadable block, or a range in which the replicas differ: \
                  restore it from a backup, or copy the correct version from a brick to a \
-                 temporary location and from there over the file. A brick that was rebuilt since \
-                 has only zeros in that range"
+                 temporary location and from there over the file. Do not copy from a brick that \
+                 was rebuilt after the damage was found: it has only zeros in that range"
             }
             Damage::Mismatch => {
-                "the file's content does not match its checksum: restore it from a backup or \
-                 from a replaced brick; if the content is correct, replace the file with a copy \
-                 of itself"
+                "the file's content does not match its checksum on any in-sync replica: restore \
+                 it from a backup or from a replaced brick; if the content is correct, replace \
+                 the file with a copy of itself to clear this report"
             }
         }
     }
@@ -101,8 +101,9 @@ impl Replica {
         files.into_iter().zip(damaged).map(entry).collect()
     }
 
-    /// Returns whether file `gfid` is on the list of damaged files. Removes it from the list if it
-    /// has since been modified or deleted and has no lost ranges.
+    /// Returns whether file `gfid` is on the list of damaged files. First removes it from the list
+    /// if it has been modified or deleted since, unless it still has a range marked as lost (reads
+    /// return EIO).
     pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
         let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
             return false;
@@ -126,9 +127,10 @@ impl Replica {
         match damage {
             _ if !is_new => {}
             Damage::Unreadable => {
-                warn!(%gfid, "a file has an unreadable or mismatched range that cannot be repaired");
+                warn!(%gfid, "file damaged: a range is unreadable or differs between replicas, and cannot \
+                     be repaired");
             }
-            Damage::Mismatch => warn!(%gfid, "checksum mismatch on all replicas of a file"),
+            Damage::Mismatch => warn!(%gfid, "file damaged: its data does not match the stored checksum on any in-sync replica"),
         }
         Ok(())
     }
@@ -186,8 +188,9 @@ impl Replica {
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
 
-    /// Loads the list of damaged files from the brick. A crash raises data counters, so a record
-    /// whose size and mtime still match takes the file's current counter.
+    /// Loads the list of damaged files from the brick. A crash increments a file's data version
+    /// counter without modifying the file, so a record whose size and mtime still match is updated
+    /// to the current counter.
     fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
         let records = self.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.

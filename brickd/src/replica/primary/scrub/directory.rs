@@ -17,7 +17,7 @@ const NAMES_MAX: usize = 1_024;
 
 impl Scrubber<'_> {
     /// Returns the names of the entries in directory `gfid` that differ between replicas, up to
-    /// `NAMES_MAX`. Takes no conflict key, so changes in flight can cause false positives.
+    /// `NAMES_MAX`. Takes no lock, so changes in flight can cause false positives.
     pub(super) fn differing_names(
         &self,
         gfid: Gfid,

@@ -10,20 +10,22 @@ use crate::split::merge::MergeError;
 /// Why a scrub or a repair was aborted. `volume heal V full` restarts a scrub.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
-    /// The membership of the replica set changed, or a replica is unreachable.
-    #[error("the replica set changed or a replica became unavailable")]
+    /// The epoch changed, the scrub was superseded, or a request to a replica failed or timed out.
+    #[error("scrub or repair interrupted, for example by a membership change, a newer scrub, or a \
+         failed or timed-out request to a replica")]
     Changed,
     /// An operation on the local brick failed.
     #[error(transparent)]
     Brick(BrickError),
     /// A replica returned EIO.
-    #[error("a replica returned an I/O error")]
+    #[error("scrub or repair failed: a replica could not read the data from its disk (EIO)")]
     Unreadable,
     /// The two versions of the file cannot be kept as a conflict.
-    #[error("both versions can be kept only by a scrub of two replicas in replica set 0")]
+    #[error("saving both versions of a mismatched file is not possible here: only a scrub of the \
+         volume's first replica set, with two replicas, can do that")]
     NoVersions,
-    /// An operation on the volume returned an unexpected error.
-    #[error("an operation on the volume failed: {0}")]
+    /// Saving both versions of a file failed with this error.
+    #[error("scrub could not save both versions of a mismatched file: {0}")]
     Volume(#[from] FsError),
 }
 

@@ -122,7 +122,8 @@ impl Scrubber<'_> {
         self.check_running()
     }
 
-    /// Records the differing ranges as lost on all replicas, so that reads return neither version.
+    /// Marks the ranges that still differ between replicas as lost on all of them, so that reads
+    /// return EIO instead of either version.
     pub(super) fn mark_lost(&self, mismatch: &DataMismatch) -> Result<(), ScrubError> {
         let gfid = mismatch.gfid;
         for range in &mismatch.ranges {
@@ -165,11 +166,10 @@ impl Scrubber<'_> {
     }
 
     /// Writes `bytes` to `range` of the file on all replicas, preserving its mtime and
-    /// capabilities. Client caches are invalidated as for any write. The caller must hold the
-    /// file's conflict key.
+    /// capabilities. The caller must hold the file's lock (conflict key).
     ///
-    /// Heal steps would be cheaper, but they are not entered in any heal log: a replica evicted
-    /// before they reach its disk would rejoin with the old data.
+    /// Uses an ordinary replicated write, which invalidates client caches and is recorded in heal
+    /// logs. With a cheaper heal write, a replica evicted meanwhile could rejoin with the old data.
     pub(super) fn repair(
         &self,
         gfid: Gfid,
@@ -205,9 +205,8 @@ impl Scrubber<'_> {
         self.order(Step::Setxattr(set), Bytes::new(), None)
     }
 
-    /// Fsyncs file `gfid` on all replicas, unless it has been deleted. Takes the file's conflict
-    /// key, because an fsync is assumed to cover all earlier changes to the file and must not
-    /// overtake one.
+    /// Fsyncs file `gfid` on all replicas, unless it has been deleted. Locks the file first, so
+    /// that the fsync cannot overtake an earlier change to it.
     pub(super) fn sync(&self, gfid: Gfid) -> Result<(), ScrubError> {
         let step = Step::Fsync(FsyncStep {
             gfid: Some(gfid),

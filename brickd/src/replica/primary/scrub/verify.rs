@@ -45,8 +45,8 @@ impl KeepVersions for NoVersions {
 impl Verifier {
     /// Verifies and repairs the primary's data in `range` of a file, using the other in-sync
     /// replicas or the stored checksums. `donor` is an out-of-sync replica that may supply correct
-    /// data. A file that cannot be repaired is listed as damaged, see [`Replica::is_damaged`]. The
-    /// caller must hold no conflict key.
+    /// data. A file that cannot be repaired is listed as damaged, see [`Replica::is_damaged`]. May
+    /// lock the file, so the caller must hold no lock (conflict key).
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.
@@ -170,7 +170,7 @@ impl Verifier {
 }
 
 /// Returns whether `range` of the file has the same checksum on all in-sync replicas. Takes no
-/// conflict key, so a write in flight can cause a false mismatch.
+/// lock, so a write in flight can cause a false mismatch.
 fn are_equal(scrubber: &Scrubber<'_>, gfid: Gfid, range: Range<u64>) -> Result<bool, ScrubError> {
     let len = range.end - range.start;
     let own = if_exists(scrubber.replica.store().checksum(gfid, range.start, len))?;

@@ -115,8 +115,9 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Rewrites the checksum file of `bucket` on all replicas without outdated records, if anything
-    /// has changed.
+    /// Finishes scrubbing `bucket`, a group of objects that share one checksum file. If any
+    /// checksum has changed or any object is gone, rewrites that file on all replicas with only the
+    /// current records.
     fn close_bucket(&self, bucket: Bucket) -> Result<(), ScrubError> {
         if !bucket.has_changed && bucket.unvisited.is_empty() {
             return Ok(());
@@ -126,8 +127,8 @@ impl Scrubber<'_> {
         self.store_sums(bucket.number, records.collect(), StoreMode::Replace)
     }
 
-    /// Appends checksum `records` to `bucket`, or replaces its contents, on every replica so that
-    /// they survive a failover.
+    /// Stores checksum `records` in checksum file number `bucket`, appending or replacing according
+    /// to `mode`. Writes to every replica that supports it, so that the records survive a failover.
     fn store_sums(
         &self,
         bucket: u32,

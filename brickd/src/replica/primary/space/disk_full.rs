@@ -28,9 +28,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const START_BYTES_MIN: u64 = 1 << 20;
 
 impl Replica {
-    /// Applies an ordered change on the primary, retrying while the disk is full. That blocks only
-    /// conflicting changes: reads and removals continue. Fails this brick on any other error, or if
-    /// the disk stays full and another replica has applied the change.
+    /// Applies a replicated change on the primary, retrying while the disk is full. Only
+    /// conflicting changes wait meanwhile.
+    ///
+    /// Takes this brick offline on any error other than a lack of resources. Also does so if the
+    /// disk stays full for `STEP_DOWN_AFTER` and another replica has applied the change.
     pub(in crate::replica) fn apply_as_primary(
         self: &Arc<Self>,
         numbered: &OrderedChange,
@@ -81,14 +83,15 @@ impl Replica {
         (at.elapsed() < REPORT_TTL).then(|| why.clone())
     }
 
-    /// Returns why this replica fenced itself, if the cause is one after which it restarts
-    /// automatically.
+    /// Returns why this replica took itself offline, if the cause was a full disk or files missing
+    /// from the brick. Only these two causes lead to an automatic restart.
     pub fn self_fence_reason(&self) -> Option<SelfFenceReason> {
         *lock(&self.space.fence_reason)
     }
 
-    /// Returns whether this replica has fenced itself and can be restarted now. After a full disk,
-    /// that requires free space.
+    /// Returns whether this replica took itself offline and can be restarted automatically now: at
+    /// once if files were missing from the brick, or after a full disk once there is free space
+    /// again.
     pub fn can_restart(&self) -> bool {
         let has_space = || {
             let free = self.store.free_space(SpaceClass::Users);
@@ -113,7 +116,8 @@ impl Drop for SpaceWaitGuard<'_> {
     fn drop(&mut self) {
         info!(
             number = self.number,
-            "a change is no longer waiting for free disk space"
+            "a change that was blocked on a full disk is no longer waiting: it was applied or \
+             abandoned"
         );
         self.disks.lock().waiting.remove(&self.number);
     }
@@ -121,7 +125,7 @@ impl Drop for SpaceWaitGuard<'_> {
 
 impl super::SpaceTracker {
     fn register_waiter(&self, number: u64, failure: &BrickError) -> SpaceWaitGuard<'_> {
-        info!(number, %failure, "disk full: a change is waiting for free space");
+        info!(number, %failure, "disk full or other resource exhausted: a change is blocked and will be retried");
         self.lock().waiting.insert(number, failure.to_string());
         SpaceWaitGuard {
             disks: self,
@@ -140,8 +144,9 @@ impl super::SpaceTracker {
         self.lock().refused = Some((Instant::now(), failure.to_string()));
     }
 
-    /// Records the `failure` for which this replica is fencing itself, which determines whether it
-    /// restarts automatically.
+    /// Records why this replica is taking itself offline. It later restarts automatically if
+    /// `failure` is a lack of resources (such as a full disk) or files missing from the brick, but
+    /// not after any other failure.
     pub(in crate::replica) fn closes(&self, failure: &BrickError) {
         *lock(&self.fence_reason) = match failure {
             BrickError::Emptied(_) => Some(SelfFenceReason::MissingFiles),

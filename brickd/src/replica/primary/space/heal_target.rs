@@ -20,8 +20,8 @@ const HEAL_OBJECTS_MIN: u64 = 2;
 
 impl SpaceTracker {
     /// Reserves `bytes` and inodes (`objects`) for a heal from the cached free space of brick
-    /// `target`. Returns whether they fit, and whether the brick is due to be queried again. Without
-    /// a recent report, everything fits.
+    /// `target`. Returns `(fits, should_query)`: whether the reservation succeeded, and whether it
+    /// is time to request a new free space report. Without a recent report, it always succeeds.
     fn reserve_for_heal(
         &self,
         target: BrickId,
@@ -85,8 +85,9 @@ impl Replica {
         }
     }
 
-    /// Rejects `change` with ENOSPC if this replica is still syncing and the change does not fit on
-    /// its disk. The primary then marks it dirty again and heals it once there is space.
+    /// Rejects `change` with ENOSPC if this replica is being healed and the change does not fit on
+    /// its disk. The primary then keeps the affected objects in the heal log and heals them once
+    /// there is space.
     pub(in crate::replica) fn check_space_while_syncing(
         &self,
         change: &Change,
@@ -105,7 +106,7 @@ impl Replica {
             return Ok(());
         }
         Err(BrickError::Refused {
-            what: format!("change {} on a replica that is being healed", change.number).into(),
+            what: format!("applying change {} on a replica that is being healed", change.number).into(),
             error: FsError::NoSpace,
         })
     }

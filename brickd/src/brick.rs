@@ -116,11 +116,12 @@ impl Brick {
         Some(reserve.free_space(&disk, SpaceClass::Users))
     }
 
-    /// Returns the newest gfid creation timestamp on the brick at `path`, which need not be open.
-    /// Only objects whose placement depends on the timestamp count; `None` if there are none.
+    /// Returns the newest creation timestamp embedded in a gfid on the brick at `path`, which need
+    /// not be open. Counts only user objects that the hash layout assigns to a replica set; `None`
+    /// if there are none.
     pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
         newest_gfid::clock_us(path).map_err(|error| {
-            BrickError::NotThisBrick(format!("cannot read brick {}: {error}", path.display()))
+            BrickError::NotThisBrick(format!("cannot read the gfid handles (.mortar/handle) of brick {}: {error}", path.display()))
         })
     }
 
@@ -134,17 +135,17 @@ impl Brick {
         prepare::initialize(path, identity, force)
     }
 
-    /// Returns the identity of the brick at `path` if it was created at least `age` ago and has
-    /// never had an epoch or applied a change.
+    /// Returns the identity of the brick at `path` if it is at least `age` old and was never used:
+    /// it has stored no epoch (replica set membership) and applied no change.
     pub fn identity_if_unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
         prepare::identity_if_unused(path, age)
     }
 
     /// Removes the brick metadata from `path` and keeps user files.
     ///
-    /// Does nothing if `path` is not a brick, and fails while the brick is open. The directory
-    /// itself is removed if it was created with the brick and no change was ever applied. With
-    /// `force`, `path` may hold another brick of the same volume.
+    /// Does nothing if `path` is not a brick, and fails while the brick is open. Removes the
+    /// directory too if Mortar created it and it was never used. Fails if the brick does not match
+    /// `identity`; with `force`, only the volume must match.
     pub fn deinitialize(
         path: &Path,
         identity: &BrickIdentity,
@@ -206,8 +207,8 @@ impl Brick {
     }
 
     /// Returns a weak reference that expires once the brick is fully closed and its directory can
-    /// be reopened. Closing flushes everything first, so it finishes some time after the last user
-    /// has dropped the brick.
+    /// be reopened. Closing syncs the brick first, so the reference expires some time after the
+    /// drop begins.
     pub fn open_token(&self) -> Weak<()> {
         Arc::downgrade(&self.open_token)
     }
@@ -238,7 +239,7 @@ impl Brick {
             .name(name.to_owned())
             .spawn(move || body(&inner))
             .map_err(|error| {
-                BrickError::NotThisBrick(format!("cannot spawn a brick thread: {error}"))
+                BrickError::NotThisBrick(format!("cannot start a background thread of the brick: {error}"))
             })?;
         self.threads.push(thread);
         Ok(())
@@ -248,8 +249,8 @@ impl Brick {
         self.inner.error(error, || ErrorContext::Object(what, gfid))
     }
 
-    /// Converts the errno of a data read. EIO on a file that can still be opened is a bad block,
-    /// not a disk failure.
+    /// Converts the errno of a failed data read to a `BrickError`. EIO on a file that can still be
+    /// opened is treated as a bad block, which does not fail the whole brick.
     fn read_error(&self, error: Errno, gfid: Gfid) -> BrickError {
         match error == Errno::IO && self.inner.file(gfid).is_ok() {
             true => BrickError::Unreadable(gfid),
@@ -261,8 +262,8 @@ impl Brick {
         done.map_err(|error| self.inner.error(error, || what.to_owned()))
     }
 
-    /// Runs `write`, an update of the brick's own metadata, releasing ballast files if the disk is
-    /// full. `what` describes the update in errors.
+    /// Runs `write`, an update of the brick's own metadata. If the disk is full, frees preallocated
+    /// emergency space and retries. `what` describes the update in errors.
     fn write_metadata(
         &self,
         what: &str,
@@ -412,7 +413,7 @@ impl Store for Brick {
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError> {
         self.inner
             .parent_of_dir(gfid)
-            .map_err(|error| self.object_error(error, "looking up the parent of", gfid))
+            .map_err(|error| self.object_error(error, "looking up the parent of directory", gfid))
     }
 
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError> {

@@ -305,7 +305,8 @@ fn heal_name(step: &HealNameStep) -> StepInfo<'_> {
 }
 
 impl<'a> StepInfo<'a> {
-    /// Returns all effects of the step.
+    /// Returns all effects of the step, such as the entries it changes and the byte ranges it
+    /// writes.
     pub fn effects(&self) -> impl Iterator<Item = &Effect<'a>> {
         self.effects.iter().flatten()
     }

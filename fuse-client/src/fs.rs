@@ -147,8 +147,8 @@ impl Fs {
             None
         } else {
             return Err(
-                "cannot look up the subdirectory to mount: no brick of the volume is serving \
-                 yet; try again"
+                "cannot look up the subdirectory to mount: no brick that stores the volume's \
+                 root directory is serving yet; try again"
                     .to_owned(),
             );
         };
@@ -200,7 +200,7 @@ impl Fs {
             session.spawn_callback_channel(callbacks::MountCallbacks::new(closes, weak.clone()))?;
             file_io::deferred_release::spawn_release_thread(&weak, session)
         });
-        started.map_err(|error| format!("cannot start a thread: {error}"))?;
+        started.map_err(|error| format!("cannot start a background thread of the mount: {error}"))?;
         Ok(fs)
     }
 
@@ -243,8 +243,8 @@ impl Fs {
         self.router.session_with(self.home_of(gfid))
     }
 
-    /// Returns the replica set that stores `gfid`. Prefers a location from a recent reply, then the
-    /// one in the inode table, and falls back to the volume's layout.
+    /// Returns the replica set that stores `gfid`. Prefers the location recorded for an open or
+    /// migrated file, then the one in the inode table, and falls back to the volume's hash layout.
     fn home_of(&self, gfid: Gfid) -> SetIndex {
         let home = self.router.open_table().home(gfid);
         let home = home.or_else(|| self.router.migrated_to(gfid));
@@ -265,8 +265,8 @@ impl Fs {
     }
 
     /// Sends `ops` on behalf of the open `files` and updates the inode table from the reply. Fails
-    /// with EIO if a lock taken through one of `files` was lost or, for a modification, any lock of
-    /// the calling process.
+    /// with EIO if a lock taken through one of `files` was lost. A modification also fails if the
+    /// calling process has lost any other lock.
     fn send_ops_for_files(
         &self,
         files: &[&File],
@@ -279,8 +279,9 @@ impl Fs {
         self.send_ops_fenced(needs, caller, ops, payload, effect)
     }
 
-    /// Sends `ops` to their replica set, following file migrations, and updates the inode table
-    /// from the reply. Fails with EIO if a lock in `needs` was lost.
+    /// Sends `ops` to their replica set and updates the inode table from the reply. Resends them if
+    /// the file has migrated to another set. Fails with EIO if a file lock in `needs` was lost with
+    /// its session.
     fn send_ops_fenced(
         &self,
         needs: NeededLocks<'_>,
@@ -341,8 +342,9 @@ impl Fs {
         Ok(reply)
     }
 
-    /// Returns whether `object` is another replica set's local stand-in for the volume's root
-    /// directory. Older releases include these in replies.
+    /// Returns whether `object` is a non-authoritative copy of the root directory or of an internal
+    /// directory in it. Every replica set has such a copy, but clients must use only the first
+    /// set's. Older releases include the others in replies.
     fn is_root_stand_in(&self, object: &Object) -> bool {
         let root = object.gfid.filter(|gfid| gfid.is_in_every_set());
         let home = SetIndex::from_home(object.home);
@@ -420,8 +422,8 @@ impl Fs {
         }
     }
 
-    /// Builds the directory entry to return to the kernel for `object`, increments the inode's
-    /// lookup count, and records its attributes as reported.
+    /// Builds the directory entry to return to the kernel for `object` and increments the inode's
+    /// lookup count. Also records which content version the kernel is being told about.
     fn entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let entry = self.tentative_entry(object, sent_at)?;
         self.inodes
@@ -429,8 +431,9 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Builds the directory entry for `object` and increments the inode's lookup count, but does
-    /// not record its attributes as reported: the entry may not fit into the READDIRPLUS buffer.
+    /// Builds the directory entry for `object` and increments the inode's lookup count. Does not
+    /// record that the kernel has received the attributes, because the entry may not fit into the
+    /// READDIRPLUS buffer.
     fn tentative_entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
         let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
@@ -521,7 +524,7 @@ fn may_have_been_applied(error: FsError) -> bool {
 }
 
 /// Returns `caller` without its PID, so that the request completes even if the process is killed.
-/// Closing must not be interrupted.
+/// Used for requests that release locks.
 fn uninterruptible(caller: Caller) -> Caller {
     Caller { pid: 0, ..caller }
 }

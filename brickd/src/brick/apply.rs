@@ -47,7 +47,8 @@ enum Occupant {
 }
 
 impl Inner {
-    /// Applies one ordered change to the disk; see [`super::Store::apply`].
+    /// Applies to the disk one change that the primary has ordered. `payload` holds the data of a
+    /// write or of a healed block. The change is durable only after a sync.
     pub fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError> {
         let Some(step) = &change.step else {
             return Ok(());
@@ -118,11 +119,11 @@ impl Inner {
         }
     }
 
-    /// Runs `make` to create the directory entry `name` for `gfid`, handling EEXIST.
+    /// Runs `make` to create the directory entry `name` for `gfid`, and resolves EEXIST.
     ///
-    /// A stray (an entry without a gfid) is moved aside and `make` is retried. An entry that
-    /// already refers to `gfid` means that the change was applied before. Any other object fails
-    /// with EEXIST.
+    /// If the existing entry has no gfid, it is moved to `.mortar/stray` and `make` is retried. If
+    /// it already refers to `gfid`, the change was applied before and the call succeeds. If it
+    /// refers to another object, the call fails with EEXIST.
     fn create_entry(
         &self,
         parent: Gfid,
@@ -178,8 +179,9 @@ fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
     gfid.ok_or(Errno::INVAL)
 }
 
-/// Returns which ballast files (preallocated emergency space) `step` may release when the disk is
-/// full. Returns `None` for healed objects and data, which can be sent again later.
+/// Returns the priority (user data or metadata) with which `step` may use the preallocated
+/// emergency space when the disk is full. Returns `None` for a heal of an object or its data, which
+/// may not use that space because it can be resent later.
 fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
         Step::HealObject(_) | Step::HealData(_) => None,

@@ -48,8 +48,9 @@ enum State {
 }
 
 impl Ballast {
-    /// Recreates the missing ballast files in the `.mortar` directory `private`. Returns the space
-    /// that they hold, or `None` if the disk is too full to create them all.
+    /// Recreates the missing ballast files (preallocated emergency space) under `private`, the
+    /// `.mortar` directory. Returns the space that they hold, or `None` if the disk is too full to
+    /// create them all.
     pub fn restore(&self, private: BorrowedFd<'_>) -> Option<DiskSpace> {
         let mut state = lock(&self.0);
         if *state == State::Incomplete {
@@ -57,8 +58,9 @@ impl Ballast {
                 Ok(()) => State::Complete,
                 Err(error) if is_full(error) => State::Incomplete,
                 Err(error) => {
-                    tracing::info!(%error, "cannot create the ballast files in .mortar/spare: no emergency space is \
-                         held for a full disk");
+                    tracing::info!(%error, "cannot preallocate emergency space in .mortar/spare: the brick runs \
+                         without it, so deletions and metadata updates may fail if the disk fills \
+                         up");
                     State::Unsupported
                 }
             };
@@ -73,8 +75,8 @@ impl Ballast {
         }
     }
 
-    /// Deletes one ballast file to free space. Returns false if none is left that may be used for
-    /// `purpose`.
+    /// Deletes one ballast file (preallocated emergency space) to make room on a full disk. Returns
+    /// false if none is left for `purpose`; the last 8 files are reserved for metadata.
     pub fn release_one(&self, private: BorrowedFd<'_>, purpose: BallastUse) -> bool {
         let files = match purpose {
             BallastUse::UserData => FILES - FILES_FOR_METADATA,
@@ -83,7 +85,7 @@ impl Ballast {
         let mut state = lock(&self.0);
         let released = (0..files).any(|number| release_file(private, number));
         if released && *state == State::Complete {
-            tracing::info!("the disk is full: releasing emergency space from .mortar/spare");
+            tracing::info!("the brick's disk or quota is full: releasing emergency space from .mortar/spare");
             *state = State::Incomplete;
         }
         released

@@ -57,8 +57,8 @@ impl CachedHandles {
         self.gfids[from..].iter().take(max).copied().collect()
     }
 
-    /// Returns whether this cached listing can serve the page of `bucket` that follows the cursor
-    /// `after` in `order`.
+    /// Returns whether this cached list of gfids can serve the next page of the handle subdirectory
+    /// `bucket`, starting after the gfid `after` and sorted by `order`.
     fn covers(&self, order: CheckOrder, bucket: u32, after: Gfid) -> bool {
         let place = |gfid| check_sort_key(order, gfid);
         let ends_later = self
@@ -111,8 +111,9 @@ impl Brick {
         self.map_errno("listing .mortar/handle", self.inner.bucket_usage(bucket))
     }
 
-    /// Returns the names of up to 16 entries in the directory `gfid` that have no gfid. `listed` is
-    /// the number of valid entries; the search is skipped if it equals the on-disk count.
+    /// Returns the names of up to 16 entries in the directory `gfid` that have no gfid, such as
+    /// files created directly on the brick. `listed` is the number of entries that clients see; if
+    /// the directory has exactly that many on disk, the search is skipped.
     ///
     /// # Errors
     /// Fails if the directory cannot be read.

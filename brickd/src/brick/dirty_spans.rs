@@ -1,5 +1,6 @@
-//! `.mortar/touched`: the brick's dirty time spans. The file has a fixed size and is overwritten in
-//! place, so that syncing an entry does not wait for a journal commit.
+//! `.mortar/touched`: the brick's dirty time spans, the ranges of gfid creation times that contain
+//! recently modified objects. The file has a fixed size and is overwritten in place, so that
+//! syncing an entry does not wait for a journal commit.
 //!
 //! It has 512 entries of 8 bytes. The first is the magic number. Each of the others is either zero
 //! or an encoded span followed by the low 32 bits of its xxh3_64 (4 bytes each, little-endian).
@@ -28,7 +29,8 @@ pub(super) struct DirtySpanFile {
 }
 
 impl DirtySpanFile {
-    /// Returns all dirty time spans as (index, encoded span) pairs, or `None` if the file is
+    /// Reads `.mortar/touched`, which lists the ranges of gfid creation times that contain recently
+    /// modified objects. Returns (entry index, encoded range) pairs, or `None` if the file is
     /// missing or corrupt.
     pub fn read(&mut self, private: BorrowedFd<'_>) -> Result<Option<Vec<(u32, u32)>>, Errno> {
         let Some(file) = self.open(private)? else {
@@ -60,7 +62,8 @@ impl DirtySpanFile {
         Ok(Some(codes))
     }
 
-    /// Durably stores the encoded span `code` at index `slot`. `None` clears the entry without a
+    /// Writes entry number `slot` of `.mortar/touched` and syncs it. `code` encodes a range of gfid
+    /// creation times that contains recently modified objects. `None` clears the entry without a
     /// sync, so a crash may undo that.
     pub fn write(
         &mut self,
@@ -78,8 +81,8 @@ impl DirtySpanFile {
         Ok(())
     }
 
-    /// Atomically and durably replaces the file with the encoded spans `codes`, stored from index
-    /// 0.
+    /// Atomically and durably replaces all entries of `.mortar/touched` with `codes`. Each code
+    /// encodes a range of gfid creation times that contains recently modified objects.
     pub fn replace(&mut self, private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
         self.file = None;
         replace(private, codes)
@@ -97,8 +100,9 @@ impl DirtySpanFile {
     }
 }
 
-/// Atomically and durably creates or replaces `.mortar/touched` with the encoded spans `codes`.
-/// `private` is the `.mortar` directory.
+/// Atomically and durably creates or replaces `.mortar/touched` with the entries `codes`. Each code
+/// encodes a range of gfid creation times that contains recently modified objects. `private` is the
+/// `.mortar` directory.
 pub(super) fn replace(private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
     let mut bytes = MAGIC.to_vec();
     for code in codes.iter().take(DIRTY_SPANS_MAX as usize) {

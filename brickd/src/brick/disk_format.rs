@@ -124,11 +124,11 @@ impl ObjectXattr {
         out
     }
 
-    /// Decodes a `trusted.mortar` value. Returns `None` if it is malformed or of an unknown
-    /// version, in which case the file is not treated as a volume object.
+    /// Decodes a `trusted.mortar` xattr. Returns `None` if it is malformed or of an unknown format
+    /// version, in which case the file is not treated as part of the volume.
     ///
-    /// `number_max` is the highest change number that the brick can have used; it restores the
-    /// truncated counters of version 1.
+    /// Format version 1 stores only the low 48 bits of the change counters. Their upper bits are
+    /// inferred from `number_max`, the highest change number that the brick can have used.
     pub fn decode(bytes: &[u8], number_max: u64) -> Option<ObjectXattr> {
         let counter = match *bytes.first()? {
             VERSION => |rest: &mut &[u8], _| take(rest, 8),
@@ -294,8 +294,8 @@ impl HandleName {
         CStr::from_bytes_until_nul(&self.0).unwrap_or(c"")
     }
 
-    /// Returns the name of the handle's bucket directory, shared by all objects created in the same
-    /// 268-second window.
+    /// Returns the name of the subdirectory of `.mortar/handle` that holds this handle. All objects
+    /// created in the same 268-second window share one.
     pub fn bucket(&self) -> &[u8] {
         &self.0[..6]
     }

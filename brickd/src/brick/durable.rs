@@ -34,8 +34,9 @@ pub(super) fn start_writeback(fd: &OwnedFd) {
     let _ = unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
-/// Flushes the file system that contains `fd` with syncfs(2). Writeback errors since `fd` was
-/// opened are reported once, so the brick keeps one descriptor open from the start.
+/// Flushes the file system that contains `fd` with syncfs(2). The kernel reports only writeback
+/// errors that occurred after `fd` was opened, so pass a descriptor that has been open since the
+/// brick started.
 pub(super) fn sync_disk(fd: BorrowedFd<'_>) -> Result<(), Errno> {
     rustix::fs::syncfs(fd)
 }

@@ -61,8 +61,9 @@ impl FileSample {
     }
 }
 
-/// Returns whether `nameless` files without a directory entry, out of `sampled` sampled files,
-/// are enough to conclude that files were deleted externally.
+/// Returns whether enough sampled files lack a directory entry to conclude that files were deleted
+/// directly from the brick: at least two, or the only one sampled. `nameless` counts those files,
+/// and `sampled` is the sample size.
 fn indicates_deletion(nameless: usize, sampled: usize) -> bool {
     sampled > 0 && nameless >= NAMELESS_MIN.min(sampled)
 }
@@ -73,8 +74,8 @@ fn is_file(stat: &Stat) -> bool {
 
 impl Inner {
     /// Checks a sample of files and fails with `BrickError::Emptied` if files were deleted directly
-    /// from the brick directory. The finding is persisted, and recovery runs when the brick is next
-    /// opened.
+    /// from the brick directory. The deletion is then recorded in `.mortar/volume`, so that the
+    /// brick gets a full heal when it is next opened.
     pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
         let mut sample = std::mem::take(&mut *lock(&self.file_sample));
         let lost = self.detect_deletion(&mut sample, mode);
@@ -83,7 +84,7 @@ impl Inner {
             Ok(true) => {}
             Err(error) if is_disk_failure(error) => {
                 return Err(
-                    self.error(error, || "checking for externally deleted files".to_owned())
+                    self.error(error, || "checking for files deleted directly from the brick directory".to_owned())
                 );
             }
             // Other errors come from concurrent creates and unlinks, and prove nothing.
@@ -131,11 +132,12 @@ impl Inner {
         Ok(indicates_deletion(still.count(), sample.files.len()))
     }
 
-    /// Detects external deletion while the brick is being opened and, if found, flags the brick for
-    /// a full heal.
+    /// Checks, while the brick is being opened, whether files were deleted directly from the brick
+    /// directory. If so, flags the brick for a full heal.
     ///
-    /// Files without a directory entry become orphans, which the heal relinks or frees. Handles of
-    /// deleted directories are removed, because each would trigger a walk of all directories.
+    /// Files that survive only through their gfid handle are marked as orphans, for the heal to
+    /// relink or free. Handles of deleted directories are removed, because each access to one would
+    /// trigger a scan of the whole tree.
     pub fn recover_external_deletion(&self) -> Result<(), Errno> {
         if !lock(&self.state).is_emptied() && !self.was_emptied()? {
             return Ok(());
@@ -181,8 +183,9 @@ impl Inner {
         Ok(files)
     }
 
-    /// Samples about [`SAMPLE_FILES_MAX`] regular files, spread over the handle buckets so that all ages
-    /// are covered.
+    /// Samples about [`SAMPLE_FILES_MAX`] regular files. The sample is spread over the
+    /// subdirectories of `.mortar/handle`, which group files by creation time, so that it covers
+    /// old and new files.
     fn sample_files(&self) -> Result<Vec<Gfid>, Errno> {
         let buckets = self.buckets()?;
         let step = buckets.len().div_ceil(SAMPLE_FILES_MAX).max(1);
@@ -233,8 +236,9 @@ impl Inner {
         Ok(without)
     }
 
-    /// Returns whether the handle is the object's only link although the object is not marked as an
-    /// orphan. Always false for a directory, whose handle is not a hard link.
+    /// Returns whether the file `gfid` has unexpectedly lost all its directory entries: its only
+    /// hard link is its handle in `.mortar/handle`, and it is not marked as an orphan. Always false
+    /// for a directory.
     fn lacks_entry(&self, gfid: Gfid) -> Result<bool, Errno> {
         let name = HandleName::of(gfid);
         let _names = self.link_locks.of(gfid);

@@ -201,8 +201,8 @@ impl Inner {
         Ok(self.inode_cache.cache_descriptor(inode, opened))
     }
 
-    /// Returns the target for attribute system calls on an object: its descriptor if it is a
-    /// directory or already open, otherwise its handle path, which avoids an open.
+    /// Returns how attribute system calls should address an object: by descriptor if it is a
+    /// directory or already open, otherwise by its path in `.mortar/handle`, which avoids an open.
     pub fn target(&self, inode: &CachedInode) -> Result<Target, Errno> {
         if inode.is_dir() {
             return Ok(Target::Fd(self.descriptor(inode)?));
@@ -447,8 +447,9 @@ impl Inner {
         }
     }
 
-    /// Runs `make` to create the handle `name`, creating its bucket directory and retrying on
-    /// ENOENT. Also removes the handle from the negative cache.
+    /// Runs `make` to create the gfid handle `name`. On ENOENT, creates the handle's parent
+    /// directory (bucket) in `.mortar/handle` and retries once. Also removes the handle from the
+    /// negative cache.
     pub fn in_bucket<T>(
         &self,
         name: &HandleName,
@@ -483,7 +484,8 @@ impl Inner {
         tracing::info!(
             brick = %self.path.display(),
             name = %String::from_utf8_lossy(name.bytes()),
-            "moved a conflicting file that does not belong to the volume to .mortar/stray/{place}"
+            "moved a file or directory that had no valid gfid or gfid handle to \
+             .mortar/stray/{place}, because it blocked a change to the volume"
         );
         Ok(())
     }

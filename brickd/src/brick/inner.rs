@@ -1,4 +1,5 @@
-//! State shared by all parts of an open brick, failure handling, and write-back of cached metadata.
+//! State shared by all parts of an open brick, failure handling, orphan markers and the
+//! housekeeping thread.
 
 mod write_back;
 
@@ -132,7 +133,8 @@ pub enum Failure {
 pub(super) struct ObjectLocks([Mutex<()>; OBJECT_LOCKS]);
 
 impl ObjectLocks {
-    /// Locks the stripe that `gfid` maps to.
+    /// Takes the per-object lock of `gfid`. The locks are striped, so unrelated objects may share
+    /// one.
     pub fn of(&self, gfid: Gfid) -> MutexGuard<'_, ()> {
         lock(&self.0[gfid.lo as usize % OBJECT_LOCKS])
     }
@@ -156,9 +158,9 @@ impl Inner {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Returns the lower bound for the change counters of an object whose on-disk ctime is
-    /// `disk_ms`, if a crash around that time may have lost its cached counters. Returns `None` if
-    /// no crash affects the object.
+    /// Returns the value to which an object's version counters must be raised because a crash may
+    /// have lost their latest updates. `disk_ms` is the object's on-disk ctime. Returns `None`
+    /// unless it falls between a crash's last preceding sync and the restart.
     pub fn crash_counter_floor(&self, disk_ms: u64) -> Option<u64> {
         let within = |crash: &&CrashWindow| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
         self.crashes
@@ -219,8 +221,9 @@ impl Inner {
         }
     }
 
-    /// Updates the cached timestamps and change counters selected by `what` from a change's `time`
-    /// and `number`, and queues the inode for write-back.
+    /// Records a change in an inode's cached state and queues the inode for write-back. The
+    /// timestamps that `what` selects are set to `time`, and the version counters are raised to the
+    /// change's `number`.
     pub fn touch(&self, inode: &CachedInode, what: Touch, time: Time, number: u64) {
         self.update(inode, |state| state.touch(what, time, number));
     }
@@ -254,7 +257,8 @@ impl Inner {
         }
         if self.failed.set(Failure::RootReplaced).is_ok() {
             let brick = self.path.display();
-            tracing::error!(%brick, "the brick directory is missing or was replaced");
+            tracing::error!(%brick, "the brick directory is missing or was replaced: the brick is out of service \
+                 until it is put back and brickd is restarted");
         }
         Err(self.root_replaced_error())
     }
@@ -272,7 +276,7 @@ impl Inner {
     pub fn check_writable(&self) -> Result<(), BrickError> {
         let is_read_only = rustix::fs::fstatvfs(&self.root)
             .map(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
-            .map_err(|error| self.error(error, || "checking the brick's file system".to_owned()))?;
+            .map_err(|error| self.error(error, || "checking whether the brick's file system is read-only".to_owned()))?;
         match is_read_only {
             true => Err(self.error(Errno::ROFS, || format!("brick {}", self.path.display()))),
             false => Ok(()),
@@ -299,8 +303,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Creates the orphan marker for the handle `name` in `.mortar/orphan`. Markers are hard links
-    /// to one file, so that an open file can be unlinked even when no inode is free.
+    /// Marks the file with the handle `name` as an orphan (kept without a directory entry) by
+    /// creating a marker in `.mortar/orphan`. Markers are hard links to one shared file, so that an
+    /// open file can be unlinked even when no inode is free.
     pub fn mark_orphan(&self, name: &HandleName) -> Result<(), Errno> {
         let marker = name.gfid_c_str();
         let flags = AtFlags::empty();
@@ -331,7 +336,7 @@ impl Inner {
     }
 
     /// Runs the housekeeping thread until the brick closes: writes back idle inodes, drops idle
-    /// directory listings and persists the per-slot usage.
+    /// directory listings and saves the disk usage of each hash slot.
     pub fn run_housekeeping(&self) {
         let mut listings_from_ms = self.now_ms();
         let mut slot_bytes_from_ms = listings_from_ms;
@@ -351,8 +356,8 @@ impl Inner {
         }
     }
 
-    /// Runs `work`, retrying on a full disk as long as space can be recovered: first by draining
-    /// pending deletions, then by releasing the ballast files (preallocated emergency space) that
+    /// Runs `work`, and retries it after ENOSPC or EDQUOT as long as space can be freed. Completes
+    /// pending deletions first, then releases as much preallocated emergency space (ballast) as
     /// `purpose` allows.
     pub fn retry_with_ballast<T>(
         &self,

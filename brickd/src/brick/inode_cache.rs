@@ -110,8 +110,8 @@ impl InodeState {
         }
     }
 
-    /// Updates the timestamps and change counters selected by `what` from a change's `time` and
-    /// `number`, and marks the inode dirty.
+    /// Records a change in the cached state and marks the inode dirty. The timestamps that `what`
+    /// selects are set to `time`, and the version counters are raised to the change's `number`.
     pub fn touch(&mut self, what: Touch, time: Time, number: u64) {
         let time = clamp_time(time);
         if (time.secs, time.nanos) > (self.ctime.secs, self.ctime.nanos) {
@@ -129,7 +129,8 @@ impl InodeState {
         }
     }
 
-    /// Sets mtime to `time`, unless a change later than `number` has already set it.
+    /// Sets mtime to `time` for the change with the sequence number `number`, unless a change with
+    /// a higher number has already set it.
     pub fn set_mtime(&mut self, time: Time, number: u64) {
         if number >= self.mtime_change_number {
             self.mtime = clamp_time(time);
@@ -138,7 +139,8 @@ impl InodeState {
         self.mark_dirty(Dirty::Times);
     }
 
-    /// Raises the inode's dirty level to at least `level`.
+    /// Marks the inode as needing write-back of at least the fields in `level`: ctime and version
+    /// counters, or mtime as well.
     pub fn mark_dirty(&mut self, level: Dirty) {
         self.dirty = self.dirty.max(level);
     }
@@ -272,8 +274,9 @@ impl InodeCache {
         }
     }
 
-    /// Looks up `gfid` in the cache. On a miss, returns the shard's generation as the error, to be
-    /// passed to [`InodeCache::insert`].
+    /// Looks up `gfid` in the cache. On a miss, the error holds the shard's generation, a count of
+    /// its removals and replacements. Pass it to [`InodeCache::insert`], which uses it to detect a
+    /// stale disk read.
     pub fn find(&self, gfid: Gfid) -> Result<Arc<CachedInode>, u64> {
         let shard = self.shard(gfid);
         match shard.objects.get(&gfid) {
@@ -285,9 +288,12 @@ impl InodeCache {
         }
     }
 
-    /// Inserts an inode loaded from disk, unless it is already cached or the shard's generation has
-    /// changed since the cache miss. The caller must write back the dirty eviction candidates added
-    /// to `to_write`.
+    /// Inserts an inode loaded from disk, or returns the one that is already cached. Returns
+    /// `Retry` if the loaded inode may be stale: the shard's removal count differs from
+    /// `generation`, its value at the cache miss.
+    ///
+    /// Dirty inodes that are due for eviction are added to `to_write`, and the caller must write
+    /// them back.
     pub fn insert(
         &self,
         inode: CachedInode,
@@ -304,8 +310,8 @@ impl InodeCache {
         InsertOutcome::Cached(self.put(&mut shard, inode, to_write))
     }
 
-    /// Inserts the inode of a newly created object, replacing any cached one. The caller must write
-    /// back the dirty eviction candidates added to `to_write`.
+    /// Inserts the inode of a newly created object, replacing any cached one. Dirty inodes that are
+    /// due for eviction are added to `to_write`, and the caller must write them back.
     pub fn insert_new(
         &self,
         inode: CachedInode,
@@ -335,8 +341,8 @@ impl InodeCache {
         inode
     }
 
-    /// Removes a freed object from the cache and cancels its write-back. Returns the bytes charged
-    /// to its placement slot, or `None` if it was not cached.
+    /// Removes a freed object from the cache and cancels its write-back. Returns the bytes that it
+    /// contributed to the disk usage of its hash slot, or `None` if it was not cached.
     pub fn remove(&self, gfid: Gfid) -> Option<u64> {
         let removed = {
             let mut shard = self.shard(gfid);

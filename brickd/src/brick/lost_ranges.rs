@@ -51,7 +51,7 @@ impl LostRanges {
         numbers.flat_map(u64::to_le_bytes).collect()
     }
 
-    /// Returns the first lost range that overlaps `range`.
+    /// Returns the first byte range with lost (unreadable) data that overlaps `range`.
     pub fn first_in(&self, range: &Range<u64>) -> Option<&Range<u64>> {
         let overlaps = |lost: &&Range<u64>| lost.start.max(range.start) < lost.end.min(range.end);
         self.0.iter().find(overlaps)
@@ -154,8 +154,8 @@ impl<'a> FileLosses<'a> {
         durable::sync_file(self.fd.as_fd())
     }
 
-    /// Removes `range` from the lost ranges after it was overwritten or truncated, syncing the new
-    /// data first.
+    /// Removes `range` from the file's record of lost data, after the range was overwritten or
+    /// truncated. Syncs the new data first, so that a crash cannot expose the old content as valid.
     pub fn clear(self, range: Range<u64>) -> Result<(), Errno> {
         let mut ranges = self.ranges()?;
         if ranges.first_in(&range).is_none() {

@@ -27,8 +27,9 @@ struct NegativeEntries {
 pub(super) struct LookupGeneration(u64);
 
 impl MissingHandles {
-    /// Returns `None` if the handle is cached as missing. Otherwise returns the current generation,
-    /// and the caller must look on disk.
+    /// Returns `None` if the gfid handle `name` is cached as missing. Otherwise the caller must
+    /// look on disk, and gets a token (the count of handle creations so far) to pass to `insert` if
+    /// the handle is not found.
     pub fn begin_lookup(&self, name: &HandleName) -> Option<LookupGeneration> {
         let entries = lock(&self.0);
         (!entries.missing.contains(name)).then_some(LookupGeneration(entries.generation))
@@ -47,8 +48,8 @@ impl MissingHandles {
         entries.missing.insert(*name);
     }
 
-    /// Removes the newly created handle `name` from the negative cache and invalidates lookups in
-    /// flight.
+    /// Removes the newly created handle `name` from the negative cache, and prevents lookups in
+    /// flight from caching a miss.
     pub fn invalidate(&self, name: &HandleName) {
         let mut entries = lock(&self.0);
         entries.generation += 1;

@@ -10,8 +10,9 @@ use mortar_common::name::PRIVATE_DIR;
 
 use super::store::CLOCK_BITS_IN_BUCKET;
 
-/// Returns the newest gfid timestamp on `brick` among the objects whose home set depends on it, or
-/// `None` if there are none. Reads only the newest handle directories.
+/// Returns the newest creation timestamp embedded in a gfid on `brick`, in microseconds. Counts
+/// only user objects that the hash layout assigns to a replica set; `None` if there are none. Reads
+/// only the newest subdirectories of `.mortar/handle`.
 pub(super) fn clock_us(brick: &Path) -> io::Result<Option<u64>> {
     let mut buckets = Vec::new();
     for entry in fs::read_dir(brick.join(PRIVATE_DIR).join("handle"))? {

@@ -64,8 +64,8 @@ pub(super) fn check(path: &Path, force: bool) -> Result<Limits, SetupError> {
     let shown = path.display();
     if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
         return refuse(format!(
-            "brick path {shown} is not an absolute path: specify it from the root directory and \
-             without '..'"
+            "brick path {shown} is not an absolute path or contains '..': specify the full path \
+             from the root directory, without '..'"
         ));
     }
     let Some(parent) = path.parent() else {
@@ -110,9 +110,9 @@ fn check_unused(path: &Path, existing_dir: &Path, force: bool) -> Result<(), Set
             return refuse(if existing_dir == path && above == real {
                 format!(
                     "{shown} is already part of a volume; if 'mortar volume info' does not list \
-                     it, the brick was removed while this host was down or its volume is lost: \
-                     copy any files you still need into another volume, then remove this \
-                     directory"
+                     it, it is a leftover (the brick was removed while this host was down or its \
+                     volume is lost): copy any files you still need into another volume, then \
+                     remove this directory"
                 )
             } else {
                 format!(
@@ -123,7 +123,8 @@ fn check_unused(path: &Path, existing_dir: &Path, force: bool) -> Result<(), Set
         }
         if has_xattr(above, FOREIGN_XATTR) {
             return refuse(format!(
-                "{} is a brick of a GlusterFS volume: copy its files through a mount of that volume",
+                "{} is a brick of a GlusterFS volume and cannot hold a Mortar brick: choose \
+                 another directory, and copy the files through a mount of that volume",
                 above.display()
             ));
         }
@@ -181,8 +182,8 @@ fn check_mount_location(path: &Path, existing_dir: &Path, exists: bool) -> Resul
     Ok(())
 }
 
-/// Verifies that the parent of `path` is on the same file system as its sibling `beside`, which is
-/// not the case if `beside` is a mount point.
+/// Verifies that a new brick at `path` would be on the same file system as `beside`, an existing
+/// brick in the same parent directory. Fails if `beside` is a mount point.
 pub(super) fn check_same_file_system(path: &Path, beside: &Path) -> Result<(), SetupError> {
     let disk_of = |path: &Path| {
         let stat = rustix::fs::stat(path);
@@ -192,7 +193,8 @@ pub(super) fn check_same_file_system(path: &Path, beside: &Path) -> Result<(), S
     let parent = path.parent().unwrap_or(path);
     match disk_of(parent)? == disk_of(beside)? {
         true => Ok(()),
-        false => refuse(format!("{} is a mount point", beside.display())),
+        false => refuse(format!("brick {} is a mount point, so a new brick next to it would be on a different file \
+             system", beside.display())),
     }
 }
 
@@ -225,7 +227,7 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), SetupError> {
 
 fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {
     let magic = file_system(dir)
-        .map_err(|error| setup_error(path, "cannot query the file system", error))?;
+        .map_err(|error| setup_error(path, "cannot determine the file system type", error))?;
     if magic == XFS_MAGIC {
         return Ok(Limits {
             links: i32::MAX.unsigned_abs() - 1,
@@ -235,7 +237,7 @@ fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {
     }
     // Assume the strictest limits, those of ext4, for an unknown file system.
     let block_bytes = rustix::fs::fstatvfs(dir)
-        .map_err(|error| setup_error(path, "cannot query the file system", error))?
+        .map_err(|error| setup_error(path, "cannot determine the block size of the file system", error))?
         .f_bsize;
     Ok(Limits {
         links: EXT4_LINKS_MAX,
@@ -361,7 +363,7 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
     let shown = path.display();
     let not_here = |why: &str| {
         BrickError::NotThisBrick(format!(
-            "{shown} is not the expected brick of volume '{}': {why}; is its disk mounted?",
+            "cannot open {shown} as a brick of volume '{}': {why}; is its disk mounted?",
             identity.volume_name
         ))
     };
@@ -378,8 +380,9 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
     let file = VolumeFile::read(private.as_fd()).map_err(|why| not_here(&why))?;
     if !file.matches_identity(identity) && file.volume == identity.volume.0 {
         return refuse(format!(
-            "{shown} contains a copy of another brick of volume '{}': mount the right disk \
-             there, or rebuild the brick with 'mortar volume reset-brick'",
+            "{shown} contains a different brick of volume '{}' (another brick's disk, or a copy \
+             of another brick): mount the right disk there, or rebuild the brick with 'mortar \
+             volume reset-brick'",
             identity.volume_name
         ));
     }
@@ -390,12 +393,12 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
         ));
     }
     if !Inner::is_root(&root) {
-        return Err(not_here("it lacks the xattr trusted.mortar"));
+        return Err(not_here("the directory lacks the xattr trusted.mortar, or its value is invalid"));
     }
     lock_brick(path, &private)?;
     check_writable(path, &private)?;
     let root_handle = KernelHandle::of(root.as_fd())
-        .map_err(|error| setup_error(path, "the file system provides no file handles", error))?
+        .map_err(|error| setup_error(path, "the file system returned no file handle for the brick directory (name_to_handle_at)", error))?
         .to_text();
     let mut handles_lost = file.root_handle != root_handle;
     let mut dir = |name: &str| {
@@ -449,7 +452,7 @@ fn check_writable(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
     match tried {
         // A full disk is acceptable: its files can still be read and removed.
         Err(error) if !is_full(error) => {
-            Err(setup_error(path, "the directory is not writable", error))
+            Err(setup_error(path, "cannot create and remove a test file in .mortar, so the directory is not writable", error))
         }
         _ => Ok(()),
     }

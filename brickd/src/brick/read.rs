@@ -201,9 +201,11 @@ impl Inner {
         self.gfid_at(dir.as_fd(), c"..")?.ok_or(Errno::NOENT)
     }
 
-    /// Returns statfs figures with the part of the reserve that `purpose` may not use subtracted,
-    /// counting pending deletions as free. Also recreates missing ballast files, and reports no
-    /// available blocks while that fails for lack of space.
+    /// Returns the brick's statfs figures as seen by a writer of the class `purpose`. Reserved
+    /// space that it may not use is subtracted, and pending deletions count as free.
+    ///
+    /// Also refills the preallocated emergency space (ballast). If the disk is too full for that,
+    /// reports no available blocks.
     pub fn stat_fs_for(&self, purpose: SpaceClass) -> Result<StatFs, Errno> {
         let ballast = self.ballast.restore(self.private.as_fd());
         let pending = self.reclaim.pending_space();
@@ -341,9 +343,9 @@ impl Inner {
         paths
     }
 
-    /// Translates the on-brick path of a pointer (an entry whose object is in another replica set)
-    /// to the path that clients see. Returns `None` if `path` is not below the internal pointer
-    /// directory or cannot be resolved.
+    /// Translates the on-brick path of a remote dentry (an entry that points to another replica
+    /// set) to the path that clients see. Returns `None` if `path` is not below the internal
+    /// directory that stores such entries, or cannot be resolved.
     fn path_of_pointer(&self, path: &str) -> Option<String> {
         let below = path.strip_prefix('/')?.strip_prefix(POINTERS_DIR)?;
         let below = below.strip_prefix('/')?;

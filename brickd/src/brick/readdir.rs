@@ -128,7 +128,8 @@ impl ScannedRange {
         self.entries.len() * size_of::<Entry>() + self.names.len()
     }
 
-    /// Keeps the lower half of the entries in sort order and leaves the rest for a later pass.
+    /// Halves the memory of an oversized directory scan: sorts the entries and keeps the first
+    /// half. A later scan reads the dropped entries again.
     fn halve(&mut self) {
         self.sort();
         self.entries.truncate(self.entries.len().div_ceil(2));
@@ -158,8 +159,8 @@ impl ScannedRange {
 }
 
 impl ListingCache {
-    /// Sets the memory limit for all directory snapshots. Any excess is evicted when the cache next
-    /// grows.
+    /// Sets the total memory limit for the cached directory listings. Any excess is evicted when
+    /// the cache next grows.
     pub fn set_bytes_max(&self, bytes_max: usize) {
         lock(&self.state).bytes_max = bytes_max;
     }
@@ -170,8 +171,8 @@ impl ListingCache {
         }
     }
 
-    /// Adds the new entry `name` to the cached snapshot of `dir`, if there is one. `file_type`
-    /// holds the S_IFMT bits.
+    /// Adds the new entry `name` to the cached listing of `dir`, if there is one. `file_type` holds
+    /// the S_IFMT bits.
     pub fn add_entry(&self, dir: Gfid, name: &[u8], file_type: u32) {
         let snapshot = {
             let mut state = lock(&self.state);
@@ -190,12 +191,12 @@ impl ListingCache {
         }
     }
 
-    /// Drops the cached snapshot of the directory `dir`, if there is one.
+    /// Drops the cached listing of the directory `dir`, if there is one.
     pub fn invalidate(&self, dir: Gfid) {
         lock(&self.state).drop_one(dir);
     }
 
-    /// Drops the snapshots that have not been used since the previous call.
+    /// Drops the cached directory listings that have not been used since the previous call.
     pub fn drop_idle(&self) {
         let mut state = lock(&self.state);
         let clock = state.clock;
@@ -234,8 +235,8 @@ impl ListingCache {
         snapshot
     }
 
-    /// Charges the `bytes` of a completed scan to `snapshot` if it is still cached, evicting other
-    /// snapshots as needed.
+    /// Accounts `bytes` of memory to `snapshot`, the newly scanned listing of `dir`, if it is still
+    /// cached. Evicts other listings if the memory limit is exceeded.
     fn charge_snapshot(&self, dir: Gfid, snapshot: &Arc<Snapshot>, bytes: usize) {
         let mut state = lock(&self.state);
         if state
@@ -263,8 +264,9 @@ impl CacheState {
         self.evict_lru(dir);
     }
 
-    /// Evicts the least recently used snapshots, except that of `keep`, when the memory limit is
-    /// exceeded. Evicts down to 75% of the limit so that this does not run for every entry.
+    /// Evicts the least recently used directory listings, except that of `keep`, when the memory
+    /// limit is exceeded. Evicts down to 75% of the limit so that this does not run for every
+    /// entry.
     fn evict_lru(&mut self, keep: Gfid) {
         if self.bytes <= self.bytes_max {
             return;
@@ -390,9 +392,9 @@ impl Inner {
         Ok(Some(entry))
     }
 
-    /// Returns up to `count` names that follow the cursor `after` in listing order, scanning the
-    /// directory if its snapshot does not cover the cursor. `hash_gfid` is the gfid that seeds the
-    /// name hash.
+    /// Returns up to `count` names of the directory `gfid` that follow the cursor `after`, in name
+    /// hash order. Scans the directory if its cached listing does not cover the cursor. `named_as`
+    /// is the gfid that seeds the name hash.
     fn next_names(
         &self,
         (gfid, named_as): (Gfid, Gfid),
@@ -492,8 +494,8 @@ fn merge(
     }
 }
 
-/// Reads the directory `dir` and returns its sorted entries that follow the cursor `after`, as many
-/// as fit in one snapshot. `hash_gfid` is the gfid that seeds the name hash.
+/// Reads the directory `dir` and returns the entries that follow the cursor `after`, in name hash
+/// order, up to 16 MiB of them. `named_as` is the gfid that seeds the name hash.
 fn scan(
     (gfid, named_as): (Gfid, Gfid),
     dir: &OwnedFd,

@@ -15,7 +15,9 @@ use super::inner::Inner;
 use super::inode_cache::lock;
 
 impl Inner {
-    /// Returns the number of completed handle rebuilds, to be passed to [`Inner::rewrite_handles`].
+    /// Returns the number of tree walks that have rebuilt the gfid handles so far.
+    /// [`Inner::rewrite_handles`] takes this count to skip a rebuild that another thread has just
+    /// done.
     pub fn walks(&self) -> u64 {
         *lock(&self.walks)
     }

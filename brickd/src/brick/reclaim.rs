@@ -105,9 +105,9 @@ impl ReclaimQueue {
 }
 
 impl Inner {
-    /// Pins a non-directory with an open descriptor, so that its blocks are freed in the background
-    /// after its last link is removed. Returns `None` if it has no open descriptor and is not worth
-    /// opening, or cannot be opened.
+    /// Takes a descriptor of a non-directory that is about to lose its last link, so that a
+    /// background thread can free its blocks by closing it. Without a cached descriptor, opens only
+    /// a regular file that has blocks. Returns `None` if no descriptor was obtained.
     pub(super) fn pin_for_reclaim(&self, gfid: Gfid, stat: &Stat) -> Option<PinnedInode> {
         let bytes = stat.st_blocks.max(0).cast_unsigned() * 512;
         if let Some(descriptor) = self

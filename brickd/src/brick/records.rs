@@ -130,8 +130,8 @@ fn framed(record: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Returns all intact records of `file` and their total length in bytes, and truncates any torn
-/// tail.
+/// Returns all intact records of `file` and their total length in bytes. Truncates the file at the
+/// first incomplete or corrupt record, as left by a crash.
 fn read_and_truncate(file: &OwnedFd) -> Result<(Vec<Vec<u8>>, u64), Errno> {
     let size = rustix::fs::fstat(file)?.st_size.max(0) as usize;
     let mut bytes = vec![0; size];

@@ -23,12 +23,12 @@ use mortar_proto::data::Time;
 const SWEEP_SLACK_MS: u64 = 60_000;
 
 impl Inner {
-    /// Recovers the brick before use: rebuilds handles if needed, resolves interrupted operations
-    /// and frees partially created objects.
+    /// Recovers the brick before use: rebuilds gfid handles if needed, resolves interrupted
+    /// operations and frees partially created files.
     ///
-    /// `new_handles` is the root's current kernel file handle if the stored handles are invalid, as
-    /// after a restore. `swept_from_ms` is the earliest time from which partially created objects
-    /// can date; `None` skips the sweep.
+    /// `new_handles` is `Some` if the handles must be rebuilt, as after a restore, and holds the
+    /// root's current kernel file handle. `swept_from_ms` limits the search for partially created
+    /// files to those changed since that time; `None` skips the search.
     pub fn recover(
         &self,
         new_handles: Option<String>,
@@ -87,8 +87,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees files that have a handle but neither a directory entry nor an orphan marker, and
-    /// removes stale orphan markers. Skips handle buckets last modified well before `synced_ms`.
+    /// Frees files that have a gfid handle but neither a directory entry nor an orphan marker, and
+    /// removes stale orphan markers. Skips subdirectories of `.mortar/handle` that were last
+    /// modified over a minute before `synced_ms`, the time of the last sync.
     fn sweep(&self, synced_ms: u64) -> Result<(), Errno> {
         let mut freed = 0;
         for bucket in names_in(&self.handle)? {
@@ -112,7 +113,8 @@ impl Inner {
             self.sweep_marker(gfid)?;
         }
         if freed > 0 {
-            tracing::info!(brick = %self.path.display(), freed, "crash recovery removed partially created files");
+            tracing::info!(brick = %self.path.display(), freed, "brick recovery freed files without a directory entry, as left by an interrupted \
+                 create or unlink");
         }
         Ok(())
     }

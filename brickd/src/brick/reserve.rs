@@ -58,17 +58,17 @@ impl Reserve {
         (disk_bytes / 100 * u64::from(self.percent)).max(self.bytes_min)
     }
 
-    /// Returns the number of inodes to reserve on a file system with `disk_objects` inodes. They
-    /// serve handles, the files in `.mortar`, and healed objects whose old version is not yet
-    /// freed.
+    /// Returns the number of inodes to withhold from users on a file system with `disk_objects`
+    /// inodes. The brick needs them for gfid handles, its files in `.mortar`, and heals that create
+    /// a file before freeing the one it replaces.
     pub fn objects_of(&self, disk_objects: u64) -> u64 {
         let least = OBJECTS_MIN.min(disk_objects / OBJECTS_SHARE);
         (disk_objects / 100 * u64::from(self.percent)).max(least)
     }
 
-    /// Converts `disk` to statfs figures, subtracting from the free counts the part of the reserve
-    /// that `purpose` may not use. `held` is the part of the reserve already allocated as ballast
-    /// files, which is not subtracted again.
+    /// Converts `disk` to the statfs figures for a writer of the class `purpose`, subtracting the
+    /// reserved space that it may not use. `held` is the reserved space that is already
+    /// preallocated in files, and so is not subtracted again.
     pub(super) fn adjust_stat_fs(
         &self,
         disk: &StatVfs,
@@ -91,8 +91,8 @@ impl Reserve {
         }
     }
 
-    /// Returns the bytes and inodes that `purpose` could use on a new brick on the file system
-    /// `disk`.
+    /// Returns the free bytes and inodes that a writer of the class `purpose` (user, heal or
+    /// out-of-sync replica) could use on a new brick on the file system `disk`.
     pub(super) fn free_space(&self, disk: &StatVfs, purpose: SpaceClass) -> DiskSpace {
         free_space_of(&self.adjust_stat_fs(disk, DiskSpace::default(), purpose))
     }

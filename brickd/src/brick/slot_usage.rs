@@ -39,8 +39,8 @@ pub(super) struct SlotUsage {
 }
 
 impl SlotUsage {
-    /// Loads the counters from `.mortar/slots`, or starts at zero if the file is missing or
-    /// corrupt. `private` is the `.mortar` directory.
+    /// Loads the disk usage of each hash slot of the layout from `.mortar/slots`, or starts at zero
+    /// if the file is missing or corrupt. `private` is the `.mortar` directory.
     pub fn read(private: BorrowedFd<'_>) -> Self {
         let read = SlotUsage::default();
         if let Some(counts) = read_counts(private) {
@@ -50,7 +50,7 @@ impl SlotUsage {
         read
     }
 
-    /// Returns the bytes used by the files in `slot`.
+    /// Returns the bytes used on this brick by the files in the layout's hash slot `slot`.
     pub fn of(&self, slot: Slot) -> u64 {
         let counts = self.counts.get();
         counts.map_or(0, |counts| {
@@ -58,8 +58,8 @@ impl SlotUsage {
         })
     }
 
-    /// Adjusts the usage of `slot` for a file whose allocation changed from `before` to `after`
-    /// bytes.
+    /// Adjusts the disk usage of the layout's hash slot `slot` for a file whose allocated size
+    /// changed from `before` to `after` bytes.
     pub fn change(&self, slot: Slot, before: u64, after: u64) {
         if before == after {
             return;
@@ -71,7 +71,7 @@ impl SlotUsage {
         self.is_dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Durably writes the counters to `.mortar/slots` if they have changed.
+    /// Durably writes the disk usage of each hash slot to `.mortar/slots` if it has changed.
     pub fn write(&self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let Some(counts) = self.counts.get() else {
             return Ok(());
@@ -105,9 +105,9 @@ fn read_counts(private: BorrowedFd<'_>) -> Option<Box<[AtomicU64]>> {
     Some(counts_of(|slot| u64::from_le_bytes(numbers[slot])))
 }
 
-/// Returns the bytes to charge to an object's placement slot: the allocated blocks of a regular
-/// file, excluding holes. Returns 0 for other file types and for objects not placed by slot, as in
-/// a volume with one replica set.
+/// Returns the bytes that an object adds to the disk usage of its hash slot: the allocated blocks
+/// of a regular file. Returns 0 for other file types and for files that the hash layout did not
+/// place, as in a volume with one replica set.
 pub(super) fn chargeable_bytes(gfid: Gfid, stat: &Stat) -> u64 {
     match stat.st_mode & libc::S_IFMT {
         libc::S_IFREG if gfid.is_placed() => stat.st_blocks.max(0).cast_unsigned() * 512,
@@ -116,7 +116,8 @@ pub(super) fn chargeable_bytes(gfid: Gfid, stat: &Stat) -> u64 {
 }
 
 impl Inner {
-    /// Re-measures a file's allocated size and updates the usage of its placement slot.
+    /// Re-measures a file's allocated size and updates the disk usage of its hash slot in the
+    /// layout.
     pub fn update_slot_usage(&self, inode: &CachedInode, state: &mut InodeState) {
         if state.freed || !inode.is_file() || !inode.gfid.is_placed() {
             return;
@@ -130,10 +131,12 @@ impl Inner {
         }
     }
 
-    /// Persists the per-slot usage counters. They are advisory, so a failure is only logged.
+    /// Saves the disk usage of each hash slot. It only guides the placement of new files, so a
+    /// failure is only logged.
     pub fn persist_slot_usage(&self) {
         if let Err(error) = self.slot_bytes.write(self.private.as_fd()) {
-            tracing::debug!(brick = %self.path.display(), %error, "cannot write the per-slot usage to .mortar/slots");
+            tracing::debug!(brick = %self.path.display(), %error, "cannot write the disk usage per hash slot to .mortar/slots: after a restart, \
+                 new files may be spread less evenly over the replica sets");
         }
     }
 }

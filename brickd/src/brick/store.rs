@@ -146,8 +146,8 @@ pub fn handle_bucket(gfid: Gfid) -> u32 {
     (gfid.clock_us() >> CLOCK_BITS_IN_BUCKET) as u32
 }
 
-/// Returns the sort key of `gfid` for enumerating a brick's objects: by handle bucket, then by gfid
-/// or creation time according to `order`.
+/// Returns the key by which `volume check` sorts a brick's objects: first the subdirectory of
+/// `.mortar/handle` that holds `gfid`, then the gfid or its creation time, according to `order`.
 pub fn check_sort_key(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
     let age = match order {
         CheckOrder::CheckByGfid => 0,
@@ -163,7 +163,7 @@ pub struct StoredState {
     pub epoch: Option<Epoch>,
     /// Earlier epochs, newest last.
     pub history: Vec<EpochRef>,
-    /// The epoch that this replica created while standalone, if the registry has not committed it.
+    /// The epoch that this replica created without quorum, if the registry has not committed it.
     pub alone: Option<EpochRef>,
     /// Every change up to this number is durable on this replica.
     pub synced: u64,
@@ -196,8 +196,8 @@ pub trait Store: Send + Sync {
     /// rename are idempotent.
     fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError>;
 
-    /// Returns the attributes of `gfid` as clients see them, including cached timestamps, change
-    /// counters and xattr presence bits.
+    /// Returns the attributes of `gfid` as clients see them, including timestamps and version
+    /// counters that are not yet written back, and a bitmask of the xattr kinds that it has.
     fn object(&self, gfid: Gfid) -> Result<Object, BrickError>;
     /// Returns the attributes of the entry `name` in the directory `parent`. Fails with ENOENT if
     /// the entry is missing or has no gfid.
@@ -233,17 +233,17 @@ pub trait Store: Send + Sync {
     /// Returns the offset of the next hole (SEEK_HOLE) if `hole` is set, otherwise of the next data
     /// (SEEK_DATA), at or after `offset`.
     fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, BrickError>;
-    /// Returns the statfs figures of the brick's file system, with the reserve subtracted from the
-    /// free counts.
+    /// Returns the statfs figures of the brick's file system, with the reserved space
+    /// (`storage.reserve`) subtracted from the free counts.
     fn stat_fs(&self) -> Result<StatFs, BrickError>;
-    /// Returns the free bytes and inodes, minus the part of the reserve that the given kind of
-    /// writer may not use.
+    /// Returns the free bytes and inodes available to the given class of writer. Users may not use
+    /// the reserved space (`storage.reserve`); heals and out-of-sync replicas may use part of it.
     fn free_space(&self, _purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         Ok(free_space_of(&self.stat_fs()?))
     }
-    /// Returns the approximate bytes used on this brick by the files of a placement slot. The last
-    /// few seconds of changes may be missing, and more after a crash. Always 0 in a volume with one
-    /// replica set.
+    /// Returns the approximate bytes used on this brick by the files in one hash slot of the
+    /// layout. The last few seconds of changes may be missing, and more after a crash. Always 0 in
+    /// a volume with one replica set.
     fn slot_bytes(&self, _slot: Slot) -> u64 {
         0
     }
@@ -275,24 +275,26 @@ pub trait Store: Send + Sync {
     /// Returns the names of the heal logs in `.mortar/heal`.
     fn record_files(&self) -> Result<Vec<String>, BrickError>;
 
-    /// Returns the dirty time spans in `.mortar/touched` as (index, encoded span) pairs, or `None`
-    /// if the file is missing or corrupt.
+    /// Reads `.mortar/touched`, which lists the ranges of gfid creation times that contain recently
+    /// modified objects. Returns (entry index, encoded range) pairs, or `None` if the file is
+    /// missing or corrupt.
     fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError>;
-    /// Durably stores the encoded dirty time span `code` at index `slot` (below [`DIRTY_SPANS_MAX`]) of
-    /// `.mortar/touched`, which must exist. `None` clears the entry without a sync, so a crash may
-    /// undo that.
+    /// Writes and syncs entry number `slot` (below [`DIRTY_SPANS_MAX`]) of `.mortar/touched`, which
+    /// must exist. `code` encodes a range of gfid creation times that contains recently modified
+    /// objects. `None` clears the entry without a sync, so a crash may undo that.
     fn write_dirty_span(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError>;
-    /// Atomically and durably replaces `.mortar/touched` with the encoded dirty time spans `codes`,
-    /// stored from index 0.
+    /// Atomically and durably replaces all entries of `.mortar/touched` with `codes`. Each code
+    /// encodes a range of gfid creation times that contains recently modified objects.
     fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError>;
 }
 
 /// The reads that a heal performs on its source, and on its target for comparison.
 pub trait HealSource: Store {
-    /// Returns a heal step that carries the attributes, xattrs and symlink target of `gfid`.
+    /// Reads the attributes, xattrs and symlink target of `gfid`, and returns them as the step to
+    /// send to the replica being healed.
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError>;
-    /// Returns the object's host-local security labels, which all other xattr calls omit; see
-    /// [`mortar_common::labels`].
+    /// Returns the object's security labels (such as SELinux), which are local to this host and
+    /// hidden from all other xattr calls; see [`mortar_common::labels`].
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError>;
     /// Returns the data extent or hole at `offset` as (offset, length, is_hole), or `None` at the
     /// end of the file.
@@ -315,12 +317,13 @@ pub trait HealSource: Store {
     }
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
     fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
-    /// Returns the handle buckets ([`handle_bucket`]) for which scrub checksums are stored.
+    /// Returns the buckets for which scrub checksums are stored. A bucket ([`handle_bucket`])
+    /// groups the objects created in the same 268-second window.
     fn checksum_buckets(&self) -> Vec<u32> {
         Vec::new()
     }
-    /// Returns the scrub checksums stored for one handle bucket, oldest first, or an empty list if
-    /// they cannot be read.
+    /// Returns the scrub checksums stored for one bucket (the objects created in one 268-second
+    /// window), oldest first, or an empty list if they cannot be read.
     fn load_checksums(&self, _bucket: u32) -> Vec<FileSums> {
         Vec::new()
     }
@@ -342,8 +345,8 @@ pub trait HealSource: Store {
     fn paths_of(&self, gfids: &[Gfid]) -> HashMap<Gfid, String> {
         self.find_paths(gfids, ENTRIES_FOR_A_LIST_MAX)
     }
-    /// Calls `each` with every gfid, in no particular order, in the handle buckets
-    /// ([`handle_bucket`]) that `wanted` accepts. Stops when `each` returns false.
+    /// Calls `each` with every gfid, in no particular order, in the buckets (subdirectories of
+    /// `.mortar/handle`) that `wanted` accepts. Stops when `each` returns false.
     fn each_handle(
         &self,
         wanted: &dyn Fn(u32) -> bool,

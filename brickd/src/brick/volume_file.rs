@@ -106,8 +106,8 @@ pub(super) struct CrashWindow {
 }
 
 impl VolumeFile {
-    /// Returns the initial content for a new brick. `made_folder` records that the brick directory
-    /// was created along with it.
+    /// Returns the initial content of `.mortar/volume` for a new brick. `made_folder` is true if
+    /// Mortar created the brick directory itself, and so may remove it again.
     pub fn new(identity: &BrickIdentity, made_folder: bool, now_ms: u64) -> Self {
         VolumeFile {
             volume: identity.volume.0.to_vec(),
@@ -128,8 +128,9 @@ impl VolumeFile {
             && self.set == identity.set
     }
 
-    /// Records a crash window ending at `now_ms` and advances the last change number past all
-    /// reserved ones. Does nothing if the brick was shut down cleanly.
+    /// Updates the state after a crash; does nothing after a clean shutdown. Records the period
+    /// from the last sync to `now_ms` as one in which cached metadata may have been lost. Skips all
+    /// change numbers that were reserved before the crash, so that none is reused.
     pub fn recover(&mut self, now_ms: u64) {
         if !self.running {
             return;
@@ -229,9 +230,9 @@ impl StateFile {
         }
     }
 
-    /// Returns the replication state stored in `.mortar/volume`, with `last_number` raised to at
-    /// least `last_applied`. After a crash, `last_number` covers every number that may have been
-    /// applied.
+    /// Returns the replication state stored in `.mortar/volume`. Its highest used change number is
+    /// raised to `last_applied` if that is higher, since the file is not rewritten for every
+    /// change.
     pub fn stored(&self, last_applied: u64) -> StoredState {
         StoredState {
             epoch: self.file.epoch.clone(),
@@ -277,8 +278,8 @@ impl StateFile {
         Ok(number_ceiling)
     }
 
-    /// Persists the root directory's kernel file handle, to record that all handles are valid for
-    /// this file system.
+    /// Persists the root directory's kernel file handle, to record that the brick's gfid handles
+    /// are valid. A different value at a later start shows that the brick was copied or restored.
     pub fn set_root_handle(
         &mut self,
         private: BorrowedFd<'_>,
@@ -297,8 +298,8 @@ impl StateFile {
         self.file.emptied
     }
 
-    /// Durably records that files were deleted externally from the brick directory, and resets the
-    /// synced change number to 0.
+    /// Durably records that files were deleted directly from the brick directory. Also resets the
+    /// last durable change number to 0, because the brick's content can no longer be trusted.
     pub fn record_external_deletion(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let next = VolumeFile {
             emptied: true,
@@ -308,8 +309,8 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Records the start time of a completed full sync in memory. It is persisted with the next
-    /// write of the file; until then, crash recovery uses the previous value.
+    /// Updates, in memory only, the start time of the last completed file system sync. The next
+    /// write of `.mortar/volume` persists it; until then, crash recovery uses the previous time.
     pub fn record_sync(&mut self, begun_ms: u64) {
         self.file.synced_at_ms = begun_ms;
     }

@@ -213,7 +213,8 @@ pub(super) fn names(list: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Returns whether the xattr `name` is internal to the brick: Mortar's own, or an alias under which
-/// XFS exposes ACLs to root. A change to such an xattr fails, so the primary must not order it.
+/// XFS exposes ACLs to root. Bricks refuse to change such an xattr, so the primary must reject the
+/// request before replicating it.
 pub fn is_brick_xattr(name: &[u8]) -> bool {
     name == disk_format::XATTR.to_bytes()
         || name == super::lost_ranges::XATTR.to_bytes()

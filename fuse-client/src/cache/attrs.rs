@@ -80,7 +80,8 @@ impl Attrs {
         self.mode & libc::S_IFMT
     }
 
-    /// Returns whether the object has any extended attribute of the class `presence`.
+    /// Returns whether the object has any extended attribute of the class `presence`, such as
+    /// `user.*` or an access ACL.
     pub fn has_xattrs(&self, presence: Presence) -> bool {
         self.presence & presence as u32 != 0
     }

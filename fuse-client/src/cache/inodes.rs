@@ -201,9 +201,9 @@ impl Inodes {
         Ok((node, attrs))
     }
 
-    /// Updates the attribute cache with an object from a server reply to a request sent at
-    /// `sent_at`. Returns the newest known attributes, which may be newer than `object`, or `None`
-    /// if the object has no gfid or is a cached inode that has been deleted.
+    /// Updates the attribute cache with `object`, from the reply to a request sent at `sent_at`.
+    /// Returns the newest known attributes, which may be newer than `object`. Returns `None` if
+    /// `object` has no gfid, or reports that a cached inode was deleted.
     pub fn update_attrs(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
         let (gfid, attrs) = Attrs::from_object(object)?;
         let node = self.node(gfid);
@@ -242,8 +242,8 @@ impl Inodes {
         ForgetOutcome::Referenced
     }
 
-    /// Records that an open file has migrated to the replica set `home` (encoded as `Object.home`),
-    /// so that late replies from its old set are ignored.
+    /// Records that an open file has migrated to the replica set `home` (set index + 1), so that
+    /// late replies from its old set are ignored.
     pub fn migrated(&self, gfid: Gfid, home: u32) {
         let mut moved = self.migrated.lock().unwrap_or_else(PoisonError::into_inner);
         if moved.len() >= MIGRATIONS_MAX {
@@ -260,7 +260,8 @@ impl Inodes {
         moved.is_some_and(|(home, seen_at)| attrs.home != *home && sent_at <= *seen_at)
     }
 
-    /// Returns the replica set that last reported an inode, encoded as `Object.home`; 0 if unknown.
+    /// Returns the replica set that last reported an inode's attributes, as set index + 1; 0 if
+    /// unknown.
     pub fn home(&self, gfid: Gfid) -> u32 {
         let node = self.node(gfid);
         let shard = self.shard(node);
@@ -296,8 +297,8 @@ impl Inodes {
         }
     }
 
-    /// Returns whether the kernel may have cached ACLs that are older than `attrs`. The kernel
-    /// keeps cached ACLs when it receives attributes with a new dentry for the inode.
+    /// Returns whether the kernel may have cached ACLs that are older than `attrs`. This can happen
+    /// because a lookup reply updates the kernel's attributes but does not drop its cached ACLs.
     pub fn has_stale_acls(&self, node: NodeId, attrs: &Attrs) -> bool {
         let shard = self.shard(node);
         let inode = shard.get(&node);
@@ -312,11 +313,11 @@ impl Inodes {
         }
     }
 
-    /// Returns whether the file size that the kernel has cached may belong to a content version
-    /// other than `data_counter`. The kernel does not refresh attributes when it opens a file.
+    /// Returns whether the size that the kernel has cached was reported for a content version other
+    /// than `data_counter`. The kernel does not refresh attributes when it opens a file.
     ///
-    /// The TTL is ignored here: it starts when the kernel receives the reply, and the replying
-    /// thread may be delayed by the scheduler.
+    /// The attribute TTL is not considered: it starts only when the kernel receives the reply, so
+    /// the client cannot know when it ends.
     pub fn is_kernel_size_stale(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         let reported = shard
@@ -349,8 +350,8 @@ impl Inodes {
         }
     }
 
-    /// Sets the inode's locally-unlinked flag if `object`, its state after this mount removed a
-    /// directory entry, has no links left.
+    /// Records that this mount has removed a directory entry of `object`, whose attributes are
+    /// those after the removal. If no links are left, marks the inode as unlinked by this mount.
     pub fn record_unlink(&self, object: &Object) {
         let Some(gfid) = object.gfid.filter(|_| object.nlink == 0) else {
             return;
@@ -369,7 +370,8 @@ impl Inodes {
     }
 
     /// Returns whether this mount removed the inode's last link or created it without one
-    /// (O_TMPFILE). A process that opens such an inode already has it open.
+    /// (O_TMPFILE). Such an inode can be reached only through an open descriptor, never through a
+    /// stale dentry.
     pub fn is_unlinked_locally(&self, node: NodeId) -> bool {
         let shard = self.shard(node);
         shard.get(&node).is_some_and(|inode| inode.unlinked_locally)
@@ -398,8 +400,8 @@ impl Inodes {
     /// `data_counter`, on open or lock grant.
     ///
     /// After [`PageCacheState::Stale`], invalidate the pages before replying, then call
-    /// [`Inodes::record_pages_invalidated`]. Until then every caller sees the pages as stale: another process could
-    /// be granted a lock in the meantime and would read them.
+    /// [`Inodes::record_pages_invalidated`]. Until then every call returns `Stale`, so that a
+    /// process that is granted a lock in the meantime does not read the old pages.
     pub fn validate_pages(&self, node: NodeId, data_counter: u64) -> PageCacheState {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
@@ -548,8 +550,8 @@ fn acl_counter_of(attrs: &Attrs) -> u64 {
 }
 
 impl Inode {
-    /// Discards the inode's cached version counters after its replica set changed or was first
-    /// reported. Counters of different sets are not comparable.
+    /// Discards the inode's cached version counters. Called when the inode is first reported by a
+    /// replica set or moves to another one, because counters of different sets are not comparable.
     fn reset_counters(&mut self) {
         self.attr_counter = 0;
         if self.pages_counter != 0 {

@@ -40,16 +40,18 @@ fn version(attrs: &Attrs) -> (u32, u64) {
 }
 
 impl XattrCache {
-    /// Returns the cached extended attribute `name` if it was fetched at the version of `attrs`.
-    /// `None` is a cache miss; `Some(None)` means that the attribute does not exist.
+    /// Returns the cached extended attribute `name`, provided that the inode's attribute version
+    /// was the same as in `attrs` when it was cached. `None` is a cache miss; `Some(None)` means
+    /// that the attribute does not exist.
     pub fn get(&self, node: NodeId, name: &[u8], attrs: &Attrs) -> Option<Option<Bytes>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries.get(&(node, Box::from(name)))?;
         (entry.version == version(attrs)).then(|| entry.value.clone())
     }
 
-    /// Caches an extended attribute, or its absence if `value` is `None`, under the version of
-    /// `attrs`, which must predate the request. Skips values over 1 KiB.
+    /// Caches an extended attribute, or its absence if `value` is `None`. The entry is valid while
+    /// the inode's attribute version equals that in `attrs`, which must have been fetched before
+    /// the value. Skips values over 1 KiB.
     pub fn put(&self, node: NodeId, name: &[u8], attrs: &Attrs, value: Option<Bytes>) {
         if value
             .as_ref()

@@ -19,7 +19,8 @@ pub struct MountCallbacks {
 }
 
 impl MountCallbacks {
-    /// Creates a callback handler for the mount `fs`.
+    /// Creates the handler for the callbacks that a primary sends to the mount `fs`, such as a
+    /// request to wait for the mount's in-flight FUSE RELEASE requests.
     pub fn new(closes: Arc<PendingReleases>, fs: Weak<Fs>) -> Self {
         MountCallbacks { closes, fs }
     }

@@ -21,10 +21,11 @@ use crate::steps::{BLOCK_BYTES, partial_blocks};
 const COPIED_BAD_BLOCKS_MAX: usize = 128;
 
 impl Inner {
-    /// Punches out the unreadable blocks that `step` partially overwrites and records them as lost.
-    /// Returns whether any block was discarded.
+    /// Punches out the unreadable blocks that `step` partially overwrites and records them as lost,
+    /// so that reads of them keep failing. Returns whether any block was discarded.
     ///
-    /// Called after EIO: the kernel must read a block before it can overwrite part of it.
+    /// Called after `step` failed with EIO: the kernel must read a block before it can overwrite
+    /// part of it.
     pub(super) fn discard_bad_blocks(&self, step: &Step) -> Result<bool, Errno> {
         let size_of = |gfid| self.object(gfid).ok().map(|object| object.size);
         let Some((gfid, blocks)) = partial_blocks(step, size_of) else {
@@ -42,8 +43,9 @@ impl Inner {
         Ok(has_discarded)
     }
 
-    /// Copies a range block by block. Unreadable source blocks are zero-filled and recorded as lost
-    /// in the destination.
+    /// Copies a file range block by block, tolerating up to 128 unreadable source blocks. Their
+    /// destination ranges are zero-filled and recorded as lost, so that reads of them fail with
+    /// EIO.
     pub(super) fn copy_readable(&self, step: &CopyRangeStep) -> Result<(), Errno> {
         let from = required_gfid(step.from)?;
         let (inode, to) = self.file(required_gfid(step.to)?)?;

@@ -46,8 +46,9 @@ impl NewObject<'_> {
         matches!(self.file_type(), libc::S_IFCHR | libc::S_IFBLK)
     }
 
-    /// Returns the initial cached state, including the device number of a device, the atime of a
-    /// symlink, and the xattr `presence` bits.
+    /// Returns the new object's initial state for the inode cache, including the device number of a
+    /// device and the atime of a symlink. `presence` is the bitmask of the xattr kinds that the
+    /// object has.
     fn initial_state(&self, presence: u32) -> InodeState {
         let mut state = self.state;
         state.rdev = self.is_device().then_some(self.rdev);
@@ -283,8 +284,8 @@ impl Inner {
         }
     }
 
-    /// Creates a directory in the staging area `.mortar/txn` with its attributes and handle,
-    /// reusing the leftovers of an interrupted attempt.
+    /// Creates a directory, with its attributes and gfid handle, in the staging area `.mortar/txn`.
+    /// Reuses a directory that an interrupted attempt left there.
     pub(in crate::brick) fn stage_dir(&self, new: &NewObject<'_>) -> Result<CachedInode, Errno> {
         match self.mkdir_in_txn(new) {
             // Left over from an interrupted attempt: finish it.

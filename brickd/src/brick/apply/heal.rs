@@ -65,9 +65,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Sets the attributes and xattrs of a file migrated from another replica set to its original
-    /// values. The change counters are set to this change's number instead, because they are
-    /// meaningful only within one replica set.
+    /// Restores the original attributes and xattrs of a file that was migrated here from another
+    /// replica set. The file's version counters are set to this change's number instead, because
+    /// counters of different replica sets are not comparable.
     pub(super) fn adopt_migrated(
         &self,
         stamp: ChangeStamp,
@@ -185,7 +185,8 @@ impl Inner {
     }
 
     /// Strips the gfid and handle from an object whose file type differs from the heal source's.
-    /// The object becomes a stray and is moved aside when its directory entry is healed.
+    /// The file then no longer belongs to the volume, and moves to `.mortar/stray` when its
+    /// directory entry is healed.
     fn demote_to_stray(&self, inode: &CachedInode) -> Result<(), Errno> {
         let target = self.target(inode)?;
         self.with_xattr_target(&target, |of| xattr::remove(of, disk_format::XATTR))?;
@@ -216,8 +217,8 @@ impl Inner {
         })
     }
 
-    /// Returns whether `gfid` has an entry in `.mortar/orphan`: an orphan marker, or a displaced
-    /// directory.
+    /// Returns whether `gfid` has an entry in `.mortar/orphan`: either the marker of a file that is
+    /// kept without a directory entry, or a directory that a heal moved out of the tree.
     pub(in crate::brick) fn is_orphan(&self, gfid: Gfid) -> bool {
         let handle = HandleName::of(gfid);
         rustix::fs::statat(&self.orphan, handle.gfid_c_str(), AtFlags::SYMLINK_NOFOLLOW).is_ok()

@@ -72,8 +72,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns whether the entry `name` in `dir` is the same inode that the handle of `gfid` refers
-    /// to. It is not if the handle was lost; changes to the object would then miss this entry.
+    /// Returns whether the entry `name` in `dir` and the handle of `gfid` in `.mortar/handle` refer
+    /// to the same inode. They do not if the handle is missing or stale; changes made by gfid would
+    /// then not reach the entry's inode.
     fn entry_matches_handle(
         &self,
         gfid: Gfid,

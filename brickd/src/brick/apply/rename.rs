@@ -177,11 +177,11 @@ impl Inner {
         )
     }
 
-    /// Renames `moved` and leaves a whiteout at the source entry.
+    /// Renames `moved` and leaves an overlayfs whiteout at the source entry.
     ///
-    /// The kernel's RENAME_WHITEOUT would create a whiteout without a gfid, so the whiteout is
-    /// created under its handle first. Renaming and linking are two steps; the change is recorded
-    /// in `txn/` until both are done.
+    /// The kernel's RENAME_WHITEOUT would create a whiteout without a gfid. So the whiteout is
+    /// created in `.mortar/handle` and linked into place after the rename. The change is logged in
+    /// `.mortar/txn` until both steps are done, for crash recovery.
     fn rename_whiteout(
         &self,
         stamp: ChangeStamp,
@@ -226,7 +226,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Creates the whiteout device `gfid` under its handle. Returns `None` if it already exists.
+    /// Creates the overlayfs whiteout device `gfid` in `.mortar/handle`, without a directory entry.
+    /// Returns `None` if it already exists.
     fn create_whiteout(
         &self,
         stamp: ChangeStamp,

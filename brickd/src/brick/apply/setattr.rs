@@ -62,8 +62,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Clears a file's privileges after a data change, as the primary decided: sets `new_mode`
-    /// (without setuid or setgid) and removes `security.capability` if `drop_capability` is set.
+    /// Clears a file's privileges after a data change, as the primary decided. Sets the mode to
+    /// `new_mode` (the mode with setuid or setgid cleared), if given. Removes `security.capability`
+    /// if `drop_capability` is set.
     pub(super) fn clear_privileges(
         &self,
         inode: &CachedInode,

@@ -64,9 +64,10 @@ impl Inner {
         self.touch_visible_parent(stamp, step.shown_in)
     }
 
-    /// Updates the timestamps and change counters of `directory`, in which clients see a changed
-    /// entry that is stored in an internal pointer directory. Does nothing if `directory` is `None`
-    /// or was removed, since rmdir does not wait for such changes.
+    /// Updates the timestamps and version counters of `directory` after one of its remote dentries
+    /// (entries that point to another replica set) has changed. Such entries are stored in a
+    /// separate internal directory, so `directory` needs an explicit update. Does nothing if
+    /// `directory` is `None` or was removed concurrently.
     pub(super) fn touch_visible_parent(
         &self,
         stamp: ChangeStamp,
@@ -166,9 +167,9 @@ impl Inner {
 
     /// Runs `remove_handle`, dropping `gfid` from the inode cache both before and after.
     ///
-    /// The first drop prevents write-back to a removed object. The second covers a concurrent read
-    /// that reloaded the object, which stays open while it is being freed: it would remain cached,
-    /// and a later change could be planned against it.
+    /// The first drop prevents write-back to a removed object. The second is needed because a
+    /// concurrent read may reload the object in between. It would then stay cached, and later
+    /// requests would treat it as existing.
     fn uncache_around(
         &self,
         gfid: Gfid,
@@ -219,8 +220,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees an orphan that is no longer needed: an unlinked file, or a directory tree displaced by
-    /// a heal. An object that has an entry again only loses its orphan marker.
+    /// Frees an object in `.mortar/orphan` that is no longer needed: an unlinked file, or a
+    /// directory tree that a heal moved there. If the file has been linked into a directory again,
+    /// only its orphan marker is removed.
     pub(in crate::brick) fn free_orphan(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let place = handle.gfid_c_str();
@@ -258,8 +260,8 @@ impl Inner {
         self.unmark_orphan(&handle)
     }
 
-    /// Recursively removes the contents of the displaced directory `top`, deepest directories
-    /// first.
+    /// Recursively removes the contents of `top`, a directory that a heal moved to
+    /// `.mortar/orphan`.
     fn free_tree(&self, top: Gfid) -> Result<(), Errno> {
         let mut pending = vec![top];
         while let Some(&gfid) = pending.last() {
@@ -325,7 +327,8 @@ impl Inner {
                 wake.free = false;
             }
             if let Err(error) = self.free_queued_large_files() {
-                tracing::info!(brick = %self.path.display(), %error, "background deletion of large unlinked files stopped on an error");
+                tracing::info!(brick = %self.path.display(), %error, "cannot free the space of large deleted files in .mortar/txn: will retry \
+                     when the next large file is deleted or the brick restarts");
             }
         }
     }

@@ -29,8 +29,8 @@ impl Inner {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a newly created object to the inode cache and writes back any dirty eviction
-    /// candidates.
+    /// Adds a newly created object to the inode cache. If the cache is full, also writes back dirty
+    /// inodes so that they can be evicted later.
     pub fn insert_new(&self, inode: CachedInode) -> Arc<CachedInode> {
         let mut to_write = Vec::new();
         let _writing_back = self.begin_write_back();
@@ -83,17 +83,17 @@ impl Inner {
         }
     }
 
-    /// Writes back dirty eviction candidates, so that a later pass can evict them from the inode
-    /// cache.
+    /// Writes back `evicted`, dirty inodes that the cache selected for eviction, so that a later
+    /// pass can drop them.
     pub fn write_back_evicted(&self, evicted: &[Arc<CachedInode>]) {
         for inode in evicted {
             let _requeued = self.write_back_or_requeue(inode, &mut inode.state());
         }
     }
 
-    /// Writes back one inode. If space, descriptors or memory are exhausted, requeues the inode and
-    /// returns the error. Other errors except ENOENT mark the disk as failed and surface at the
-    /// next change.
+    /// Writes back one inode. If disk space, descriptors or memory are exhausted, requeues the
+    /// inode and returns the error. Ignores ENOENT. Any other error marks the disk as failed and
+    /// returns `Ok`; the next change then fails.
     fn write_back_or_requeue(
         &self,
         inode: &CachedInode,
@@ -161,8 +161,8 @@ impl Inner {
         durable::sync_disk(self.root.as_fd()).map_err(|_| Errno::IO)
     }
 
-    /// Writes back all dirty inodes, syncs the file system, and records the sync's start time,
-    /// before which a crash cannot have lost anything.
+    /// Writes back all dirty inodes and syncs the file system. Records the start time of the sync,
+    /// so that crash recovery knows that all earlier changes are durable.
     pub fn sync_all(&self) -> Result<(), BrickError> {
         self.check_failed()?;
         let begun_ms = disk_clock_ms();

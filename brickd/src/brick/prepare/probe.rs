@@ -19,7 +19,8 @@ const NAMES: [&str; 4] = ["file", "link", "symlink", "renamed"];
 /// Verifies, in a temporary directory under `parent`, that the file system supports all features
 /// that a brick needs. `path` is used in error messages.
 pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError> {
-    let unwritable = |error| setup_error(path, "the file system is not writable", error);
+    let unwritable = |error| setup_error(path, "cannot create, open or remove a test directory (the file system may be full or not \
+         writable)", error);
     let name = format!(".mortar-probe-{:016x}", mortar_common::ids::random_id());
     rustix::fs::mkdirat(parent, &*name, Mode::from_raw_mode(0o700)).map_err(unwritable)?;
     let dir = rustix::fs::openat(parent, &*name, OPEN_DIR, Mode::empty());
@@ -50,8 +51,8 @@ fn probe(dir: &OwnedFd) -> Result<(), (&'static str, Errno)> {
         [0; disk_format::XATTR_BYTES_MAX],
     );
     xattr::set(this, disk_format::XATTR, &value).map_err(lacks(
-        "the file system does not support trusted.* xattrs (use ext4 or XFS, and run brickd as \
-         root)",
+        "the file system does not support trusted.* xattrs, or brickd may not set them (use ext4 \
+         or XFS, and run brickd as root)",
     ))?;
     xattr::set(this, c"user.mortar-probe", b"1").map_err(lacks(
         "the file system does not support user.* xattrs (mount it with 'user_xattr')",

@@ -19,7 +19,7 @@ use crate::brick::xattr::{self, XattrTarget};
 use crate::brick::{BrickIdentity, disk_format};
 
 /// Removes the brick metadata from `path` and keeps user files. Does nothing if `path` is not a
-/// brick. With `force`, also accepts another brick of the same volume that was copied to `path`.
+/// brick. Fails if the brick does not match `identity`; with `force`, only the volume must match.
 pub(in crate::brick) fn deinitialize(
     path: &Path,
     identity: &BrickIdentity,
@@ -43,14 +43,15 @@ pub(in crate::brick) fn deinitialize(
     };
     let file = VolumeFile::read(private.as_fd()).map_err(|why| {
         BrickError::NotThisBrick(format!(
-            "brick {}: {why}; the directory was left unchanged",
+            "cannot remove the metadata of brick {}: {why}; the directory was left unchanged",
             path.display()
         ))
     })?;
     let is_copied = force && file.volume == identity.volume.0;
     if !file.matches_identity(identity) && !is_copied {
         return refuse(format!(
-            "{} is a brick of volume '{}', not of '{}': the directory was left unchanged",
+            "{} is a brick of volume '{}', but not the brick to be removed from volume '{}': the \
+             directory was left unchanged",
             path.display(),
             file.volume_name,
             identity.volume_name
@@ -62,8 +63,8 @@ pub(in crate::brick) fn deinitialize(
         .map_err(|error| setup_error(path, "cannot remove .mortar", error))
 }
 
-/// Returns the identity of the brick at `path` if it was created at least `age` ago and has never
-/// had an epoch or applied a change.
+/// Returns the identity of the brick at `path` if it is at least `age` old and was never used: it
+/// has stored no epoch (replica set membership) and applied no change.
 pub(in crate::brick) fn identity_if_unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
     let root = rustix::fs::open(path, OPEN_DIR, Mode::empty()).ok()?;
     let private = rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()).ok()?;
@@ -78,11 +79,11 @@ pub(in crate::brick) fn identity_if_unused(path: &Path, age: Duration) -> Option
     })
 }
 
-/// Removes `.mortar` and the root's gfid xattr from `path`, and with `remove_dir` also `path`
+/// Removes `.mortar` and the root's gfid xattr from `path`. With `remove_dir`, also removes `path`
 /// itself if it is then empty.
 ///
-/// `.mortar/volume` outlives the handles and the xattr, so that an interrupted removal can identify
-/// the brick and be repeated.
+/// `.mortar/volume`, which identifies the brick, is removed after the handles and the xattr, so
+/// that an interrupted removal can be repeated.
 pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno> {
     let plain = |error: std::io::Error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
     let private = path.join(PRIVATE_DIR);
@@ -111,8 +112,8 @@ pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno
     Ok(())
 }
 
-/// Removes the internal directories for pointers and for objects of other replica sets from the
-/// brick root `path`, if they are empty. No user created them.
+/// Removes Mortar's empty internal directories from the brick root `path`. These hold the entries
+/// and objects whose counterpart is in another replica set, and are not user data.
 fn remove_empty_internal_dirs(path: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
@@ -142,8 +143,9 @@ fn remove_if_empty(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Moves a non-empty `.mortar/stray` to `mortar-stray-<id>` in the brick root. It holds
-/// pre-existing files that conflicted with volume entries, of which no other copy exists.
+/// Moves a non-empty `.mortar/stray` to `mortar-stray-<id>` in the brick root, so that it survives
+/// the removal of `.mortar`. It holds the only copy of files that were found on the brick but did
+/// not belong to the volume.
 fn preserve_strays(path: &Path, private: &Path) -> std::io::Result<()> {
     let strays = private.join("stray");
     let is_empty = match std::fs::read_dir(&strays) {
@@ -160,7 +162,8 @@ fn preserve_strays(path: &Path, private: &Path) -> std::io::Result<()> {
     ));
     std::fs::rename(&strays, &place)?;
     tracing::warn!(
-        "pre-existing files that conflicted with entries of the volume were saved in {}",
+        "removing the brick's metadata: files in .mortar/stray, which did not belong to the \
+         volume, were saved in {}",
         place.display()
     );
     Ok(())

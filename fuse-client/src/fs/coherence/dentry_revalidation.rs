@@ -1,9 +1,9 @@
-//! Revalidates old dentries of files on a mount with a long `entry-timeout`.
+//! Revalidates old dentries of files on a mount whose `entry-timeout` exceeds 1 s.
 //!
-//! A brick rejects access through a stale dentry only for a short time after the rename. The kernel
+//! A brick rejects access through a stale dentry only if the lookup was at most 1 s ago. The kernel
 //! of such a mount caches the dentry for longer, and a write through it would go to the renamed
 //! file. So the client records the dentries that it returned to the kernel, and repeats the lookup
-//! before an old one is used.
+//! before an older one is used.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -91,8 +91,9 @@ impl KernelDentries {
         }
     }
 
-    /// Returns the dentries of `node` that need revalidation: the kernel may still use them, and
-    /// they are too old for the bricks to detect as stale.
+    /// Returns the dentries of `node` that the kernel may still cache and that were last verified
+    /// more than 1 s ago. Bricks detect a stale dentry only for 1 s after its lookup, so the client
+    /// must revalidate these.
     fn needing_revalidation(&self, node: NodeId) -> Vec<Name> {
         let Some(table) = self.table() else {
             return Vec::new();
@@ -115,8 +116,8 @@ impl KernelDentries {
         }
     }
 
-    /// Locks the dentry table. Returns `None` if `entry-timeout` is short enough for the bricks to
-    /// detect stale dentries, so that nothing is tracked.
+    /// Locks the table of dentries returned to the kernel. Returns `None` if `entry-timeout` is at
+    /// most 1 s: bricks detect a stale dentry for 1 s after its lookup, so nothing needs tracking.
     fn table(&self) -> Option<MutexGuard<'_, Table>> {
         let lock = || self.table.lock().unwrap_or_else(PoisonError::into_inner);
         (self.entry_timeout > BRICK_DETECTION_WINDOW).then(lock)
@@ -124,8 +125,9 @@ impl KernelDentries {
 }
 
 impl Fs {
-    /// Repeats the lookup of each old kernel dentry of `file`. Fails with ESTALE if one no longer
-    /// refers to the file, or there are too many to check; the kernel then resolves the path again.
+    /// Repeats the lookup of each kernel dentry of `file` that was last verified more than 1 s ago,
+    /// after which bricks no longer detect a stale one. Fails with ESTALE if one no longer refers
+    /// to the file, or if there are more than 8; the kernel then resolves the path again.
     pub(in crate::fs) fn revalidate_dentries(&self, caller: Caller, file: Gfid) -> FsResult<()> {
         let node = self.inodes.node(file);
         let names = self.kernel_dentries.needing_revalidation(node);

@@ -73,8 +73,8 @@ impl EstaleRetries {
                 .is_some_and(|retry| retry.last.elapsed() < RETRY_WINDOW)
     }
 
-    /// Runs `request`, such as the permission check of a retry, and extends the ESTALE retry window
-    /// of `thread` by the time that it blocks.
+    /// Runs `request`. If the kernel is retrying a system call of `thread` after ESTALE, extends
+    /// the 500 ms within which that retry is recognized by the time that `request` took.
     pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
         let began = self.is_retrying(thread).then(Instant::now);
         let reply = request();
@@ -119,8 +119,8 @@ impl EstaleRetries {
     }
 
     /// Returns whether the access of `thread` to `node` is the kernel's retry after ESTALE, and
-    /// clears the thread's record. The retry must have just looked up `node`, or have made no
-    /// lookup, as through `/proc/self/fd`.
+    /// clears the thread's record. It counts as the retry if the thread's latest lookup since the
+    /// ESTALE found `node`, or if there was no lookup (as for `/proc/self/fd`).
     pub fn take_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread).is_some_and(|retry| {
             retry.absent.is_none() && retry.found.front().is_none_or(|found| *found == node)
@@ -128,8 +128,8 @@ impl EstaleRetries {
     }
 
     /// Returns whether a link(2) of `node` by `thread` is the kernel's retry after ESTALE, and
-    /// clears the thread's record. Any recorded lookup may match, because the kernel resolves the
-    /// new path after `node`.
+    /// clears the thread's record. It counts as the retry if any lookup since the ESTALE found
+    /// `node`: the latest ones are for the link's new path.
     pub fn take_link_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread)
             .is_some_and(|retry| retry.found.contains(&node))

@@ -111,9 +111,8 @@ impl fmt::Debug for InvalidationQueue {
 }
 
 impl InvalidationQueue {
-    /// Queues a kernel cache invalidation. If the queue is full, one without a callback is
-    /// discarded. One with a callback is always accepted: their number is bounded by the FUSE
-    /// requests in flight.
+    /// Queues a kernel cache invalidation. If the queue is full, it is discarded unless it has a
+    /// completion callback. Those with a callback are bounded by the FUSE requests in flight.
     pub fn push(&self, invalidation: Invalidation) {
         let mut state = self.lock();
         let awaited = matches!(
@@ -133,8 +132,9 @@ impl InvalidationQueue {
         }
     }
 
-    /// Records a file that was returned to the kernel as an eviction candidate. If `too_many` (the
-    /// inode limit is exceeded), queues the oldest candidate for eviction.
+    /// Adds a file that was just returned to the kernel to the candidates for eviction from its
+    /// inode cache. If `too_many` (the inode limit is exceeded), queues the oldest candidate for
+    /// eviction.
     pub fn add_eviction_candidate(&self, node: NodeId, too_many: bool) {
         let mut state = self.lock();
         state.eviction_candidates.push_back(node);

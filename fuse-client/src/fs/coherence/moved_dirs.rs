@@ -109,8 +109,9 @@ impl DirLocations {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Removes and returns the old location of the moved directory that the previous lookup of
-    /// `thread` found, if that lookup was recent.
+    /// Removes and returns the old location of a directory that `thread` found moved in its
+    /// previous lookup, so that the caller can invalidate the dentry there. Returns `None` if there
+    /// is none or the lookup was over 500 ms ago.
     pub fn take_deferred(&self, thread: u32) -> Option<DirLocation> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -123,8 +124,8 @@ impl DirLocations {
 }
 
 impl Fs {
-    /// Invalidates the stale dentry of a moved directory that the previous lookup of `thread`
-    /// found, if any. Called before each lookup.
+    /// Invalidates the kernel's dentry at a directory's old location, if the previous lookup of
+    /// `thread` found that another mount had moved the directory. Called before each lookup.
     pub(in crate::fs) fn invalidate_deferred_dentry(&self, thread: u32) {
         if let Some(old) = self.dir_locations.take_deferred(thread) {
             self.invalidate_dir_dentry(old);

@@ -26,7 +26,8 @@ pub struct PathRetries {
 }
 
 impl PathRetries {
-    /// Records the loss of a session. Must be called before the next session serves requests.
+    /// Counts the loss of a session with a replica set, as after an eviction. Must be called before
+    /// the replacement session serves requests.
     pub fn session_lost(&self) {
         self.session_losses.fetch_add(1, Ordering::SeqCst);
     }
@@ -36,8 +37,9 @@ impl PathRetries {
         self.session_losses.load(Ordering::SeqCst)
     }
 
-    /// Returns the error for a path operation of `thread` whose object no longer exists: EIO if a
-    /// session was lost during the thread's retry, otherwise ESTALE.
+    /// Returns the error for a path operation of `thread` whose object no longer exists. Normally
+    /// this is ESTALE, which makes the kernel retry once. If this is already the retry and a
+    /// session was lost since its lookup, it is EIO.
     pub fn stale(&self, thread: u32) -> FsError {
         let now = self.session_losses();
         self.update(|threads| {
@@ -52,8 +54,9 @@ impl PathRetries {
         })
     }
 
-    /// Records a successful lookup by a retrying `thread`. `session_losses` is the number of lost
-    /// sessions when the lookup started.
+    /// Records a successful lookup by a `thread` that is retrying after ESTALE, so that only later
+    /// session losses fail the retry with EIO. `session_losses` is the number of lost sessions when
+    /// the lookup started.
     pub fn looked_up(&self, thread: u32, session_losses: u64) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| {
@@ -64,7 +67,8 @@ impl PathRetries {
         }
     }
 
-    /// Clears the retry record of `thread` once its system call is past path resolution.
+    /// Clears the record that `thread` is retrying after ESTALE, once its system call is past path
+    /// resolution.
     pub fn finished(&self, thread: u32) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| threads.remove(&thread));

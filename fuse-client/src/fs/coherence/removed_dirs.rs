@@ -30,8 +30,9 @@ impl Fs {
         FsError::Stale
     }
 
-    /// Clears the calling thread's retry state after a request that did not hit a deleted
-    /// directory, so that its next ESTALE counts as the first.
+    /// Forgets that the calling thread got ESTALE for a deleted directory, after one of its
+    /// requests had another outcome. The next deleted directory then yields ESTALE again instead of
+    /// ENOENT.
     pub fn clear_dir_retry(&self, caller: Caller) {
         self.dir_retries.take_estale(caller.pid);
     }

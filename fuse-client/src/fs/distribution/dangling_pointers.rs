@@ -42,8 +42,9 @@ impl Fs {
         self.router.layout().is_some_and(|it| it.was_lost(set))
     }
 
-    /// Creates a placeholder inode for the missing target of a directory entry, so that the entry
-    /// can be removed. Returns `None` unless the target's replica set was abandoned as lost.
+    /// Creates a placeholder inode for a directory entry whose object was lost with another replica
+    /// set. The kernel can then look up the entry and remove it. Returns `None` unless the
+    /// administrator has abandoned that set as lost.
     pub(in crate::fs) fn create_placeholder(&self, target: &Object) -> Option<Object> {
         let gfid = target
             .gfid
@@ -62,8 +63,8 @@ impl Fs {
         Some(object)
     }
 
-    /// Rewrites an ESTALE reply if `gfid` is a placeholder for a lost object: a stat gets the
-    /// placeholder's attributes, any other request gets EIO.
+    /// Rewrites an ESTALE reply if `gfid` is a placeholder inode, which stands for an object lost
+    /// with its replica set. A stat gets the placeholder's attributes; any other request gets EIO.
     pub(in crate::fs) fn rewrite_placeholder_reply(
         &self,
         gfid: Gfid,

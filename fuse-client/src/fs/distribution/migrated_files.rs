@@ -18,7 +18,9 @@ use crate::fs::{Fs, FsResult, target_object};
 
 impl Fs {
     /// Returns whether a request must be resent because its file has migrated to another replica
-    /// set. Also fills in attributes that the reply lacks because of a migration.
+    /// set. If the file migrated just after the request was applied, fetches the attributes missing
+    /// from `reply` from the new set. Fails with `NotSupported` for a range copy if either file has
+    /// migrated.
     pub(in crate::fs) fn needs_resend_after_migration(
         &self,
         caller: Caller,
@@ -79,9 +81,9 @@ impl Fs {
         home.is_some_and(|home| home != set)
     }
 
-    /// Checks whether the announced migration of an open file has completed. If so, switches the
-    /// client's state to the new replica set and returns the file's attributes there; otherwise
-    /// returns `None`.
+    /// Checks whether an open file has arrived in the replica set that the primary announced as its
+    /// migration target. If so, directs further requests to that set and returns the file's
+    /// attributes there; otherwise returns `None`.
     pub(in crate::fs) fn follow_migration(
         &self,
         caller: Caller,

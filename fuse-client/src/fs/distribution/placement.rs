@@ -43,9 +43,9 @@ impl SetSpaceCache {
 pub struct MountDepth(pub usize);
 
 impl Fs {
-    /// Generates the gfid of a new object, whose slot determines the replica set that stores it.
-    /// Follows the parent's placement policy and avoids full sets. In a volume of one set, the slot
-    /// is a hash of the name.
+    /// Generates the gfid of a new object. The gfid embeds a hash slot, which the layout maps to
+    /// the replica set that will store the object. The slot follows the parent's placement policy
+    /// and avoids full sets; in a volume of one set, it is a hash of the name.
     pub(in crate::fs) fn new_gfid(&self, parent: Gfid, name: &[u8], new: NewKind) -> Gfid {
         let Some(layout) = self.router.layout() else {
             return self.gfids.generate(name_slot(parent, name));
@@ -62,8 +62,9 @@ impl Fs {
         self.gfids.generate_in(&layout, slot)
     }
 
-    /// Returns the placement for a new file or subdirectory of `parent`, from the policy in the
-    /// parent's cached attributes. `parent_slot` is the parent's own slot.
+    /// Returns where a new file or subdirectory of `parent` goes: into a given hash slot of the
+    /// layout, or into an independently chosen one. Follows the placement policy in the parent's
+    /// cached attributes. `parent_slot` is the parent's own hash slot.
     fn placement_in(&self, parent: Gfid, parent_slot: Slot, new: NewKind) -> Placement {
         let node = self.inodes.node(parent);
         let policy = self.inodes.last_attrs(node).and_then(|attrs| attrs.begins);

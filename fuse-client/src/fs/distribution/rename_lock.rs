@@ -78,7 +78,8 @@ impl Drop for RenameLockGuard<'_> {
             .fs
             .set_rename_lock(caller, self.owner, LockType::LockUnlock);
         if let Err(error) = unlocked {
-            tracing::debug!(%error, "the directory rename lock will be released in the background");
+            tracing::debug!(%error, "cannot release the volume-wide directory rename lock: will retry in the \
+                 background");
             self.fs.stale_rename_locks.owners().push(self.owner);
         }
     }
@@ -124,7 +125,8 @@ impl Fs {
         Ok(Some(lock))
     }
 
-    /// Releases the rename lock for earlier renames that may still hold it.
+    /// Releases the volume-wide directory rename lock on behalf of this mount's earlier renames
+    /// whose lock or unlock request failed, and which may therefore still hold it.
     pub(in crate::fs) fn release_stale_rename_locks(&self, caller: Caller) -> FsResult<()> {
         let owners = self.stale_rename_locks.owners().clone();
         for owner in owners {
@@ -172,8 +174,8 @@ impl Fs {
         }
     }
 
-    /// Returns the cached path from a directory upwards, and whether it ends at the mount's root or
-    /// at the directory `moved`.
+    /// Returns the ancestors of `dir` as this mount has cached them, from `dir` upwards, and where
+    /// the walk stopped: at the mount's root, or at `moved`, the directory being renamed.
     fn cached_ancestors(
         &self,
         moved: Option<Gfid>,
@@ -201,9 +203,9 @@ impl Fs {
     /// Verifies that each given directory still has its recorded parent and name, and fails with
     /// ESTALE otherwise. All parents must be in one replica set.
     ///
-    /// A lookup is not enough: an interrupted rename of an ancestor to another set outlives its
-    /// caller's lock, and could close a cycle later. Renaming each entry to itself settles such a
-    /// rename first.
+    /// Renames each entry to itself instead of looking it up, which forces any interrupted
+    /// cross-set rename of the entry to finish first. Such a rename could otherwise complete later,
+    /// without the rename lock, and create a directory cycle.
     fn verify_ancestor_batch(&self, caller: Caller, ancestors: &[Ancestor]) -> FsResult<()> {
         let self_rename = |ancestor: &Ancestor| {
             let name = Bytes::copy_from_slice(&ancestor.name);

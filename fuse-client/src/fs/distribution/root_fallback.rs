@@ -34,8 +34,9 @@ pub(in crate::fs) struct RootFallback(Mutex<Option<SnapshotQuery>>);
 type SnapshotQuery = (Instant, Option<Arc<RootNames>>);
 
 impl RootFallback {
-    /// Sends `call` through `session`. If the call only reads the root directory and its replica
-    /// set is down, answers it from the peers' snapshot of the root's entries where possible.
+    /// Sends `call` through `session`. If the call only reads the root directory and the root's
+    /// replica set is down, serves it where possible from a copy of the root listing that the peers
+    /// keep.
     pub fn call(&self, router: &Router, session: &Session, call: Call<'_>) -> FsResult<CallReply> {
         let reads_root = call.idempotency == Idempotency::Read && call.ops.iter().all(targets_root);
         if !reads_root || router.layout().is_none() {
@@ -70,8 +71,8 @@ impl RootFallback {
         (queried_at.elapsed() < SNAPSHOT_TTL).then(|| names.clone())?
     }
 
-    /// Fetches the snapshot of the root directory's entries from the peers, unless a query is in
-    /// progress or was made recently.
+    /// Fetches the copy of the root directory listing that the peers keep, unless a query was
+    /// started in the last 10 s.
     fn fetch_snapshot(&self, router: &Router) {
         {
             let mut known = self.lock();
@@ -86,8 +87,8 @@ impl RootFallback {
         if names.is_some() {
             tracing::warn!(
                 "the replica set that stores the root directory is down: top-level directories \
-                 are resolved from entries cached on other peers, and access to files in that set \
-                 blocks"
+                 are resolved from a copy of the root listing kept on the peers; access to files \
+                 in that set blocks until it is back"
             );
         }
         *self.lock() = Some((Instant::now(), names));

@@ -16,8 +16,8 @@ const RELEASE_OPS_MAX: usize = 256;
 /// Interval at which the idle thread checks whether its session has ended.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Spawns the thread that releases a session's closed files on the primary. It exits with the
-/// session.
+/// Spawns the thread that tells the primary, in batches, which files this mount has closed. The
+/// thread exits when `session` ends.
 pub fn spawn_release_thread(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
     let (fs, session) = (fs.clone(), Arc::downgrade(session));
     std::thread::Builder::new()
@@ -37,7 +37,8 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
                 .is_ok_and(|it| Arc::ptr_eq(&it, &session))
             && let Err(error) = fs.release_stale_rename_locks(Caller::default())
         {
-            tracing::debug!(%error, "cannot release the directory rename lock yet");
+            tracing::debug!(%error, "cannot release the volume-wide directory rename lock left by an earlier rename: \
+                 will retry");
         }
         let holdings = session.open_state().clone();
         if !holdings.wait_idle(SHUTDOWN_POLL_INTERVAL) {
@@ -78,7 +79,7 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
                 holdings.abort_release(left);
             }
             Err(error) => {
-                tracing::debug!("cannot release closed files on the primary, will retry: {error}");
+                tracing::debug!("cannot tell the primary that this mount has closed files, will retry: {error}");
                 holdings.abort_release(&gfids);
             }
         }

@@ -91,8 +91,8 @@ struct SeenLosses {
 }
 
 impl DataLossTracker {
-    /// Creates the tracker for a newly opened handle. `losses` is the replica set's current count
-    /// of possible losses of unsynced data, which are not reported.
+    /// Creates the tracker that makes a new handle's fsync fail if unsynced data may have been
+    /// lost. `losses` counts such events in the replica set so far; only later ones are reported.
     pub fn new(losses: LossCount) -> Self {
         let owed = false;
         DataLossTracker(Mutex::new(SeenLosses {
@@ -101,11 +101,11 @@ impl DataLossTracker {
         }))
     }
 
-    /// Compares the replica set's current count of possible losses of unsynced data with the count
-    /// that this handle has seen, and reports new losses once.
+    /// Checks, for fsync, whether unsynced data may have been lost. `losses` is the replica set's
+    /// current count of such events. Each increase is reported once per handle.
     ///
     /// # Errors
-    /// [`FsError::Io`] if there was a loss since the open or the previous check.
+    /// [`FsError::Io`] if the count has grown since the open or the previous check.
     pub fn check(&self, losses: LossCount) -> FsResult<()> {
         let mut seen = self.lock();
         // The file may have migrated since `losses` was read.
@@ -120,9 +120,9 @@ impl DataLossTracker {
         }
     }
 
-    /// Switches to the data loss counter of the file's new replica set after a migration, which
-    /// made all of the file durable there. An unreported loss in the old set is kept for the next
-    /// fsync.
+    /// Switches this handle's data loss tracking to the file's new replica set after a migration.
+    /// `from` and `to` are the two sets' counts of events that may have lost unsynced data. A loss
+    /// in the old set that is still unreported fails the next fsync.
     pub fn record_migration(&self, from: LossCount, to: LossCount) {
         let mut seen = self.lock();
         if seen.losses.set == from.set && from.set != to.set {
@@ -150,8 +150,9 @@ pub struct PrefetchedData {
 }
 
 impl File {
-    /// Creates the state of a file handle, with the data prefetched by the open, if any. `losses`
-    /// is the replica set's current count of possible losses of unsynced data.
+    /// Creates the state of a file handle. `head` is the start of the file, if the open prefetched
+    /// it. `losses` counts the events so far in which the replica set may have lost unsynced data;
+    /// fsync reports only later ones.
     pub fn new(
         gfid: Gfid,
         pages: PageCacheMode,
@@ -309,7 +310,7 @@ impl Files {
 
 impl Handles {
     /// Registers an open file and returns its handle number. `size` is the file's current size,
-    /// where the EOF padding of its cached pages starts.
+    /// recorded because the kernel pads the last cached page with zeros from there.
     pub fn add_file(&self, file: File, size: u64) -> u64 {
         let handle = self.next();
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
@@ -355,8 +356,8 @@ impl Handles {
         })
     }
 
-    /// Returns the current and total number of handles that read the file `gfid` through the page
-    /// cache.
+    /// Returns how many handles of the file `gfid` can read through the page cache: those open now,
+    /// and all that were opened since the file last had no handle.
     pub fn readers(&self, gfid: Gfid) -> Readers {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let Some(inode) = files.by_object.get(&gfid) else {

@@ -72,8 +72,9 @@ pub enum InvalidateOnOpen {
 }
 
 impl Fs {
-    /// Opens a file with a single request, which revalidates it, registers the open on the primary
-    /// if it is this mount's first, applies O_TRUNC, and prefetches the content of a small file.
+    /// Opens a file with a single request to the primary. The request revalidates the file,
+    /// registers the open unless this mount already has it open, applies O_TRUNC, and prefetches
+    /// the content of a small file.
     pub fn open(&self, caller: Caller, node: NodeId, args: OpenArgs) -> FsResult<OpenOutcome> {
         let just_looked_up = self.retries.take_retry_of(caller.pid, node);
         self.open_inode(caller, node, args, just_looked_up)
@@ -162,9 +163,9 @@ impl Fs {
     /// Registers the open of `gfid` on the primary again if a session was lost during the open.
     /// `session_losses` is the number of lost sessions before the open was sent.
     ///
-    /// A new session reopens only files that are marked as registered, so it misses one whose reply
-    /// is still being processed. Call this after marking the file: later sessions then reopen it
-    /// themselves.
+    /// A new session restores only the opens that the client has marked as registered, so it misses
+    /// one whose reply is still being processed. Call this after marking the open, so that any
+    /// later session restores it.
     pub(in crate::fs) fn reopen_if_evicted(
         &self,
         caller: Caller,
@@ -183,9 +184,9 @@ impl Fs {
             .map(drop)
     }
 
-    /// Fails with ETXTBSY if the file is still executing on this mount after a short wait. Needed
-    /// for O_RDONLY with O_TRUNC, where the kernel checks this only after the reply, when the
-    /// content is already gone. For a writable open it checks beforehand.
+    /// Fails with ETXTBSY if the file is still being executed on this mount after a short wait.
+    /// Needed for O_RDONLY with O_TRUNC: the kernel makes this check only after the open reply,
+    /// when the file is already truncated.
     fn check_not_executing(&self, gfid: Gfid) -> FsResult<()> {
         let began = Instant::now();
         while self.handles.is_executed(gfid) {

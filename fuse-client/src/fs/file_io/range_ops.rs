@@ -23,8 +23,9 @@ pub fn page_bytes() -> usize {
 /// Returns how many bytes of a copy can be done server-side, or `None` if the kernel must fall back
 /// to reads and writes. `to_size` is the size of the target file.
 ///
-/// Only whole target pages are copied, or a final page that reaches EOF: the kernel drops every
-/// page that a copy touched, including concurrent changes made through a mapping.
+/// The target range must start on a page boundary and end on one or at or beyond EOF. The kernel
+/// drops every page that a copy touches, so concurrent mmap writes to the rest of a partial page
+/// would be lost.
 fn server_side_copy_len(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
     let page = page_bytes() as u64;
     let len = len.min(COPY_BYTES_MAX);
@@ -35,8 +36,8 @@ fn server_side_copy_len(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
 
 impl Fs {
     /// Allocates, punches or zeroes `range` (offset, length) of an open file, with `mode` as in
-    /// fallocate(2). For punching and zeroing, returns a guard whose pages the caller must
-    /// invalidate.
+    /// fallocate(2). For punching and zeroing, returns a guard that excludes the range from page
+    /// writeback. The caller must invalidate the range's cached pages before dropping the guard.
     pub fn fallocate(
         &self,
         caller: Caller,
@@ -102,7 +103,8 @@ impl Fs {
     }
 
     /// Copies up to 64 MiB server-side from `from` (handle, offset) to `to` (node, handle, offset).
-    /// Returns the number of bytes copied and a guard whose pages the caller must invalidate.
+    /// Returns the number of bytes copied and a guard that excludes the target range from page
+    /// writeback. The caller must invalidate the range's cached pages before dropping the guard.
     ///
     /// Refuses a copy across replica sets or of a partial target page; the kernel then falls back
     /// to reads and writes.

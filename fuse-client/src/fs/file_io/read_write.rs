@@ -149,13 +149,12 @@ impl Fs {
         })
     }
 
-    /// Invalidates the cached pages of `range`, the part of a buffered write that the bricks did
-    /// not accept.
+    /// Queues the invalidation of the cached pages of `range`, the part of a buffered write that
+    /// the bricks did not accept.
     ///
-    /// The kernel copies the bytes into the page cache before it sends the write, and some versions
-    /// keep the pages valid after an error. Reads would return those bytes, and writeback would
-    /// store them. The write holds a page lock, so it cannot wait for the invalidation. Opens and
-    /// locks do.
+    /// Some kernels keep the rejected bytes in the page cache, where reads would return them and
+    /// writeback would store them. The failed write holds a page lock and cannot wait for the
+    /// invalidation, so the next open or lock request waits instead.
     fn invalidate_failed_write(
         &self,
         caller: Caller,
@@ -174,8 +173,9 @@ impl Fs {
             });
     }
 
-    /// Writes back pages dirtied through a shared mapping. Skips zeros that are only EOF padding,
-    /// and ranges that a concurrent fallocate or copy is changing on the bricks.
+    /// Writes back pages dirtied through a shared mapping. Skips zeros that the kernel added as
+    /// padding after an earlier EOF, and ranges that a concurrent fallocate or copy is changing on
+    /// the bricks.
     fn write_back_pages(
         &self,
         caller: Caller,

@@ -124,8 +124,9 @@ impl Fs {
         )
     }
 
-    /// Runs a lock request. If it is refused, waits for in-flight RELEASE requests and retries once
-    /// if any of them released locks: close(2) returns before its locks are released.
+    /// Runs a lock request. If it is refused, waits for this mount's in-flight FUSE RELEASE
+    /// requests, and retries once if any of them released locks. This is needed because close(2)
+    /// can return before the file's locks are released.
     fn retry_after_releases<T>(
         &self,
         request: impl Fn() -> T,
@@ -287,9 +288,9 @@ impl Fs {
     /// Releases the requested lock range on the primary, unless the owner holds no locks on the
     /// file.
     ///
-    /// A whole-file unlock removes the owner's local lock records first, and restores them if the
-    /// primary does not confirm. Removing them afterwards could discard a later grant to another
-    /// thread of the same owner.
+    /// A whole-file unlock removes the client's records of the owner's locks before sending, and
+    /// restores them on failure. Removing them after the reply could erase a lock that another
+    /// thread of the owner has acquired meanwhile.
     fn unlock(&self, caller: Caller, request: &LockRequest, file: &File) -> FsResult<LockOutcome> {
         let session = self.session_of(file.gfid)?;
         let holdings = session.open_state();

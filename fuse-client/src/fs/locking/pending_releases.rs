@@ -48,8 +48,9 @@ impl fmt::Debug for PendingReleases {
 }
 
 impl PendingReleases {
-    /// Registers a received RELEASE as in flight until the returned guard is dropped. Must be
-    /// called before the thread that read the request is marked as holding no message.
+    /// Registers a received FUSE RELEASE as in flight until the returned guard is dropped. Call
+    /// this before the reader thread is marked as done with the request; otherwise a concurrent
+    /// `wait` could miss it.
     pub fn begin(self: &Arc<Self>) -> ReleaseGuard {
         let mut state = self.lock();
         state.last += 1;

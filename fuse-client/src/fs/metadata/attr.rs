@@ -78,9 +78,9 @@ impl Fs {
 
     /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL.
     ///
-    /// A change of owner always clears a file's setuid and setgid bits. Unless the kernel specifies
-    /// otherwise, so does a size change by an unprivileged user. The kernel sends an empty change
-    /// before a write only to clear privileges; for root, only the file capability is cleared.
+    /// A change of owner always clears a file's setuid and setgid bits. A size change by a non-root
+    /// user clears them by default. An empty change, which the kernel sends before a write, clears
+    /// file capabilities and, for a non-root user, setuid and setgid.
     pub fn setattr(
         &self,
         caller: Caller,

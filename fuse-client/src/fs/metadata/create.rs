@@ -174,7 +174,8 @@ impl Fs {
     }
 
     /// Creates the handle for a file that the primary has just created and opened. `session_losses`
-    /// is the number of lost sessions before that request; if it has grown, the file is reopened.
+    /// is the number of sessions that this mount had lost before the create. If another was lost
+    /// since, the open is registered on the primary again.
     fn open_created(
         &self,
         caller: Caller,
@@ -250,8 +251,8 @@ impl Fs {
         }
     }
 
-    /// Runs the creation `attempt`, and repeats it with refreshed placement data as long as the
-    /// replica set that it chose turns out to be down.
+    /// Runs `attempt`, which picks a replica set and creates an object in it. If that set is down,
+    /// discards the cached free space of the sets and retries, so that another set is picked.
     fn retry_if_set_down<T>(&self, attempt: impl Fn() -> FsResult<T>) -> FsResult<T> {
         loop {
             match attempt() {
@@ -272,9 +273,9 @@ impl Fs {
         outcome
     }
 
-    /// Returns the ID of this mount's session with the replica set that will store the new file,
-    /// under which the open is registered there. Returns 0 if that set also stores the parent
-    /// directory.
+    /// Returns the ID of this mount's session with the replica set that will store the new file.
+    /// The parent directory's set needs the ID to register the open there. Returns 0 if the file
+    /// and its parent are in the same set.
     fn remote_session_id(&self, caller: &Caller, create: &Create) -> FsResult<u64> {
         let (parent, gfid) = (
             create.parent.unwrap_or_default(),

@@ -233,8 +233,9 @@ impl Fs {
         }
     }
 
-    /// Returns whether `listing` has entries to serve. If it has no page, attaches the cached
-    /// complete listing, provided that it matches the directory version `data_counter`.
+    /// Makes sure that the cursor `listing` has entries to serve, and returns whether it does. If
+    /// no page of entries is loaded, falls back to the cached complete listing, provided that it
+    /// matches the directory version `data_counter`.
     fn ensure_entries(&self, dir: &Dir, listing: &mut DirCursor, data_counter: u64) -> bool {
         if listing.from.is_some() {
             return true;
@@ -453,9 +454,9 @@ fn stale_to_not_found(error: FsError) -> FsError {
 }
 
 impl DirVersion {
-    /// Returns whether the directory cannot have changed since it was read: no other client
-    /// existed, under 1 ms has passed, and the cached attributes `cached_attrs` show no change by this
-    /// mount.
+    /// Returns whether the directory cannot have changed since it was read. This holds if no other
+    /// client was connected then, less than 1 ms has passed (too short for a new client to change
+    /// anything), and `cached_attrs` show no change by this mount.
     fn is_current(&self, cached_attrs: Option<&Attrs>) -> bool {
         self.sole_client
             && self.sent_at.elapsed() < SOLE_CLIENT_VALIDITY

@@ -97,9 +97,9 @@ impl Fs {
         Err(FsError::NotFound)
     }
 
-    /// Looks up a directory entry and, if it is a regular file, holds it open on the primary. Used
-    /// when the kernel retries an open after ESTALE: there is no third attempt, so the file must
-    /// survive until the kernel opens it, however often another mount replaces it.
+    /// Looks up a directory entry and, if it is a regular file, briefly holds it open on the
+    /// primary. Used when the kernel retries an open after ESTALE. The kernel retries only once, so
+    /// the file must not be freed before the open, even if another mount replaces it.
     fn lookup_and_hold_open(&self, caller: Caller, lookup: Lookup) -> FsResult<(Object, Instant)> {
         let mut outcome = Err(FsError::Stale);
         for _ in 0..HOLD_ATTEMPTS_MAX {

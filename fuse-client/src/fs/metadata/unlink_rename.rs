@@ -143,9 +143,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Sends a rename. A rename across replica sets may complete after its caller is gone, so it
-    /// carries the gfid of the `target` that it expects to replace. If other clients replace the
-    /// target, retries with the new gfid a few times, and finally without the check.
+    /// Sends a rename. Across replica sets it also sends `target`, the gfid that it expects to
+    /// replace, so that a rename that completes late cannot overwrite a newer file. If other
+    /// clients keep replacing the target, retries a few times with the new gfid, and finally
+    /// without the check.
     fn send_rename(
         &self,
         caller: Caller,
@@ -186,12 +187,12 @@ impl Fs {
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
-    /// Determines the outcome of a rename across replica sets whose request was lost together with
-    /// all bricks that knew of it, and resends it if needed. Otherwise a started rename could
-    /// complete later and overwrite newer data under the target name.
+    /// Determines the outcome of a rename across replica sets that failed with EIO because its
+    /// session was lost, and resends it if it was not applied. The rename may be half done, and
+    /// could otherwise complete later and overwrite a newer target.
     ///
-    /// Any change to the source entry completes a pending rename first, so the source is renamed to
-    /// itself to force a definite outcome.
+    /// Bricks finish a pending rename before any other change to its source entry. So the source is
+    /// first renamed to itself, which forces a definite outcome.
     fn resolve_lost_rename(
         &self,
         caller: Caller,
@@ -307,9 +308,9 @@ impl Fs {
         target_object(&result)?.gfid.ok_or(FsError::Io)
     }
 
-    /// Unlinks or removes the directory entry `name`, provided that it refers to `gfid`. A recently
-    /// closed file is released in the same request, so that the primary need not keep it briefly as
-    /// an orphan.
+    /// Sends an unlink or rmdir of the entry `name`, which succeeds only if the entry refers to
+    /// `gfid`. If this mount has closed the file but not yet told the primary, the same request
+    /// reports the close, so that the file is freed at once.
     fn remove_entry(
         &self,
         caller: Caller,

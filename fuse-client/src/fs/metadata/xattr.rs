@@ -33,9 +33,9 @@ pub enum XattrReply {
 }
 
 impl Fs {
-    /// Returns the value of an extended attribute, or only its length if the buffer size is 0. Uses
-    /// the caches where possible, because `ls -l` and every first write query attributes that
-    /// usually do not exist.
+    /// Returns the value of an extended attribute, or only its length if `buffer_size` is 0.
+    /// Answers from the cache where possible, because `ls -l` and the kernel's check before a write
+    /// query xattrs that usually do not exist.
     pub fn getxattr(
         &self,
         caller: Caller,
@@ -213,7 +213,7 @@ impl Fs {
     }
 
     /// Expires an inode's cached attributes if they predate this mount's xattr change sent at
-    /// `sent_at`, so that their xattr presence bits are not stale.
+    /// `sent_at`. They record which kinds of xattr the inode has, which may no longer be true.
     fn expire_attrs_older_than(&self, node: NodeId, sent_at: std::time::Instant) {
         if self
             .inodes
@@ -225,11 +225,11 @@ impl Fs {
     }
 }
 
-/// Returns the presence bit that tells whether an inode has any xattr of the class of `name`, or an
-/// error if the name is invalid or unsupported.
+/// Returns the class of the xattr `name` (user, trusted, security, capability or ACL), or an error
+/// if the name is invalid or unsupported.
 ///
-/// Labels of the host's security modules are unsupported, as on other FUSE file systems. Where such
-/// a module is active, the kernel handles them without a request.
+/// Security module labels such as SELinux are unsupported, as on other FUSE file systems. Where
+/// such a module is active, the kernel handles them without a request.
 fn presence_of(name: &[u8]) -> FsResult<Presence> {
     if name.len() > NAME_BYTES_MAX {
         return Err(FsError::Range);
@@ -249,8 +249,9 @@ fn presence_of(name: &[u8]) -> FsResult<Presence> {
     }
 }
 
-/// Returns whether xattrs of the class `kind` are cached. ACLs and file capabilities are not: the
-/// kernel caches ACLs itself, and relies on the reply to decide whether to clear capabilities.
+/// Returns whether the client caches xattrs of the class `kind`. ACLs are not cached because the
+/// kernel caches them itself. File capabilities are not cached because the kernel needs the current
+/// value to decide whether a write must clear them.
 fn is_cacheable(kind: Presence) -> bool {
     matches!(
         kind,

@@ -59,7 +59,8 @@ impl EofZeroRanges {
         add_eof_padding(&mut self.lock().ranges, size);
     }
 
-    /// Records that `thread` appends at `offset`, bypassing the page cache.
+    /// Records that `thread` appends at `offset`, bypassing the page cache. Writeback uses this to
+    /// avoid overwriting the appended data with zeros from a cached page.
     pub fn record_append(&self, offset: u64, thread: u32) {
         let mut state = self.lock();
         state.reported_sizes.retain(|(_, of, _)| *of != thread);
@@ -132,8 +133,10 @@ impl State {
         push_bounded(&mut self.appends, burst);
     }
 
-    /// Returns the offset from which the kernel may have zeroed recently appended data in the
-    /// writeback `bytes`, which end at file offset `end`. `None` if no append can have been erased.
+    /// Returns the offset from which the trailing zeros in the writeback data `bytes` may hide a
+    /// recent append. The kernel zeroes its last page from a reported file size, and an append may
+    /// have started at that size meanwhile. `end` is the file offset at which `bytes` end. Returns
+    /// `None` if no append is affected.
     fn erased_append_offset(&mut self, end: u64, bytes: &[u8]) -> Option<u64> {
         let zeros = bytes.iter().rev().take_while(|byte| **byte == 0);
         let lost = end - zeros.count() as u64..end;
@@ -161,8 +164,9 @@ fn push_bounded<T>(recent: &mut VecDeque<T>, one: T) {
     recent.push_back(one);
 }
 
-/// Returns the runs of zeros in `bytes` (at file offset `offset`) that lie in the padding range
-/// `padding`, except short runs between nonzero bytes.
+/// Returns the file ranges within `padding` (zeros that the kernel added after EOF) where `bytes`
+/// are still zero. `bytes` start at file offset `offset`. Runs of fewer than 16 zeros between
+/// nonzero bytes count as application data and are left out.
 fn padding_zero_runs(padding: &Range<u64>, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
     let end = offset + bytes.len() as u64;
     let (from, to) = (padding.start.max(offset), padding.end.min(end));

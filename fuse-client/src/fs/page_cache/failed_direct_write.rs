@@ -49,9 +49,9 @@ impl FailedWrite {
         });
     }
 
-    /// Records a successful direct write that ends at offset `up_to`, and clears the pending
-    /// failure if the write extends past it. An extending write starts only after the kernel has
-    /// finished with the previous one.
+    /// Records a successful direct write that ends at offset `up_to`. If it ends beyond the
+    /// position of an earlier failed write, forgets that failure. The kernel serializes extending
+    /// writes, so its truncation to undo the failed one can no longer follow.
     fn record_success(&self, up_to: u64) {
         self.with(|slot| *slot = slot.filter(|failure| up_to <= failure.end));
     }
@@ -82,8 +82,9 @@ enum TruncateOrigin {
     Unknown,
 }
 
-/// Determines who issued a truncation from the system call that `/proc` shows for `thread`. An
-/// io_uring thread can issue both kinds.
+/// Determines whether an application or the kernel issued a truncation, from the system call that
+/// `/proc` shows for `thread`: ftruncate(2) or a write. Returns `Unknown` for any other call, such
+/// as io_uring, or if `/proc` is unreadable.
 fn truncate_origin(thread: u32) -> TruncateOrigin {
     let path = format!("/proc/{thread}/syscall");
     let mut call = None;
@@ -140,14 +141,14 @@ impl Fs {
         }
     }
 
-    /// Intercepts a truncation that may be the kernel's rollback of a failed direct write. Returns
-    /// `None` if the truncation should be sent. If a possible rollback finds the file already at
-    /// `size`, returns the attributes and TTL to reply with instead: sending it could race with
-    /// another size change.
+    /// Intercepts the truncation with which the kernel undoes a failed direct write, because it
+    /// could destroy data that another mount has appended. Returns `None` if the truncation is an
+    /// application's and should be sent. If its origin is unclear and the file already has `size`,
+    /// returns the attributes and TTL to reply with, without truncating.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] if the truncation is the kernel's, or may be and would change the
-    /// size.
+    /// [`FsError::Interrupted`] if the truncation is the kernel's, or if its origin is unclear and
+    /// it would change the size.
     pub(in crate::fs) fn intercept_rollback_truncate(
         &self,
         caller: Caller,

@@ -122,8 +122,8 @@ impl Item {
     }
 }
 
-/// Returns the READDIR cookie for an entry with the name hash `hash` that follows the entry with
-/// the cookie `last`.
+/// Returns the READDIR cookie for an entry with the name hash `hash`. `last` is the previous
+/// entry's cookie; entries whose hashes share the top 59 bits get consecutive cookies.
 fn cookie_after(last: u64, hash: u64) -> u64 {
     let first = (hash >> HASH_BITS_OMITTED << NUMBER_BITS).max(DOT_DOT + 1);
     if last > DOT_DOT && last >> NUMBER_BITS == first >> NUMBER_BITS {

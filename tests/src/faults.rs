@@ -5,7 +5,8 @@
 //! - [`history`] records the operations. [`check`] verifies them; it is pure, and is itself tested
 //!   with invalid histories.
 //! - [`plan`] derives the fault schedule from the seed.
-//! - `nemesis` injects the faults, `work` runs the workloads, and [`Rig::round`] drives one round.
+//! - `nemesis` injects the faults, `workload` runs the workloads, and [`Rig::round`] drives one
+//!   round.
 //! - [`split_brain`] covers two hosts without a witness, where each may continue standalone.
 //! - [`sets`] covers faults between replica sets, and disasters that hit a whole set.
 

@@ -2,10 +2,10 @@
 //!
 //! Each replica runs the product's own replication core ([`brickd::replica::core::Core`]), conflict
 //! queue ([`brickd::replica::keys::KeyQueue`]), heal log with its journals
-//! ([`brickd::replica::absent::Absent`]), sessions, reply cache and locks
-//! ([`brickd::replica::clients::memory::Memory`]), and timestamp source
-//! ([`brickd::replica::primary::times::SetTime`]). The registry, network, disks, healer, clients
-//! and faults are simulated.
+//! ([`brickd::replica::heal_tracker::HealTracker`]), sessions, reply cache and locks
+//! ([`brickd::replica::clients::session_state::SessionTable`]), and timestamp source
+//! ([`brickd::replica::primary::times::ChangeClock`]). The registry, network, disks, healer,
+//! clients and faults are simulated.
 //!
 //! - Checked at each step: an acknowledged change is on every in-sync replica; only one incarnation
 //!   of one replica replies in an epoch; no read is served in a superseded epoch; no change has an

@@ -310,7 +310,7 @@ fn unsupported_glusterfs_command_suggests_an_alternative() {
         ("volume top v open", "no command 'volume top': 'mortar top"),
         (
             "--mode=script vol quota v enable",
-            "file systems limits a volume",
+            "limited only by the size of its bricks' file systems",
         ),
         (
             "--timeout 5 volume statedump v",

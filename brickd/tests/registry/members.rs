@@ -338,13 +338,14 @@ async fn a_message_of_another_pool_is_refused() {
         ..RaftMessage::default()
     };
     let status = client.vote(message.clone()).await.unwrap_err();
-    assert_eq!(status.message(), "this peer is in no pool");
+    assert_eq!(status.message(), "Raft message rejected: the receiving peer is in no pool");
     host.registry
         .propose(create("v01", &[host.id()]))
         .await
         .unwrap();
     let status = client.append(message.clone()).await.unwrap_err();
-    assert_eq!(status.message(), "this peer is in another pool");
+    assert_eq!(status.message(), "Raft message rejected: the receiving peer is in another pool, or was separated from the \
+         sender by a registry recovery");
     let pool = host.registry.view().pool;
     let status = client
         .vote(RaftMessage { pool, ..message })
@@ -352,7 +353,8 @@ async fn a_message_of_another_pool_is_refused() {
         .unwrap_err();
     assert_eq!(
         status.message(),
-        "this peer is in another pool",
+        "Raft message rejected: the receiving peer is in another pool, or was separated from the \
+         sender by a registry recovery",
         "same pool, different generation"
     );
     host.kill().await;
@@ -569,7 +571,7 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     let probe = || hosts[0].registry.invite(ALIAS, stranger.port());
     let error = probe().await.unwrap_err().to_string();
     assert!(
-        error.contains("a name of the peer 127.0.0.1, which still responds at 127.0.0.1"),
+        error.contains("a registered name of the peer 127.0.0.1, which still responds at 127.0.0.1"),
         "{error}"
     );
     assert_eq!(hosts[0].registry.barrier().await.unwrap(), before.1);
@@ -585,7 +587,7 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     })
     .await;
     assert!(
-        error.contains("that peer may still be alive: probe 127.0.0.1"),
+        error.contains("the old peer may still be alive. If it has lost its data directory, probe 127.0.0.1"),
         "{error}"
     );
     assert_eq!(stranger.id(), before.0, "the other host's id is unchanged");

@@ -44,7 +44,7 @@ const ALLOWED: [AllowedLogLine<'static>; 5] = [
         why: "logged by a client that was evicted while holding locks",
     },
     AllowedLogLine {
-        text: "a modification was in flight when this client timed out and was evicted",
+        text: "a modification was in flight when the session was lost",
         why: "the application gets EIO, which the checker verifies",
     },
     AllowedLogLine {

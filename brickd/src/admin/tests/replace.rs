@@ -106,7 +106,7 @@ async fn invalid_replacement_is_rejected_and_changes_nothing() {
 
     pool.set_in_sync("v", &[0]);
     let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
-    assert!(why.contains("it is the only in-sync replica"), "{why}");
+    assert!(why.contains("no in-sync replica would remain"), "{why}");
     pool.admin.stop_volume("v").await.unwrap();
     let why = replace_error(&pool, "gfs02:/b", "gfs02:/c").await;
     assert_eq!(why, "Volume v is not in the started state");
@@ -141,7 +141,7 @@ async fn reset_requires_a_stopped_brick_and_the_same_directory() {
     assert_eq!(new.status(), BrickStatus::BrickUp);
     let only = reset("gfs01:/b", ResetBrickStart, "", false);
     let why = pool.admin.reset_brick(only).await.unwrap_err().0;
-    assert!(why.contains("only in-sync replica"), "{why}");
+    assert!(why.contains("no in-sync replica would remain"), "{why}");
     assert_eq!(pool.volume("v").bricks[0].status(), BrickStatus::BrickUp);
 }
 

@@ -21,7 +21,7 @@ async fn stale_status_is_corrected_or_flagged() {
     assert_eq!(evicted.role(), CopyRole::CopyOut);
     assert_eq!(
         evicted.detail,
-        "not in sync; the brick has been evicted but has not noticed yet"
+        "not in sync; the brick has been evicted from its replica set but has not noticed yet"
     );
     assert_eq!(
         (in_sync.role(), in_sync.detail.as_str()),

@@ -495,11 +495,11 @@ fn heal_info_describes_the_dirty_records() {
     };
     assert_eq!(
         why(file),
-        "100 bytes in 2 ranges and its attributes changed while gfs02:/brick was offline"
+        "100 bytes in 2 ranges and its attributes must be healed on gfs02:/brick"
     );
     assert_eq!(
         why(dir),
-        "1 name in the directory and its attributes changed while gfs02:/brick was offline"
+        "1 name in the directory and its attributes must be healed on gfs02:/brick"
     );
     assert_eq!((info.total, info.bytes_pending, info.healing), (3, 100, 0));
 }

@@ -180,7 +180,7 @@ fn create_rejects_invalid_volumes() {
     assert_rejected(
         &mut view,
         &create(nowhere),
-        "the layout names a replica set",
+        "the volume's layout assigns hash slots to a replica set",
     );
     let mut gap = volume("v03", 20);
     gap.layout[0].last -= 1;
@@ -276,7 +276,8 @@ fn an_epoch_change_is_a_compare_and_set() {
     assert_rejected(
         &mut view,
         &change_to((1, 100), epoch(2, 201, &[11]), vec![]),
-        "is 2 (00000000000000c8), not 1 (0000000000000064): another change came first",
+        "is at epoch 2 (00000000000000c8), not the expected 1 (0000000000000064); another change \
+         came first",
     );
     // A retry succeeds and changes nothing, even after a later epoch change.
     assert_applied(&mut view, &second);
@@ -303,24 +304,24 @@ fn an_invalid_epoch_is_rejected() {
     assert_rejected(
         &mut view,
         &change_to((5, 100), epoch(5, 101, &[10]), vec![]),
-        "higher number",
+        "must have a number above 5",
     );
     assert_rejected(
         &mut view,
         &change_to((5, 100), epoch(6, 0, &[10]), vec![]),
-        "and an id",
+        "and a non-zero id",
     );
     assert_rejected(
         &mut view,
         &change_to((5, 100), epoch(6, 1, &[77]), vec![]),
-        "is not part of set 0",
+        "is not part of replica set 0",
     );
     let mut nobody = epoch(6, 1, &[10]);
     nobody.primary = 11;
     assert_rejected(
         &mut view,
         &change_to((5, 100), nobody, vec![]),
-        "including its primary",
+        "lacks its primary",
     );
 }
 

@@ -171,7 +171,7 @@ fn primary_with_hung_disk_hands_over() {
     let (_, next, _) = proposal(&commands).expect("a handover is proposed");
     assert_eq!((members(&next), next.primary), (vec![2], 2));
     assert!(commands.contains(&Command::Abandon(vec![number])));
-    let why = "disk stalled: a change has not completed for 20 s".to_owned();
+    let why = "disk stalled: applying a change to this brick has taken at least 20 s".to_owned();
     assert_eq!(a.core.role(), &Role::Stopped(why));
 }
 

@@ -27,15 +27,15 @@ const DISK_FAILURE_LOGS: [AllowedLogLine<'static>; 5] = [
         why: "its disk failed",
     },
     AllowedLogLine {
-        text: "replica is fenced and does not serve clients",
+        text: "replica does not serve clients",
         why: "its disk failed",
     },
     AllowedLogLine {
-        text: "cannot persist the sync progress of the other replicas",
+        text: "cannot store the change numbers up to which the other replicas have synced",
         why: "its disk failed",
     },
     AllowedLogLine {
-        text: "cannot sync the brick at shutdown",
+        text: "shutdown: cannot flush the brick's file system to disk",
         why: "its disk failed",
     },
 ];
@@ -145,11 +145,11 @@ fn read_errors_evict_the_replica_and_the_other_one_serves() {
             &DISK_FAILURE_LOGS[..],
             &[
                 AllowedLogLine {
-                    text: "cannot read from the brick",
+                    text: "brick I/O failed while serving a request",
                     why: "the test injects read errors",
                 },
                 AllowedLogLine {
-                    text: "unreadable blocks were repaired",
+                    text: "unreadable blocks of a file were repaired",
                     why: "the first errors are treated as bad blocks",
                 },
             ],
@@ -195,11 +195,11 @@ fn write_errors_evict_the_replica_until_its_disk_is_replaced() {
             &DISK_FAILURE_LOGS[..],
             &[
                 AllowedLogLine {
-                    text: "cannot apply an ordered change to the brick",
+                    text: "cannot apply a replicated change to the local brick",
                     why: "the disk failed",
                 },
                 AllowedLogLine {
-                    text: "cannot read from the brick",
+                    text: "brick I/O failed while serving a request",
                     why: "ext4 also fails reads after a write error",
                 },
                 AllowedLogLine {

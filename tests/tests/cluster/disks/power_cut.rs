@@ -276,7 +276,7 @@ impl Pool {
         let logs: String = logs
             .map(|log| std::fs::read_to_string(log).unwrap())
             .collect();
-        assert!(logs.contains("comparing the objects in dirty time spans"));
+        assert!(logs.contains("comparing recently modified objects with the target replica"));
         assert!(!logs.contains("comparing everything"));
     }
 

@@ -20,7 +20,7 @@ const MISMATCH: AllowedLogLine<'static> = AllowedLogLine {
     why: "a bit was flipped",
 };
 
-const REPAIRED: &str = "corrupt data on one replica was repaired";
+const REPAIRED: &str = "corrupt data in a file was repaired";
 
 fn brick(host: &Host) -> PathBuf {
     host.brick("disk/brick")

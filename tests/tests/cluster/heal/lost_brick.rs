@@ -54,7 +54,7 @@ fn brick_moved_away_under_brickd_is_evicted() {
             why: "the brick directory was moved away",
         },
         AllowedLogLine {
-            text: "replica is fenced and does not serve clients",
+            text: "replica does not serve clients",
             why: "the brick directory was moved away",
         },
     ]);
@@ -120,15 +120,15 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
             why: "the brick was emptied",
         },
         AllowedLogLine {
-            text: "replica is fenced and does not serve clients",
+            text: "replica does not serve clients",
             why: "the brick was emptied",
         },
         AllowedLogLine {
-            text: "cannot apply an ordered change",
+            text: "cannot apply a replicated change",
             why: "the change's directory was removed from the brick",
         },
         AllowedLogLine {
-            text: "a replica failed to apply a change",
+            text: "another replica failed to apply a replicated change",
             why: "the change's directory was removed from the brick",
         },
         AllowedLogLine {

@@ -112,7 +112,7 @@ fn peers_and_clients_of_0_1_0_are_accepted_and_non_members_are_not() {
         for _ in 0..3 {
             let reply = handshake(host, &from(role, non_member, primary));
             assert_eq!(
-                reply.refusal, "the connecting peer is not a member of this pool",
+                reply.refusal, "the connecting peer is not in this host's list of pool members",
                 "{role:?}"
             );
         }
@@ -122,7 +122,7 @@ fn peers_and_clients_of_0_1_0_are_accepted_and_non_members_are_not() {
         assert!(
             reply
                 .refusal
-                .ends_with("does not belong to the connecting peer"),
+                .ends_with("is not registered as a brick of the connecting peer"),
             "{reply:?}"
         );
     }

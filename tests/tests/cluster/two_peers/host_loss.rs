@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const SIDES: [&str; 2] = ["gfs01", "gfs02"];
 
 const FENCED_LOG: AllowedLogLine<'static> = AllowedLogLine {
-    text: "replica is fenced and does not serve clients",
+    text: "replica does not serve clients",
     why: "split-brain: one replica is fenced until it is merged",
 };
 const SUPERSEDED_LOG: AllowedLogLine<'static> = AllowedLogLine {

@@ -14,7 +14,7 @@ const STANDALONE_TIMEOUT: Duration = Duration::from_secs(60);
 const MERGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The log line that is expected after a split-brain.
 const FENCED_LOG: AllowedLogLine<'static> = AllowedLogLine {
-    text: "replica is fenced and does not serve clients",
+    text: "replica does not serve clients",
     why: "split-brain: one replica is fenced until it is merged",
 };
 

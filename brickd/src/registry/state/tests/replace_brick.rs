@@ -65,7 +65,7 @@ fn an_evicted_brick_is_replaced_in_place() {
     assert_rejected(
         &mut view,
         &command(What::ChangeEpoch(back)),
-        "not part of set 0",
+        "not part of replica set 0",
     );
 }
 
@@ -85,7 +85,7 @@ fn replace_brick_rejects_data_loss_and_invalid_bricks() {
     assert_rejected(
         &mut view,
         &replace(11, spare()),
-        "it holds the only up-to-date copy",
+        "it is the only in-sync replica",
     );
     assert_rejected(&mut view, &replace(9, spare()), "is not part of volume v01");
     assert_rejected(
@@ -102,7 +102,7 @@ fn replace_brick_rejects_data_loss_and_invalid_bricks() {
         assert_rejected(
             &mut view,
             &replace(10, new_brick(id, 3, "/b")),
-            "has no unique id",
+            "is zero or a duplicate",
         );
     }
     assert_rejected(
@@ -120,6 +120,6 @@ fn replace_brick_rejects_data_loss_and_invalid_bricks() {
     assert_rejected(
         &mut never_served,
         &replace(10, new_brick(77, 2, "/b")),
-        "only up-to-date copy",
+        "only in-sync replica",
     );
 }

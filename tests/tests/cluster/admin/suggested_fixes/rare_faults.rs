@@ -129,7 +129,7 @@ fn volume_stopped_in_the_recovered_pool_is_restarted_after_a_probe() {
         refused = first
             .mortar("volume set v01 network.ping-timeout 6")
             .refused();
-        refused.contains("continues without them")
+        refused.contains("to continue without them")
     });
     run_suggested_command(first, &refused);
     first.mortar("volume stop v01").ok();
@@ -191,7 +191,7 @@ fn a_brick_starts_when_its_unreadable_definition_is_removed() {
     host.mortar(&format!("registry restore {}", backup.display()))
         .ok();
 
-    let output = wait_for_status_line(host, "cannot read the brick's .mortar/definition.json");
+    let output = wait_for_status_line(host, "the brick's .mortar/definition.json cannot be read");
     run_suggested_command(host, &output);
     fs::remove_file(definition).unwrap();
     quoted_commands(&output)[1..]
@@ -224,7 +224,7 @@ fn two_recovered_pools_that_have_both_grown_are_joined() {
     let mut refused = String::new();
     wait_until(WITHIN, "peer probe suggests a fix", || {
         refused = first.mortar("peer probe gfs02").refused();
-        refused.contains("was also recovered")
+        refused.contains("was recovered separately on")
     });
     run_suggested_command(second, &refused.replace("HOST", "gfs04"));
     probe(first, "gfs02");

@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Log lines that are expected if one replica is evicted while the other keeps serving.
 const EVICTION_LOGS: [AllowedLogLine<'static>; 3] = [
     AllowedLogLine {
-        text: "a replica failed to apply a change",
+        text: "another replica failed to apply a replicated change",
         why: "its disk was full",
     },
     AllowedLogLine {
@@ -32,7 +32,7 @@ const EVICTION_LOGS: [AllowedLogLine<'static>; 3] = [
         why: "its disk was full, and another replica had the change",
     },
     AllowedLogLine {
-        text: "replica is fenced and does not serve clients",
+        text: "replica does not serve clients",
         why: "its disk was full, and another replica had the change",
     },
 ];
@@ -262,7 +262,7 @@ fn change_that_fits_on_no_disk_blocks_on_the_last_replica() {
         wait_for_note(
             cluster,
             primary,
-            "changes are blocked until the disk has free space",
+            "writes are blocked until this brick's disk has free space",
         );
         let other = cluster.mount("client", "gfs01,gfs02:/v01", "");
         let read = fs::read_to_string(other.join("small")).unwrap();

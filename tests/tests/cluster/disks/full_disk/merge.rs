@@ -18,7 +18,7 @@ const REMOVED: usize = 130;
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 const FENCED_LOG: AllowedLogLine<'static> = AllowedLogLine {
-    text: "replica is fenced and does not serve clients",
+    text: "replica does not serve clients",
     why: "split-brain: one replica is fenced until it is merged",
 };
 
@@ -49,7 +49,8 @@ fn merge_reports_lack_of_space_and_resumes_automatically() {
             let status = cluster
                 .mortar("gfs01", &format!("volume status {VOLUME}"))
                 .ok();
-            status.contains("the volume has too little free space to merge")
+            status.contains("the volume is out of free space or quota, so this replica's split-brain changes \
+                 cannot be merged")
         },
     );
     // Choosing a side now would discard the files that are not merged yet.

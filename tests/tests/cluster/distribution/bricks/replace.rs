@@ -321,7 +321,7 @@ fn reset_brick_rebuilds_a_brick_and_unsafe_commands_are_rejected() {
     assert_reset_succeeds(&cluster, &format!("{reset} start"), "start");
     refused(
         &format!("{replace} {kept} {spare} commit force"),
-        "it is the only in-sync replica",
+        "no in-sync replica would remain",
     );
     assert!(
         !brick_dir(&spare).exists(),

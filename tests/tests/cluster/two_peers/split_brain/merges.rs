@@ -16,7 +16,7 @@ use super::{
 /// The log line that may appear when the surviving replica is killed, because the merge applies its
 /// changes through a client session.
 const MERGE_CLIENT_EVICTED_LOG: AllowedLogLine<'static> = AllowedLogLine {
-    text: "a modification was in flight when this client timed out and was evicted",
+    text: "a modification was in flight when the session was lost",
     why: "the merge is a client of the surviving replica, which was killed; the merge restarts",
 };
 

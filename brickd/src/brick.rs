@@ -121,7 +121,10 @@ impl Brick {
     /// if there are none.
     pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
         newest_gfid::clock_us(path).map_err(|error| {
-            BrickError::NotThisBrick(format!("cannot read the gfid handles (.mortar/handle) of brick {}: {error}", path.display()))
+            BrickError::NotThisBrick(format!(
+                "cannot read the gfid handles (.mortar/handle) of brick {}: {error}",
+                path.display()
+            ))
         })
     }
 
@@ -239,7 +242,9 @@ impl Brick {
             .name(name.to_owned())
             .spawn(move || body(&inner))
             .map_err(|error| {
-                BrickError::NotThisBrick(format!("cannot start a background thread of the brick: {error}"))
+                BrickError::NotThisBrick(format!(
+                    "cannot start a background thread of the brick: {error}"
+                ))
             })?;
         self.threads.push(thread);
         Ok(())
@@ -468,8 +473,8 @@ impl Store for Brick {
         self.inner.check_writable()
     }
 
-    fn check_external_deletion(&self, look: DeletionCheck) -> Result<(), BrickError> {
-        self.inner.check_external_deletion(look)
+    fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
+        self.inner.check_external_deletion(mode)
     }
 
     fn stored_state(&self) -> StoredState {

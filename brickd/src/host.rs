@@ -209,7 +209,9 @@ impl BrickHost {
             .cloned()
             .ok_or_else(|| format!("brick {brick} is not running on this host"))?;
         if replica.setting().volume.0 != hello.volume[..] {
-            return Err(format!("brick {brick} does not belong to the requested volume"));
+            return Err(format!(
+                "brick {brick} does not belong to the requested volume"
+            ));
         }
         Ok(replica)
     }

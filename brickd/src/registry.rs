@@ -500,7 +500,9 @@ impl Inner {
             .await
             .is_err()
         {
-            tracing::info!("registry shutdown: the task that closes the database panicked or was cancelled");
+            tracing::info!(
+                "registry shutdown: the task that closes the database panicked or was cancelled"
+            );
         }
     }
 }

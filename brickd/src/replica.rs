@@ -423,7 +423,7 @@ impl Replica {
         );
         // The first failure determines whether the brick restarts automatically.
         if !matches!(self.role().0, Role::Stopped(_)) {
-            self.space.closes(failure);
+            self.space.record_fence_reason(failure);
         }
         self.event(|core, now| core.disk_failed(reason, now));
         // Send a goodbye so that the partners need not wait for the heartbeat timeout.

@@ -11,7 +11,10 @@ pub fn disable_modules_if_static() {
     if is_static() {
         // SAFETY: both arguments are NUL-terminated strings, and glibc copies what it keeps.
         let status = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
-        debug_assert_eq!(status, 0, "glibc rejected the host name sources 'files dns', which are built in since glibc 2.34");
+        debug_assert_eq!(
+            status, 0,
+            "glibc rejected the host name sources 'files dns', which are built in since glibc 2.34"
+        );
     }
 }
 

@@ -186,7 +186,7 @@ impl Fs {
             statfs_cache: metadata::statfs::StatfsCache::default(),
             root_fallback: root_names,
         });
-        let (weak, closes) = (Arc::downgrade(&fs), fs.pending_releases.clone());
+        let (weak, releases) = (Arc::downgrade(&fs), fs.pending_releases.clone());
         let started = fs.router.on_each_session(move |session| {
             let of_locks = weak.clone();
             session.set_lost_locks_callback(move |files| {
@@ -196,11 +196,13 @@ impl Fs {
                     fs.invalidate_after_lock_loss(files);
                 }
             });
-            let closes = closes.clone();
-            session.spawn_callback_channel(callbacks::MountCallbacks::new(closes, weak.clone()))?;
+            let releases = releases.clone();
+            session
+                .spawn_callback_channel(callbacks::MountCallbacks::new(releases, weak.clone()))?;
             file_io::deferred_release::spawn_release_thread(&weak, session)
         });
-        started.map_err(|error| format!("cannot start a background thread of the mount: {error}"))?;
+        started
+            .map_err(|error| format!("cannot start a background thread of the mount: {error}"))?;
         Ok(fs)
     }
 
@@ -374,8 +376,8 @@ impl Fs {
 
     /// Sends one read-only operation. Returns its result, the reply payload and the send time.
     fn read_op(&self, caller: Caller, op: op::Op) -> FsResult<(OpResult, Bytes, Instant)> {
-        let ask = || self.send_ops(caller, vec![op], &[], Idempotency::Read);
-        let mut reply = self.retries.while_blocked(caller.pid, ask)?;
+        let send = || self.send_ops(caller, vec![op], &[], Idempotency::Read);
+        let mut reply = self.retries.while_blocked(caller.pid, send)?;
         Ok((reply.take(0)?, reply.payload, reply.sent_at))
     }
 

@@ -36,8 +36,8 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
         };
         if reply.end {
             print_progress("");
-            let conflicts = conflicts(&name, session).await?;
-            return report(&name, &with_conflicts(&name, reply, conflicts));
+            let conflicts = fetch_heal_info(&name, session).await?;
+            return report(&name, &with_heal_findings(&name, reply, conflicts));
         }
         print_progress(&progress(&reply, used, began.elapsed()));
     }
@@ -45,7 +45,7 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
 
 /// Fetches `heal info` for each brick of volume `name`, to find damaged and split-brain files.
 /// Comparing replicas can miss them, because all replicas of such a file can be identical.
-async fn conflicts(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, Failure> {
+async fn fetch_heal_info(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, Failure> {
     let request = VolumeHealRequest {
         volume: name.to_owned(),
         action: HealAction::HealInfo.into(),
@@ -57,7 +57,7 @@ async fn conflicts(name: &str, session: &Session<'_>) -> Result<Vec<BrickHeal>, 
 
 /// Adds a finding to the check's `reply` for each file that `heals` lists as damaged or in
 /// split-brain, and updates the total.
-fn with_conflicts(
+fn with_heal_findings(
     name: &str,
     mut reply: VolumeCheckReply,
     heals: Vec<BrickHeal>,
@@ -279,10 +279,10 @@ mod tests {
             split_brain: 1,
             ..BrickHeal::default()
         };
-        let reply = with_conflicts("v", VolumeCheckReply::default(), vec![heal.clone(), heal]);
+        let reply = with_heal_findings("v", VolumeCheckReply::default(), vec![heal.clone(), heal]);
         assert_eq!((reply.total, reply.findings.len()), (1, 1));
         assert!(text("v", &reply).contains("/a - in conflict since a split-brain"));
-        let none = with_conflicts("v", VolumeCheckReply::default(), Vec::new());
+        let none = with_heal_findings("v", VolumeCheckReply::default(), Vec::new());
         assert_eq!(none.total, 0);
     }
 }

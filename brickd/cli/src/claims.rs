@@ -109,8 +109,11 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
                 return Ok(status);
             }
             ServiceExit::LockLost(why) => {
-                print_status(&format!("{}: the command was stopped: {why}; it is restarted when the lock is \
-                     reacquired", lock.name));
+                print_status(&format!(
+                    "{}: the command was stopped: {why}; it is restarted when the lock is \
+                     reacquired",
+                    lock.name
+                ));
                 renewer.release().await;
             }
         }

@@ -110,7 +110,8 @@ impl<'a> Session<'a> {
                 tonic::Code::Unavailable => self.unreachable("the connection was lost"),
                 tonic::Code::Unimplemented => Failure(
                     "brickd does not support this command: it runs a different Mortar version \
-                     than this CLI".to_owned(),
+                     than this CLI"
+                        .to_owned(),
                 ),
                 tonic::Code::PermissionDenied => Failure(status.message().to_owned()),
                 _ => Failure(format!("brickd failed: {}", status.message())),

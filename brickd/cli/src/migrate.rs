@@ -129,7 +129,10 @@ fn mark_destination(source: &Source, to: &Path) -> Result<(), Failure> {
     let (path, file_system) = (source.path.as_os_str().as_bytes(), source.file_system());
     if fs::read_dir(to).map_err(wrong)?.next().is_some() {
         let refusal = match (read(SOURCE_PATH_XATTR)?, read(SOURCE_FS_XATTR)?) {
-            (None, _) => Some("is not empty, and its files would be deleted: specify an empty directory".to_owned()),
+            (None, _) => Some(
+                "is not empty, and its files would be deleted: specify an empty directory"
+                    .to_owned(),
+            ),
             (Some(other), _) if other != path => Some(format!(
                 "is a copy of {}, which is a different source: specify an empty directory",
                 String::from_utf8_lossy(&other)

@@ -100,7 +100,8 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
     let view: View = serde_json::from_slice(&text).map_err(|_| {
         failed(
             "not a valid backup: the file cannot be parsed as registry JSON ('mortar registry \
-             backup' writes no file like this)".to_owned(),
+             backup' writes no file like this)"
+                .to_owned(),
         )
     })?;
     if view.pool == 0 || view.peers.is_empty() {

@@ -94,7 +94,7 @@ impl AdminService {
             ..VolumeCheckReply::default()
         };
         let layout = volume.layout().map_err(Refusal::new)?;
-        let mut between = CrossSetCheck::new(self, name, &layout);
+        let mut cross_set = CrossSetCheck::new(self, name, &layout);
         for set in &volume.sets {
             let mut sides = Vec::new();
             for brick in &set.bricks {
@@ -119,14 +119,14 @@ impl AdminService {
             check.run(all_in_sync).await?;
             let sides = check.scans;
             if let Some(side) = sides.iter().find(|side| side.is_primary) {
-                between.add(side);
+                cross_set.add(side);
             }
             report
                 .bricks
                 .extend(sides.into_iter().map(|side| side.counted));
         }
-        if between.sets() == volume.sets.len() {
-            between.run(&mut report).await?;
+        if cross_set.sets() == volume.sets.len() {
+            cross_set.run(&mut report).await?;
         }
         Ok(report)
     }
@@ -232,17 +232,17 @@ struct Check<'a> {
 
 impl Check<'_> {
     async fn run(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
-        let suspects = self.walk().await?;
+        let suspects = self.scan_replicas().await?;
         self.recheck(suspects).await?;
         for side in 0..self.scans.len() {
-            self.count_links(side).await?;
+            self.check_link_counts(side).await?;
         }
         self.check_leftovers(all_in_sync).await
     }
 
     /// Scans all objects on all bricks of the replica set and compares the replicas. Returns the
     /// gfids of the objects that appear inconsistent.
-    async fn walk(&mut self) -> Result<BTreeSet<Gfid>, Refusal> {
+    async fn scan_replicas(&mut self) -> Result<BTreeSet<Gfid>, Refusal> {
         let mut merge = PageMerger::new(self.scans.len(), self.order);
         let mut cursors: Vec<Option<CheckCursor>> = vec![None; self.scans.len()];
         let mut suspects = BTreeSet::new();
@@ -363,7 +363,7 @@ impl Check<'_> {
 
     /// Reports the objects on one brick whose link count differs from their number of directory
     /// entries. `side` is the brick's index in `self.scans`.
-    async fn count_links(&mut self, side: usize) -> Result<(), Refusal> {
+    async fn check_link_counts(&mut self, side: usize) -> Result<(), Refusal> {
         let Some(mut counted) = self.scans[side].links.suspects() else {
             return Ok(());
         };

@@ -60,7 +60,7 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
     let is_unserved = |brick: &&mut BrickState| ids.contains(&brick.id);
     let waits = |brick: &&mut BrickState| {
         brick.role() == CopyRole::CopyWaiting
-            && !is_left_behind(brick)
+            && !is_excluded_by_recovery(brick)
             && reason_of(brick) != CopyReason::ReasonUnknownBrick
     };
     let split = bricks.iter_mut().filter(is_unserved);
@@ -85,7 +85,9 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
                  with this host's data"
             ),
         };
-        brick.detail += &format!(". If the brick or peer that this brick is waiting for is permanently lost, {advice}");
+        brick.detail += &format!(
+            ". If the brick or peer that this brick is waiting for is permanently lost, {advice}"
+        );
         if was_never_in_sync(volume, brick.id) {
             brick.detail += ". Warning: this brick was never fully healed, so forcing it would lose the \
                  files that were not yet copied to it";
@@ -121,7 +123,7 @@ fn source_brick_advice(volume: &str, host: &str, path: &str) -> String {
 /// Returns whether the brick is kept from starting because `registry recover` re-formed the pool
 /// without its host. Such a brick reports the waiting role but is not running (its incarnation is
 /// 0).
-pub(super) fn is_left_behind(brick: &BrickState) -> bool {
+pub(super) fn is_excluded_by_recovery(brick: &BrickState) -> bool {
     brick.role() == CopyRole::CopyWaiting && brick.incarnation == 0
 }
 
@@ -201,8 +203,10 @@ impl AdminService {
                 set_display_name(set, volume)
             )));
         }
-        let left_behind = states.get(&brick).filter(|state| is_left_behind(state));
-        if let Some(state) = left_behind {
+        let excluded = states
+            .get(&brick)
+            .filter(|state| is_excluded_by_recovery(state));
+        if let Some(state) = excluded {
             return Err(Refusal(state.detail.clone()));
         }
         let not_running = || {

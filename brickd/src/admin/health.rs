@@ -35,7 +35,9 @@ pub fn peer_problem(peer: &PeerState) -> Option<String> {
     let host = peer.peer.as_ref().map_or("?", |peer| peer.host.as_str());
     match (peer.connected, peer.overloaded) {
         (false, _) => Some(format!("{host} does not respond")),
-        (true, true) => Some(format!("{host} has refused connections in the last minute because it reached a resource limit")),
+        (true, true) => Some(format!(
+            "{host} has refused connections in the last minute because it reached a resource limit"
+        )),
         (true, false) => None,
     }
 }

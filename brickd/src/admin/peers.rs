@@ -71,8 +71,11 @@ impl AdminService {
         );
         Ok(match hosts.is_empty() {
             true => "any host that can reach the port may administer the pool".to_owned(),
-            false => "apart from the pool's peers and any hosts you listed, other hosts can no longer \
-                 administer the pool over the network".to_owned(),
+            false => {
+                "apart from the pool's peers and any hosts you listed, other hosts can no longer \
+                 administer the pool over the network"
+                    .to_owned()
+            }
         })
     }
 

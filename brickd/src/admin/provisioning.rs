@@ -133,8 +133,12 @@ impl AdminService {
 }
 
 pub(super) fn volume_id_of(volume: &Volume) -> Result<VolumeId, Refusal> {
-    VolumeId::from_slice(&volume.id)
-        .ok_or_else(|| Refusal(format!("the registry record of volume {} has no valid volume id", volume.name)))
+    VolumeId::from_slice(&volume.id).ok_or_else(|| {
+        Refusal(format!(
+            "the registry record of volume {} has no valid volume id",
+            volume.name
+        ))
+    })
 }
 
 /// A batch of bricks of one volume that are being provisioned or released.

@@ -149,7 +149,8 @@ fn build_brick_state(
                 state.set_role(CopyRole::CopyOut);
                 state.detail =
                     "not in sync; the brick has been evicted from its replica set but has not \
-                     noticed yet".to_owned();
+                     noticed yet"
+                        .to_owned();
             }
             if stopped && !state.online && state.detail.is_empty() {
                 state.detail = stopped_detail;

@@ -18,7 +18,7 @@ use mortar_proto::registry::{
 };
 
 use super::bricks::{self, BrickSpec};
-use super::force_start::is_left_behind;
+use super::force_start::is_excluded_by_recovery;
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::state_reason::reason_of;
 use super::{AdminService, Refusal, START_WAIT_MAX, access_summary};
@@ -345,7 +345,7 @@ impl AdminService {
             of_state.is_some_and(|it| it.status() == BrickStatus::BrickUp)
         };
         let fails = |state: &BrickState| {
-            let is_down = state.role() == CopyRole::CopyDown || is_left_behind(state);
+            let is_down = state.role() == CopyRole::CopyDown || is_excluded_by_recovery(state);
             !state.online && is_down && !state.detail.is_empty() && is_wanted(state)
         };
         let states = self.volume_status(name).await.bricks;

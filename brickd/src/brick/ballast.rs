@@ -85,7 +85,9 @@ impl Ballast {
         let mut state = lock(&self.0);
         let released = (0..files).any(|number| release_file(private, number));
         if released && *state == State::Complete {
-            tracing::info!("the brick's disk or quota is full: releasing emergency space from .mortar/spare");
+            tracing::info!(
+                "the brick's disk or quota is full: releasing emergency space from .mortar/spare"
+            );
             *state = State::Incomplete;
         }
         released

@@ -83,9 +83,9 @@ impl Inner {
         match lost {
             Ok(true) => {}
             Err(error) if is_disk_failure(error) => {
-                return Err(
-                    self.error(error, || "checking for files deleted directly from the brick directory".to_owned())
-                );
+                return Err(self.error(error, || {
+                    "checking for files deleted directly from the brick directory".to_owned()
+                }));
             }
             // Other errors come from concurrent creates and unlinks, and prove nothing.
             Ok(false) | Err(_) => return Ok(()),

@@ -18,7 +18,9 @@ impl HealSource for Brick {
 
     fn host_labels(&self, gfid: Gfid) -> Result<Vec<Xattr>, BrickError> {
         let labels = self.inner.host_labels(gfid);
-        labels.map_err(|error| self.object_error(error, "reading the security labels of object", gfid))
+        labels.map_err(|error| {
+            self.object_error(error, "reading the security labels of object", gfid)
+        })
     }
 
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError> {

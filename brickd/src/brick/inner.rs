@@ -276,7 +276,11 @@ impl Inner {
     pub fn check_writable(&self) -> Result<(), BrickError> {
         let is_read_only = rustix::fs::fstatvfs(&self.root)
             .map(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
-            .map_err(|error| self.error(error, || "checking whether the brick's file system is read-only".to_owned()))?;
+            .map_err(|error| {
+                self.error(error, || {
+                    "checking whether the brick's file system is read-only".to_owned()
+                })
+            })?;
         match is_read_only {
             true => Err(self.error(Errno::ROFS, || format!("brick {}", self.path.display()))),
             false => Ok(()),

@@ -193,8 +193,11 @@ pub(super) fn check_same_file_system(path: &Path, beside: &Path) -> Result<(), S
     let parent = path.parent().unwrap_or(path);
     match disk_of(parent)? == disk_of(beside)? {
         true => Ok(()),
-        false => refuse(format!("brick {} is a mount point, so a new brick next to it would be on a different file \
-             system", beside.display())),
+        false => refuse(format!(
+            "brick {} is a mount point, so a new brick next to it would be on a different file \
+             system",
+            beside.display()
+        )),
     }
 }
 
@@ -237,7 +240,13 @@ fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {
     }
     // Assume the strictest limits, those of ext4, for an unknown file system.
     let block_bytes = rustix::fs::fstatvfs(dir)
-        .map_err(|error| setup_error(path, "cannot determine the block size of the file system", error))?
+        .map_err(|error| {
+            setup_error(
+                path,
+                "cannot determine the block size of the file system",
+                error,
+            )
+        })?
         .f_bsize;
     Ok(Limits {
         links: EXT4_LINKS_MAX,
@@ -393,7 +402,9 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
         ));
     }
     if !Inner::is_root(&root) {
-        return Err(not_here("the directory lacks the xattr trusted.mortar, or its value is invalid"));
+        return Err(not_here(
+            "the directory lacks the xattr trusted.mortar, or its value is invalid",
+        ));
     }
     lock_brick(path, &private)?;
     check_writable(path, &private)?;
@@ -451,9 +462,11 @@ fn check_writable(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
         .and_then(|_| rustix::fs::unlinkat(private, "writable", AtFlags::empty()));
     match tried {
         // A full disk is acceptable: its files can still be read and removed.
-        Err(error) if !is_full(error) => {
-            Err(setup_error(path, "cannot create and remove a test file in .mortar, so the directory is not writable", error))
-        }
+        Err(error) if !is_full(error) => Err(setup_error(
+            path,
+            "cannot create and remove a test file in .mortar, so the directory is not writable",
+            error,
+        )),
         _ => Ok(()),
     }
 }

@@ -123,10 +123,13 @@ impl Row {
         }
         // A new primary keeps every orphan for a while, until the sessions have reported their open
         // files.
-        let is_kept = |(side, _): &(&CheckedObject, _)| side.orphan() == CheckedOrphan::CheckedOpen;
-        let is_kept = there.iter().any(is_kept);
+        let is_open_somewhere =
+            |(side, _): &(&CheckedObject, _)| side.orphan() == CheckedOrphan::CheckedOpen;
+        let is_open_somewhere = there.iter().any(is_open_somewhere);
         for (side, brick) in &there {
-            problems.extend(local_problems(side, is_kept).map(|what| format!("{what} on {brick}")));
+            problems.extend(
+                local_problems(side, is_open_somewhere).map(|what| format!("{what} on {brick}")),
+            );
         }
         problems
     }
@@ -217,12 +220,15 @@ fn differing_names(a: &CheckedObject, b: &CheckedObject) -> String {
 }
 
 /// Returns the problems of one replica of an object that need no comparison: a leaked orphan, stray
-/// entries, or a read error. `is_kept` means that some replica has the object open, so it is not
+/// entries, or a read error. `is_open_somewhere` means that some replica has the object open, so it is not
 /// leaked.
-fn local_problems(object: &CheckedObject, is_kept: bool) -> impl Iterator<Item = String> + '_ {
+fn local_problems(
+    object: &CheckedObject,
+    is_open_somewhere: bool,
+) -> impl Iterator<Item = String> + '_ {
     let orphan = match object.orphan() {
         CheckedOrphan::CheckedNamed | CheckedOrphan::CheckedOpen => None,
-        CheckedOrphan::CheckedIdle if is_kept => None,
+        CheckedOrphan::CheckedIdle if is_open_somewhere => None,
         CheckedOrphan::CheckedIdle => Some("orphan handle: unlinked and not open, but not freed"),
         CheckedOrphan::CheckedUnmarked => {
             Some("orphan handle: has no directory entry and is not marked as an orphan")

@@ -72,7 +72,8 @@ async fn admit(
     if host.is_admin_unrestricted() {
         return Ok(());
     }
-    let endpoints = endpoints.ok_or("access denied: cannot determine the source address of the request")?;
+    let endpoints =
+        endpoints.ok_or("access denied: cannot determine the source address of the request")?;
     let admitted = tokio::task::spawn_blocking(move || host.admit_command(access, endpoints));
     match admitted.await {
         Ok(admitted) => admitted.map_err(|refusal| refusal.to_string()),

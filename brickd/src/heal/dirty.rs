@@ -199,7 +199,7 @@ impl DirtyRecords {
     /// added records, for the caller to append to the on-disk heal log.
     pub fn add(&mut self, change: &Change) -> DirtyBatch {
         let mut record = DirtyBatch::default();
-        for_each_footprint(change, &mut |touch| self.mark(touch, &mut record));
+        for_each_footprint(change, &mut |access| self.mark(access, &mut record));
         record
     }
 
@@ -207,8 +207,8 @@ impl DirtyRecords {
     /// which case the heal target cannot apply it.
     pub fn blocks_change(&self, change: &Change) -> bool {
         let mut marked = false;
-        for_each_footprint(change, &mut |touch| {
-            marked = marked || self.is_pending(&touch)
+        for_each_footprint(change, &mut |access| {
+            marked = marked || self.is_pending(&access)
         });
         marked
     }
@@ -216,13 +216,13 @@ impl DirtyRecords {
     /// Marks the object, directory entry or byte range in `access` as waiting to be healed.
     /// Read-only accesses are ignored. A newly created dirty record is also added to `record`, the
     /// batch to write to disk.
-    pub fn mark(&mut self, touch: Footprint<'_>, record: &mut DirtyBatch) {
-        match touch {
-            Footprint::Object(gfid, lacks) => {
+    pub fn mark(&mut self, access: Footprint<'_>, record: &mut DirtyBatch) {
+        match access {
+            Footprint::Object(gfid, stale) => {
                 let object = self.pending_object(gfid);
                 let before = object.attributes.map(|(_, before)| before);
                 object.attributes =
-                    Some((DirtyState::Pending, before.map_or(lacks, |b| b.max(lacks))));
+                    Some((DirtyState::Pending, before.map_or(stale, |b| b.max(stale))));
                 if before.is_none() {
                     self.count += 1;
                     record.objects.push(gfid);
@@ -503,11 +503,11 @@ impl DirtyRecords {
         }
     }
 
-    fn is_pending(&self, touch: &Footprint<'_>) -> bool {
+    fn is_pending(&self, access: &Footprint<'_>) -> bool {
         if self.comparison_generation.is_some() {
             return true;
         }
-        if let Footprint::Unlinks(gfid) = touch
+        if let Footprint::Unlinks(gfid) = access
             && (self.listings > 0 || self.links.may_differ(*gfid))
         {
             return true;
@@ -517,11 +517,11 @@ impl DirtyRecords {
         | Footprint::Bytes(gfid, _)
         | Footprint::Reads(gfid, _)
         | Footprint::Requires(gfid)
-        | Footprint::Unlinks(gfid)) = touch;
+        | Footprint::Unlinks(gfid)) = access;
         let Some(object) = self.objects.get(gfid) else {
             return false;
         };
-        match touch {
+        match access {
             Footprint::Object(..) | Footprint::Requires(_) => object.is_blocked(),
             Footprint::Name(_, name, _) => object.listing.is_some() || object.is_name_pending(name),
             Footprint::Bytes(_, range) => pending_within(&object.ranges, range),

@@ -279,12 +279,15 @@ impl Spans {
     /// whose rate limit is not used up. Counts this use against the limit. Each new range costs a
     /// disk sync, so scattered changes get a few wide ranges.
     fn next_width(&mut self, now_ms: u64) -> usize {
-        for (width, made_ms) in self.created_ms.iter_mut().enumerate() {
-            while made_ms.front().is_some_and(|at| now_ms >= at + WINDOW_MS) {
-                made_ms.pop_front();
+        for (width, created_ms) in self.created_ms.iter_mut().enumerate() {
+            while created_ms
+                .front()
+                .is_some_and(|at| now_ms >= at + WINDOW_MS)
+            {
+                created_ms.pop_front();
             }
-            if made_ms.len() < CREATED_PER_WINDOW_MAX {
-                made_ms.push_back(now_ms);
+            if created_ms.len() < CREATED_PER_WINDOW_MAX {
+                created_ms.push_back(now_ms);
                 return width;
             }
         }
@@ -386,8 +389,8 @@ mod tests {
 
     fn fresh() -> (Arc<MemBrick>, DirtySpans) {
         let store = Arc::new(MemBrick::new(Tree::new()));
-        let touched = DirtySpans::new(store.clone());
-        (store, touched)
+        let tracker = DirtySpans::new(store.clone());
+        (store, tracker)
     }
 
     fn holds(store: &MemBrick, bucket: u64) -> bool {
@@ -397,25 +400,25 @@ mod tests {
 
     #[test]
     fn span_is_written_once_and_dropped_when_synced_everywhere_and_idle() {
-        let (store, touched) = fresh();
+        let (store, tracker) = fresh();
         for number in 1..100 {
-            touched
+            tracker
                 .mark_before_apply(&write(number, 77), 1_000)
                 .unwrap();
         }
         assert_eq!(store.span_file_writes(), 1);
         assert!(holds(&store, 77) && !holds(&store, 78) && !holds(&store, 0));
         let later_ms = 1_000 + IDLE_MS;
-        touched.drop_synced(98, 0, later_ms).unwrap();
+        tracker.drop_synced(98, 0, later_ms).unwrap();
         assert!(
             holds(&store, 77),
             "the span's last change is not synced everywhere"
         );
-        touched.drop_synced(99, 0, later_ms - 1).unwrap();
+        tracker.drop_synced(99, 0, later_ms - 1).unwrap();
         assert!(holds(&store, 77), "the span has not been idle long enough");
-        touched.drop_synced(99, 0, later_ms).unwrap();
+        tracker.drop_synced(99, 0, later_ms).unwrap();
         assert!(!holds(&store, 77));
-        touched
+        tracker
             .mark_before_apply(&write(100, 77), later_ms)
             .unwrap();
         assert!(holds(&store, 77));
@@ -423,8 +426,8 @@ mod tests {
 
     #[test]
     fn spans_of_an_earlier_incarnation_stay_until_a_sync_after_rejoining() {
-        let (store, touched) = fresh();
-        touched.mark_before_apply(&write(5, 3), 0).unwrap();
+        let (store, tracker) = fresh();
+        tracker.mark_before_apply(&write(5, 3), 0).unwrap();
         let next = DirtySpans::new(store.clone());
         next.mark_before_apply(&write(6, 9), 0).unwrap();
         next.drop_synced(6, 50, IDLE_MS).unwrap();
@@ -435,20 +438,20 @@ mod tests {
 
     #[test]
     fn everything_is_dirty_without_a_span_file() {
-        let (store, touched) = fresh();
+        let (store, tracker) = fresh();
         store.remove_span_file();
         assert_eq!(read_dirty_spans(&*store).unwrap(), None);
-        touched.mark_before_apply(&write(1, 3), 0).unwrap();
+        tracker.mark_before_apply(&write(1, 3), 0).unwrap();
         assert_eq!(read_dirty_spans(&*store).unwrap(), Some(vec![Span::ALL]));
         assert!(holds(&store, 1 << 21));
     }
 
     #[test]
     fn scattered_changes_cost_a_bounded_number_of_syncs() {
-        let (store, touched) = fresh();
+        let (store, tracker) = fresh();
         let buckets = (0..20_000u64).map(|number| number * 7919 % (1 << 22));
         for (number, bucket) in (1..).zip(buckets.clone()) {
-            touched
+            tracker
                 .mark_before_apply(&write(number, bucket), 1)
                 .unwrap();
         }
@@ -456,9 +459,9 @@ mod tests {
         assert!(writes <= 3 * CREATED_PER_WINDOW_MAX + 1, "{writes} syncs");
         assert!(buckets.clone().all(|bucket| holds(&store, bucket)));
         // Slow changes scattered over the volume: the file stays within its size limit.
-        let (store, touched) = fresh();
+        let (store, tracker) = fresh();
         for (number, bucket) in (1..).zip(buckets.clone().take(5_000)) {
-            touched
+            tracker
                 .mark_before_apply(&write(number, bucket), number * 1_000)
                 .unwrap();
         }

@@ -43,11 +43,11 @@ pub enum Footprint<'a> {
 /// nothing.
 pub fn for_each_footprint<'a>(change: &'a Change, each: &mut dyn FnMut(Footprint<'a>)) {
     let Some(step) = &change.step else { return };
-    let facts = step_info(step);
-    if facts.kind == StepKind::Heal {
+    let info = step_info(step);
+    if info.kind == StepKind::Heal {
         return;
     }
-    for effect in facts.effects() {
+    for effect in info.effects() {
         match effect.clone() {
             Effect::Name {
                 parent,
@@ -110,8 +110,8 @@ mod tests {
                 ..Default::default()
             };
             let mut names = Vec::new();
-            for_each_footprint(&change, &mut |touch| {
-                if let Footprint::Name(_, _, EntryBinding::Known { before, after }) = touch {
+            for_each_footprint(&change, &mut |access| {
+                if let Footprint::Name(_, _, EntryBinding::Known { before, after }) = access {
                     names.push((before, after));
                 }
             });

@@ -23,7 +23,7 @@ pub enum Verdict {
 }
 
 struct Inner {
-    marks: DirtyRecords,
+    dirty: DirtyRecords,
     /// Changes sent to the partner during its heal that may not have arrived. They block nothing,
     /// and are journaled in case this process exits before the partner confirms them. In a log of
     /// standalone changes: changes that the partner may have applied too.
@@ -50,7 +50,7 @@ impl Inner {
 
     fn rewrite(&mut self) -> Result<(), BrickError> {
         self.journal
-            .rewrite(&[&self.marks, &self.sent, &self.received])
+            .rewrite(&[&self.dirty, &self.sent, &self.received])
     }
 }
 
@@ -84,10 +84,10 @@ impl HealLog {
         partner: BrickId,
         eviction: impl Into<EvictionInfo>,
         writer: &PageCacheId,
-        marks: DirtyRecords,
+        dirty: DirtyRecords,
     ) -> Result<Self, BrickError> {
-        let journal = Journal::create(store, partner, eviction.into(), writer, &marks)?;
-        Ok(Self::from_parts(partner, marks, journal))
+        let journal = Journal::create(store, partner, eviction.into(), writer, &dirty)?;
+        Ok(Self::from_parts(partner, dirty, journal))
     }
 
     /// Returns the name of the file in `.mortar/heal` that stores the partner replica's heal log.
@@ -109,18 +109,18 @@ impl HealLog {
         partner: BrickId,
         writer: &PageCacheId,
         last_in_sync: Option<EpochRef>,
-        in_doubt: CompareScope,
+        fallback_scope: CompareScope,
     ) -> Result<Option<(Self, LogTrust)>, BrickError> {
-        let loaded = Journal::load(store, partner, writer, last_in_sync, in_doubt)?;
+        let loaded = Journal::load(store, partner, writer, last_in_sync, fallback_scope)?;
         Ok(
             loaded
-                .map(|(journal, marks, trust)| (Self::from_parts(partner, marks, journal), trust)),
+                .map(|(journal, dirty, trust)| (Self::from_parts(partner, dirty, journal), trust)),
         )
     }
 
-    fn from_parts(partner: BrickId, marks: DirtyRecords, journal: Journal) -> Self {
+    fn from_parts(partner: BrickId, dirty: DirtyRecords, journal: Journal) -> Self {
         let inner = Inner {
-            marks,
+            dirty,
             sent: DirtyRecords::new(),
             received: DirtyRecords::new(),
             journal,
@@ -170,8 +170,8 @@ impl HealLog {
     /// # Errors
     /// Fails on a disk error.
     pub fn mark(&self, change: &Change) -> Result<(), BrickError> {
-        self.edit(|marks, record| {
-            let new = marks.add(change);
+        self.edit(|dirty, record| {
+            let new = dirty.add(change);
             *record = new;
         })
     }
@@ -214,7 +214,7 @@ impl HealLog {
         }
         if applied == PartnerApplied::Uncertain {
             for record in received.to_batches() {
-                inner.marks.restore(&record);
+                inner.dirty.restore(&record);
             }
         }
         let done = inner.rewrite();
@@ -230,7 +230,7 @@ impl HealLog {
     pub fn resolve_sent(&self, missed: &[Change]) -> Result<(), BrickError> {
         let mut inner = self.lock();
         for change in missed {
-            inner.marks.add(change);
+            inner.dirty.add(change);
         }
         inner.sent = DirtyRecords::new();
         let done = inner.rewrite();
@@ -243,7 +243,7 @@ impl HealLog {
     pub fn assume_sent_lost(&self) {
         let mut inner = self.lock();
         for record in std::mem::take(&mut inner.sent).to_batches() {
-            inner.marks.restore(&record); // Already in the journal.
+            inner.dirty.restore(&record); // Already in the journal.
         }
     }
 
@@ -251,7 +251,7 @@ impl HealLog {
     /// partner replica but not confirmed.
     pub fn has_no_dirty_or_sent(&self) -> bool {
         let inner = self.lock();
-        inner.marks.is_empty() && inner.sent.is_empty()
+        inner.dirty.is_empty() && inner.sent.is_empty()
     }
 
     /// Decides whether a client change can be sent to the syncing partner replica. A change that
@@ -262,12 +262,12 @@ impl HealLog {
     /// Fails on a disk error.
     pub fn route_change(&self, change: &Change) -> Result<Verdict, BrickError> {
         let mut inner = self.lock();
-        if !inner.marks.blocks_change(change) {
+        if !inner.dirty.blocks_change(change) {
             let record = inner.sent.add(change);
             inner.persist(&record)?;
             return Ok(Verdict::Send);
         }
-        let record = inner.marks.add(change);
+        let record = inner.dirty.add(change);
         inner.persist(&record)?;
         drop(inner);
         self.marked.notify_all();
@@ -281,10 +281,10 @@ impl HealLog {
     /// Fails on a disk error.
     pub fn on_target_lost(&self, recent: &DirtyRecords) -> Result<(), BrickError> {
         let mut inner = self.lock();
-        inner.marks.reset();
+        inner.dirty.reset();
         inner.sent = DirtyRecords::new(); // `recent` covers all of it.
         for record in recent.to_batches() {
-            inner.marks.restore(&record);
+            inner.dirty.restore(&record);
             inner.persist(&record)?;
         }
         Ok(())
@@ -297,15 +297,15 @@ impl HealLog {
     /// # Errors
     /// Fails on a disk error.
     pub fn require_comparison(&self, scope: CompareScope) -> Result<(), BrickError> {
-        self.edit(|marks, record| marks.require_comparison(scope, record))
+        self.edit(|dirty, record| dirty.require_comparison(scope, record))
     }
 
     /// Adds all records of `dirty` to this heal log and writes the new ones to disk.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn merge_all(&self, marks: &DirtyRecords) -> Result<(), BrickError> {
-        let records = marks.to_batches();
+    pub fn merge_all(&self, dirty: &DirtyRecords) -> Result<(), BrickError> {
+        let records = dirty.to_batches();
         records
             .iter()
             .try_for_each(|record| self.merge_batch(record))
@@ -317,7 +317,7 @@ impl HealLog {
     /// # Errors
     /// Fails on a disk error.
     pub fn merge_batch(&self, record: &DirtyBatch) -> Result<(), BrickError> {
-        self.edit(|marks, new| marks.merge_batch(record, new))
+        self.edit(|dirty, new| dirty.merge_batch(record, new))
     }
 
     /// Makes all dirty records durable. Must be called before an fsync is acknowledged.
@@ -337,26 +337,26 @@ impl HealLog {
     /// Fails on a disk error.
     pub fn discard(&self) -> Result<(), BrickError> {
         let mut inner = self.lock();
-        (inner.marks, inner.sent) = (DirtyRecords::new(), DirtyRecords::new());
+        (inner.dirty, inner.sent) = (DirtyRecords::new(), DirtyRecords::new());
         inner.journal.remove()
     }
 
     /// Returns whether no dirty records remain: the partner replica is missing nothing and has
     /// synced all heal changes.
     pub fn is_empty(&self) -> bool {
-        self.lock().marks.is_empty()
+        self.lock().dirty.is_empty()
     }
 
     /// Runs `read` on the dirty records under the lock and returns its result. The closure must be
     /// brief, because client changes wait for the lock.
-    pub fn with_records<T>(&self, look: impl FnOnce(&DirtyRecords) -> T) -> T {
-        look(&self.lock().marks)
+    pub fn with_records<T>(&self, read: impl FnOnce(&DirtyRecords) -> T) -> T {
+        read(&self.lock().dirty)
     }
 
     /// Runs `change` on the in-memory dirty records under the lock, without journaling. Used for
     /// updates that need not persist, such as heal progress.
     pub fn edit_in_memory<T>(&self, change: impl FnOnce(&mut DirtyRecords) -> T) -> T {
-        change(&mut self.lock().marks)
+        change(&mut self.lock().dirty)
     }
 
     /// Runs `change` on the dirty records under the lock, then wakes the healer. `change` also gets
@@ -370,7 +370,7 @@ impl HealLog {
     ) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let mut record = DirtyBatch::default();
-        change(&mut inner.marks, &mut record);
+        change(&mut inner.dirty, &mut record);
         inner.persist(&record)?;
         drop(inner);
         self.marked.notify_all();
@@ -384,8 +384,8 @@ impl HealLog {
     /// Fails on a disk error.
     pub fn drop_synced(&self, up_to: u64) -> Result<usize, BrickError> {
         let mut inner = self.lock();
-        let gone = inner.marks.drop_synced(up_to);
-        let left = inner.marks.len() + inner.sent.len();
+        let gone = inner.dirty.drop_synced(up_to);
+        let left = inner.dirty.len() + inner.sent.len();
         if inner.journal.is_rewrite_due(left) {
             inner.rewrite()?;
         }
@@ -400,7 +400,7 @@ impl HealLog {
     /// Fails on a disk error.
     pub fn finish_comparison(&self, generation: u64) -> Result<(), BrickError> {
         let mut inner = self.lock();
-        inner.marks.finish_comparison(generation);
+        inner.dirty.finish_comparison(generation);
         inner.rewrite()
     }
 

@@ -178,16 +178,16 @@ impl<'a> Healer<'a> {
         if !self.control.wait_enabled(IDLE) {
             return Ok(());
         }
-        let everything = self
+        let comparison = self
             .heal_log()
-            .with_records(|marks| marks.comparison_generation());
-        if let Some(generation) = everything {
+            .with_records(|dirty| dirty.comparison_generation());
+        if let Some(generation) = comparison {
             self.verifies = true;
             self.compare_next_batch(generation)?;
         }
         let batch = self
             .heal_log()
-            .with_records(|marks| marks.oldest_pending(BATCH_OBJECTS));
+            .with_records(|dirty| dirty.oldest_pending(BATCH_OBJECTS));
         if !batch.is_empty() {
             let before = self.changes_sent;
             self.short_of_space = false;
@@ -201,7 +201,7 @@ impl<'a> Healer<'a> {
                 self.free_unlinked()?;
             }
             // The whole batch was postponed: wait for something to change.
-            if self.changes_sent == before && everything.is_none() {
+            if self.changes_sent == before && comparison.is_none() {
                 if self.short_of_space {
                     self.port.report_waiting_for_space();
                 }
@@ -209,7 +209,7 @@ impl<'a> Healer<'a> {
             }
             return Ok(());
         }
-        if everything.is_some() {
+        if comparison.is_some() {
             return Ok(());
         }
         self.verifies = false;
@@ -223,7 +223,7 @@ impl<'a> Healer<'a> {
         if !self.heal_log().is_empty() {
             let pending = self
                 .heal_log()
-                .with_records(|marks| !marks.oldest_pending(1).is_empty());
+                .with_records(|dirty| !dirty.oldest_pending(1).is_empty());
             if !pending && self.to_free.is_empty() {
                 self.sync()?;
             }
@@ -240,7 +240,7 @@ impl<'a> Healer<'a> {
     fn heal_dirty_object(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let pending = self
             .heal_log()
-            .with_records(|marks| marks.pending_parts(gfid));
+            .with_records(|dirty| dirty.pending_parts(gfid));
         if !pending.any() {
             return Ok(());
         }
@@ -250,7 +250,7 @@ impl<'a> Healer<'a> {
         self.unreadable
             .retain(|_, tried| tried.elapsed() < UNREADABLE_PAUSE);
         if self.unreadable.contains_key(&gfid) {
-            self.heal_log().edit_in_memory(|marks| marks.postpone(gfid));
+            self.heal_log().edit_in_memory(|dirty| dirty.postpone(gfid));
             return Ok(());
         }
         self.lacking_inode.clear();
@@ -260,15 +260,15 @@ impl<'a> Healer<'a> {
         }
         let pending = self
             .heal_log()
-            .with_records(|marks| marks.pending_parts(gfid));
+            .with_records(|dirty| dirty.pending_parts(gfid));
         if pending.listing || pending.names || pending.bytes {
             if pending.attributes {
                 if self.send_object(gfid, DirtyState::NeedsResend)?.is_none() {
                     return Ok(());
                 }
             } else {
-                self.heal_log().edit_in_memory(|marks| {
-                    marks.set_attributes_sent(gfid, DirtyState::NeedsResend)
+                self.heal_log().edit_in_memory(|dirty| {
+                    dirty.set_attributes_sent(gfid, DirtyState::NeedsResend)
                 });
             }
             if pending.listing {
@@ -285,9 +285,9 @@ impl<'a> Healer<'a> {
                 }
                 (TransferOutcome::Done, TransferOutcome::Done) => {}
             }
-            self.heal_log().edit_in_memory(|marks| {
-                if marks.pending_entry_count(gfid) > 0 {
-                    marks.postpone(gfid);
+            self.heal_log().edit_in_memory(|dirty| {
+                if dirty.pending_entry_count(gfid) > 0 {
+                    dirty.postpone(gfid);
                 }
             });
         }
@@ -340,12 +340,12 @@ impl<'a> Healer<'a> {
     /// Marks an object's attributes and all of its entries or data dirty, because the heal target
     /// lacks the object entirely.
     fn mark_fully_dirty(&self, gfid: Gfid, object: &Object) -> Result<(), HealError> {
-        self.heal_log().edit(|marks, record| {
-            marks.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
+        self.heal_log().edit(|dirty, record| {
+            dirty.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
             match file_type(object) {
-                libc::S_IFDIR => marks.mark_whole_dir(gfid, record),
+                libc::S_IFDIR => dirty.mark_whole_dir(gfid, record),
                 libc::S_IFREG if object.size > 0 => {
-                    marks.mark(Footprint::Bytes(gfid, 0..END_OF_FILE), record);
+                    dirty.mark(Footprint::Bytes(gfid, 0..END_OF_FILE), record);
                 }
                 _ => {}
             }
@@ -359,7 +359,7 @@ impl<'a> Healer<'a> {
     /// `after` is the new state of the attributes' dirty record. With [`DirtyState::Sent`], whose
     /// number is ignored, the record is dropped after the target's next sync.
     fn send_object(&mut self, gfid: Gfid, after: DirtyState) -> Result<Option<()>, HealError> {
-        let (port, marks) = (self.port, self.heal_log());
+        let (port, dirty) = (self.port, self.heal_log());
         let seen = self.target_cache.get(&gfid).copied();
         self.port.wait_for_window(SMALL_CHANGE)?;
         let sent = with_keys(port, &[Key::Object(gfid)], || {
@@ -381,10 +381,10 @@ impl<'a> Healer<'a> {
             } else {
                 DirtyState::Sent(number)
             };
-            marks.edit_in_memory(|marks| {
-                marks.set_attributes_sent(gfid, state);
+            dirty.edit_in_memory(|dirty| {
+                dirty.set_attributes_sent(gfid, state);
                 if file_type(&object) == libc::S_IFREG {
-                    marks.set_range_sent(gfid, object.size..END_OF_FILE, number);
+                    dirty.set_range_sent(gfid, object.size..END_OF_FILE, number);
                 }
             });
             Ok(Some((number, file_type(&object))))
@@ -421,13 +421,13 @@ impl<'a> Healer<'a> {
     /// Queries the heal target for the attributes of `gfids`. An element is `None` if the target
     /// lacks that object.
     fn stat_on_target(&self, gfids: &[Gfid]) -> Result<Vec<Option<TargetStat>>, HealError> {
-        let answers = self.query_target(gfids.iter().map(|gfid| stat_query(*gfid)).collect())?;
-        let stat = |answer: data::Result| {
-            let sum = match answer.ok {
+        let replies = self.query_target(gfids.iter().map(|gfid| stat_query(*gfid)).collect())?;
+        let stat = |reply: data::Result| {
+            let sum = match reply.ok {
                 Some(Answer::Sum(sum)) => sum,
                 _ => 0,
             };
-            let mut objects = answer.objects.into_iter();
+            let mut objects = reply.objects.into_iter();
             let object = objects.next()?;
             let parent = objects.next().and_then(|parent| parent.gfid);
             Some(TargetStat {
@@ -436,27 +436,27 @@ impl<'a> Healer<'a> {
                 sum,
             })
         };
-        Ok(answers.into_iter().map(stat).collect())
+        Ok(replies.into_iter().map(stat).collect())
     }
 
     /// Sends queries to the heal target and returns exactly one reply per query. Fails if a reply
     /// is missing or carries an errno.
     fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, HealError> {
-        let asked = ops.len();
-        let answers = self.port.query_target(ops)?;
-        if let Some(failed) = answers.iter().find(|answer| answer.errno != 0) {
+        let expected = ops.len();
+        let replies = self.port.query_target(ops)?;
+        if let Some(failed) = replies.iter().find(|reply| reply.errno != 0) {
             return Err(HealError::InvalidReply(format!(
                 "a heal query failed on the target replica with errno {}",
                 failed.errno
             )));
         }
-        if answers.len() != asked {
-            let got = answers.len();
+        if replies.len() != expected {
+            let got = replies.len();
             return Err(HealError::InvalidReply(format!(
-                "the heal target returned {got} replies to {asked} queries"
+                "the heal target returned {got} replies to {expected} queries"
             )));
         }
-        Ok(answers)
+        Ok(replies)
     }
 
     fn check_stopped(&self) -> Result<(), HealError> {

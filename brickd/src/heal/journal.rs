@@ -157,7 +157,7 @@ impl Journal {
         partner: BrickId,
         eviction: EvictionInfo,
         writer: &PageCacheId,
-        marks: &DirtyRecords,
+        dirty: &DirtyRecords,
     ) -> Result<Self, BrickError> {
         let header = HeaderRecord {
             version: FORMAT,
@@ -165,7 +165,9 @@ impl Journal {
             epoch: Some(eviction.epoch),
             boot: writer.boot.clone(),
             mount: writer.mount,
-            life: eviction.incarnation.map_or(0, |life| life.0),
+            life: eviction
+                .incarnation
+                .map_or(0, |incarnation_id| incarnation_id.0),
             page_cache: eviction.page_cache,
         };
         let name = Self::file_name(partner);
@@ -177,7 +179,7 @@ impl Journal {
             volatile: false,
             file: FileState::Present,
         };
-        journal.rewrite(&[marks])?;
+        journal.rewrite(&[dirty])?;
         Ok(journal)
     }
 
@@ -195,14 +197,14 @@ impl Journal {
         partner: BrickId,
         writer: &PageCacheId,
         last_in_sync: Option<EpochRef>,
-        in_doubt: CompareScope,
+        fallback_scope: CompareScope,
     ) -> Result<Option<(Self, DirtyRecords, LogTrust)>, BrickError> {
         let name = Self::file_name(partner);
         let records = store.read_records(&name)?;
         let Some((first, rest)) = records.split_first() else {
             return Ok(None);
         };
-        let mut marks = DirtyRecords::new();
+        let mut dirty = DirtyRecords::new();
         let mut trust = LogTrust::Complete;
         let header = HeaderRecord::decode(&first[..]).unwrap_or_default();
         if let Some(reason) = distrust_reason(&header, partner, writer, last_in_sync) {
@@ -213,7 +215,7 @@ impl Journal {
             match DirtyBatch::decode(&record[..]) {
                 Ok(record) => {
                     written += record.len();
-                    marks.restore(&record);
+                    dirty.restore(&record);
                 }
                 Err(error) => {
                     trust = LogTrust::MaybeIncomplete(format!(
@@ -240,10 +242,10 @@ impl Journal {
             file: FileState::Present,
         };
         if trust != LogTrust::Complete {
-            marks.require_comparison(in_doubt, &mut DirtyBatch::default());
-            journal.rewrite(&[&marks])?;
+            dirty.require_comparison(fallback_scope, &mut DirtyBatch::default());
+            journal.rewrite(&[&dirty])?;
         }
-        Ok(Some((journal, marks, trust)))
+        Ok(Some((journal, dirty, trust)))
     }
 
     /// Returns the incarnation (process instance id) that the partner replica had when it was
@@ -304,16 +306,16 @@ impl Journal {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn rewrite(&mut self, marks: &[&DirtyRecords]) -> Result<(), BrickError> {
+    pub fn rewrite(&mut self, dirty: &[&DirtyRecords]) -> Result<(), BrickError> {
         if self.file == FileState::Removed {
             return Ok(());
         }
         let mut records = vec![self.header.encode_to_vec()];
-        for record in marks.iter().flat_map(|marks| marks.to_batches()) {
+        for record in dirty.iter().flat_map(|dirty| dirty.to_batches()) {
             records.push(record.encode_to_vec());
         }
         self.store.replace_records(&self.name, &records)?;
-        self.written = marks.iter().map(|marks| marks.len()).sum();
+        self.written = dirty.iter().map(|dirty| dirty.len()).sum();
         self.volatile = false;
         Ok(())
     }
@@ -346,12 +348,16 @@ fn distrust_reason(
     if header.mount != writer.mount {
         return Some(
             "the brick's file system has been remounted, or its container restarted, since the \
-             heal log was written".to_owned(),
+             heal log was written"
+                .to_owned(),
         );
     }
     if last_in_sync.is_some() && header.epoch != last_in_sync {
-        return Some("the heal log does not start at the epoch in which the out-of-sync replica was last \
-             in sync".to_owned());
+        return Some(
+            "the heal log does not start at the epoch in which the out-of-sync replica was last \
+             in sync"
+                .to_owned(),
+        );
     }
     None
 }

@@ -19,8 +19,10 @@ pub enum Key {
 
 /// The heal target is unreachable, or this replica may no longer heal it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("heal aborted: the target replica is unreachable or has failed, or this replica is no longer \
-     its heal source")]
+#[error(
+    "heal aborted: the target replica is unreachable or has failed, or this replica is no longer \
+     its heal source"
+)]
 pub struct TargetLost;
 
 /// The reason why a heal ended before the target was in sync.

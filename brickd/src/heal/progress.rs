@@ -65,7 +65,7 @@ impl HealControl {
 pub struct Progress {
     started: Instant,
     bytes: AtomicU64,
-    marks: AtomicU64,
+    records: AtomicU64,
     compared: AtomicU64,
 }
 
@@ -74,7 +74,7 @@ impl Default for Progress {
         Progress {
             started: Instant::now(),
             bytes: AtomicU64::new(0),
-            marks: AtomicU64::new(0),
+            records: AtomicU64::new(0),
             compared: AtomicU64::new(0),
         }
     }
@@ -93,7 +93,7 @@ impl Progress {
 
     /// Returns the number of dirty records healed and dropped so far.
     pub fn records_healed(&self) -> u64 {
-        self.marks.load(Ordering::Relaxed)
+        self.records.load(Ordering::Relaxed)
     }
 
     /// Returns the number of objects compared with the heal target so far.
@@ -105,8 +105,8 @@ impl Progress {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn add_records(&self, marks: u64) {
-        self.marks.fetch_add(marks, Ordering::Relaxed);
+    pub(super) fn add_records(&self, dirty: u64) {
+        self.records.fetch_add(dirty, Ordering::Relaxed);
     }
 
     pub(super) fn add_compared(&self, objects: u64) {
@@ -115,14 +115,14 @@ impl Progress {
 
     /// Estimates the seconds needed to heal `bytes` more bytes and `dirty` more heal log records at
     /// the average rate so far. Returns 0 if there is no progress to estimate from yet.
-    fn seconds_left(&self, bytes: u64, marks: u64) -> u64 {
-        let work = |bytes: u64, marks: u64| bytes.saturating_add(marks * RECORD_COST_BYTES) as f64;
+    fn seconds_left(&self, bytes: u64, dirty: u64) -> u64 {
+        let work = |bytes: u64, dirty: u64| bytes.saturating_add(dirty * RECORD_COST_BYTES) as f64;
         let done = work(self.bytes_healed(), self.records_healed());
         if done == 0.0 {
             return 0;
         }
         let seconds = self.started.elapsed().as_secs_f64();
-        (seconds * work(bytes, marks) / done).ceil() as u64
+        (seconds * work(bytes, dirty) / done).ceil() as u64
     }
 }
 
@@ -130,18 +130,18 @@ impl Progress {
 /// `partner`. `progress` is `Some` while the replica is being healed. The caller fills in host,
 /// path and status.
 pub fn report(
-    marks: &HealLog,
+    dirty: &HealLog,
     source: &dyn HealSource,
     progress: Option<&Progress>,
     partner: &str,
 ) -> BrickHeal {
-    let (summaries, total, count, everything) = marks.with_records(|marks| {
-        let scope = marks.comparison_generation().map(|_| marks.scope());
-        let summaries = marks.summaries(ENTRIES_LISTED);
-        (summaries, marks.objects(), marks.len(), scope)
+    let (summaries, total, count, comparison) = dirty.with_records(|dirty| {
+        let scope = dirty.comparison_generation().map(|_| dirty.scope());
+        let summaries = dirty.summaries(ENTRIES_LISTED);
+        (summaries, dirty.objects(), dirty.len(), scope)
     });
     let mut entries: Vec<HealEntry> = Vec::with_capacity(summaries.len() + 1);
-    if let Some(scope) = everything {
+    if let Some(scope) = comparison {
         let what = match scope {
             CompareScope::All => "all files",
             CompareScope::DirtySpans => "recently changed files",
@@ -171,8 +171,8 @@ pub fn report(
             damaged: false,
         });
     }
-    let bytes_pending = bytes_pending(marks, source);
-    let total = (total + usize::from(everything.is_some())) as u64;
+    let bytes_pending = bytes_pending(dirty, source);
+    let total = (total + usize::from(comparison.is_some())) as u64;
     BrickHeal {
         entries,
         total,
@@ -186,11 +186,11 @@ pub fn report(
     }
 }
 
-fn bytes_pending(marks: &HealLog, source: &dyn HealSource) -> u64 {
+fn bytes_pending(dirty: &HealLog, source: &dyn HealSource) -> u64 {
     // Read the file sizes outside the heal log's lock, so that no client change waits for the disk.
     let mut open_ended = Vec::new();
-    marks.with_records(|marks| {
-        marks.bytes_pending(|gfid| {
+    dirty.with_records(|dirty| {
+        dirty.bytes_pending(|gfid| {
             if open_ended.len() < SIZE_LOOKUPS_MAX {
                 open_ended.push(gfid);
             }
@@ -201,7 +201,7 @@ fn bytes_pending(marks: &HealLog, source: &dyn HealSource) -> u64 {
         .into_iter()
         .filter_map(|gfid| source.object(gfid).ok().map(|object| (gfid, object.size)))
         .collect();
-    marks.with_records(|marks| marks.bytes_pending(|gfid| sizes.get(&gfid).copied().unwrap_or(0)))
+    dirty.with_records(|dirty| dirty.bytes_pending(|gfid| sizes.get(&gfid).copied().unwrap_or(0)))
 }
 
 fn describe_dirty(summary: &DirtySummary, partner: &str) -> String {

@@ -25,15 +25,15 @@ pub const NO_DATA: u64 = u64::MAX;
 ///
 /// A stat of a missing object yields an empty result, not an error. Blocks on disk I/O.
 pub fn serve_query(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
-    let answered = match op.op.as_ref()? {
-        Ask::HealStat(ask) => stat(brick, ask),
-        Ask::SumRange(ask) => sum_range(brick, ask),
-        Ask::Seek(ask) => seek_data(brick, ask),
-        Ask::Readdir(ask) => brick.read_dir(ask).map(|page| data::Result {
+    let served = match op.op.as_ref()? {
+        Ask::HealStat(query) => stat(brick, query),
+        Ask::SumRange(query) => sum_range(brick, query),
+        Ask::Seek(query) => seek_data(brick, query),
+        Ask::Readdir(query) => brick.read_dir(query).map(|page| data::Result {
             ok: Some(Answer::Readdir(page)),
             ..Default::default()
         }),
-        Ask::Orphans(ask) => orphans(brick, ask),
+        Ask::Orphans(query) => orphans(brick, query),
         Ask::Touched(_) => dirty_spans(brick),
         Ask::StoreSums(sums) => {
             brick.store_checksums(sums);
@@ -41,7 +41,7 @@ pub fn serve_query(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
         }
         _ => return None,
     };
-    Some(answered.unwrap_or_else(|error| data::Result {
+    Some(served.unwrap_or_else(|error| data::Result {
         errno: error.fs_error().errno(),
         ..Default::default()
     }))
@@ -173,8 +173,8 @@ pub fn seek_data_query(gfid: Gfid, offset: u64) -> Op {
 
 /// Extracts the offset from a reply to [`seek_data_query`]: [`NO_DATA`] if only holes follow, or
 /// `None` if the reply has no offset.
-pub fn parse_seek_reply(answer: &data::Result) -> Option<u64> {
-    match answer.ok {
+pub fn parse_seek_reply(reply: &data::Result) -> Option<u64> {
+    match reply.ok {
         Some(Answer::Offset(at)) => Some(at),
         _ => None,
     }
@@ -210,7 +210,7 @@ pub fn next_data_on_any_replica<Error: From<BrickError>>(
     gfid: Gfid,
     range: Range<u64>,
     step: u64,
-    ask: impl FnOnce(Op) -> Result<Vec<Option<u64>>, Error>,
+    query: impl FnOnce(Op) -> Result<Vec<Option<u64>>, Error>,
 ) -> Result<Option<u64>, Error> {
     if range.is_empty() {
         return Ok(None);
@@ -219,7 +219,7 @@ pub fn next_data_on_any_replica<Error: From<BrickError>>(
     if mine <= range.start {
         return Ok(Some(range.start));
     }
-    let offsets = ask(seek_data_query(gfid, range.start))?;
+    let offsets = query(seek_data_query(gfid, range.start))?;
     let offsets = offsets.into_iter().map(|at| at.unwrap_or(range.start));
     let first = offsets.fold(mine, u64::min);
     let start = (first / step * step).max(range.start);
@@ -243,8 +243,8 @@ pub(super) fn dirty_spans_query() -> Op {
 
 /// Decodes a reply to [`dirty_spans_query`] into the ranges of creation time that contain the
 /// replica's recently modified objects. Returns `None` if the replica has no such record.
-pub(super) fn parse_dirty_spans(answer: &data::Result) -> Option<Vec<Span>> {
-    let Some(Answer::Bytes(bytes)) = &answer.ok else {
+pub(super) fn parse_dirty_spans(reply: &data::Result) -> Option<Vec<Span>> {
+    let Some(Answer::Bytes(bytes)) = &reply.ok else {
         return None;
     };
     let codes = bytes.chunks_exact(4);
@@ -259,15 +259,15 @@ pub(super) fn orphans_query(after: Gfid) -> Op {
     }
 }
 
-fn stat(brick: &dyn HealSource, ask: &HealStat) -> Result<data::Result, BrickError> {
-    let gfid = ask.gfid.unwrap_or_default();
+fn stat(brick: &dyn HealSource, query: &HealStat) -> Result<data::Result, BrickError> {
+    let gfid = query.gfid.unwrap_or_default();
     let Some(mut step) = if_exists(brick.heal_object(gfid))? else {
         return Ok(data::Result::default());
     };
-    if !ask.without_labels {
+    if !query.without_labels {
         step = with_labels(brick, step)?;
     }
-    let sum = match ask.plain {
+    let sum = match query.plain {
         true => scrub_sum(&step),
         false => object_sum(&step),
     };
@@ -291,19 +291,19 @@ fn stat(brick: &dyn HealSource, ask: &HealStat) -> Result<data::Result, BrickErr
     })
 }
 
-fn sum_range(brick: &dyn HealSource, ask: &SumRange) -> Result<data::Result, BrickError> {
-    if ask.from_disk {
-        brick.drop_page_cache(ask.gfid.unwrap_or_default(), ask.offset, ask.len);
+fn sum_range(brick: &dyn HealSource, query: &SumRange) -> Result<data::Result, BrickError> {
+    if query.from_disk {
+        brick.drop_page_cache(query.gfid.unwrap_or_default(), query.offset, query.len);
     }
-    let sum = brick.checksum(ask.gfid.unwrap_or_default(), ask.offset, ask.len)?;
+    let sum = brick.checksum(query.gfid.unwrap_or_default(), query.offset, query.len)?;
     Ok(data::Result {
         ok: Some(Answer::Sum(sum)),
         ..Default::default()
     })
 }
 
-fn seek_data(brick: &dyn HealSource, ask: &Seek) -> Result<data::Result, BrickError> {
-    let at = next_data_offset(brick, ask.gfid.unwrap_or_default(), ask.offset)?;
+fn seek_data(brick: &dyn HealSource, query: &Seek) -> Result<data::Result, BrickError> {
+    let at = next_data_offset(brick, query.gfid.unwrap_or_default(), query.offset)?;
     Ok(data::Result {
         ok: Some(Answer::Offset(at)),
         ..Default::default()
@@ -322,8 +322,8 @@ fn dirty_spans(brick: &dyn HealSource) -> Result<data::Result, BrickError> {
     })
 }
 
-fn orphans(brick: &dyn HealSource, ask: &Orphans) -> Result<data::Result, BrickError> {
-    let after = ask.after.unwrap_or_default();
+fn orphans(brick: &dyn HealSource, query: &Orphans) -> Result<data::Result, BrickError> {
+    let after = query.after.unwrap_or_default();
     let mut orphans = brick.orphans()?;
     orphans.retain(|gfid| *gfid > after);
     orphans.sort_unstable();

@@ -74,7 +74,7 @@ pub struct Finding {
 pub struct Scrub {
     /// The replicas that are compared with the local one.
     others: Vec<BrickId>,
-    extent: ScrubScope,
+    scope: ScrubScope,
     compared: AtomicU64,
     repaired: AtomicU64,
     ended: AtomicBool,
@@ -93,17 +93,17 @@ struct Findings {
 impl Scrub {
     /// Creates the state of a scrub that compares the objects in `scope` between the local replica
     /// and the replicas `others`.
-    pub fn new(others: Vec<BrickId>, extent: ScrubScope) -> Self {
+    pub fn new(others: Vec<BrickId>, scope: ScrubScope) -> Self {
         Scrub {
             others,
-            extent,
+            scope,
             ..Scrub::default()
         }
     }
 
     /// Returns the scrub's scope: all objects, or only those not scrubbed within a given interval.
-    pub fn extent(&self) -> ScrubScope {
-        self.extent
+    pub fn scope(&self) -> ScrubScope {
+        self.scope
     }
 
     /// Returns whether `bricks` still includes any of the other replicas that this scrub compared.
@@ -202,7 +202,7 @@ impl Scrub {
         };
         let mut entries: Vec<HealEntry> = findings.listed.iter().map(entry).collect();
         let mut total = findings.total;
-        if !self.has_ended() && self.extent == ScrubScope::All {
+        if !self.has_ended() && self.scope == ScrubScope::All {
             let compared = self.compared.load(Ordering::Relaxed);
             let running = HealEntry {
                 path: "/".to_owned(),

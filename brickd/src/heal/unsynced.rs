@@ -35,7 +35,7 @@ impl RangeValue for u64 {
 #[derive(Debug, Default)]
 struct UnsyncedObject {
     attributes: u64,
-    lacks: Option<StaleMetadata>,
+    stale: Option<StaleMetadata>,
     listing: u64,
     names: HashMap<Box<[u8]>, u64>,
     ranges: Ranges<u64>,
@@ -55,18 +55,18 @@ impl UnsyncedObject {
         }
         self.ranges.retain(|number| number > floor);
         if self.attributes <= floor {
-            self.lacks = None;
+            self.stale = None;
         }
         if self.listing <= floor {
             self.listing = 0;
         }
-        self.is_needed()
+        self.has_unsynced()
     }
 
     /// Returns whether the object still has any unsynced attributes, entries or byte ranges.
-    fn is_needed(&self) -> bool {
+    fn has_unsynced(&self) -> bool {
         self.listing > 0
-            || self.lacks.is_some()
+            || self.stale.is_some()
             || !self.names.is_empty()
             || !self.ranges.is_empty()
     }
@@ -119,7 +119,7 @@ impl UnsyncedChanges {
             return;
         }
         let number = change.number;
-        for_each_footprint(change, &mut |touch| self.record_access(touch, number));
+        for_each_footprint(change, &mut |access| self.record_access(access, number));
         if self.count > UNSYNCED_MAX {
             self.coarsen();
         }
@@ -181,30 +181,30 @@ impl UnsyncedChanges {
     /// it may be missing if evicted now. If those changes are not all known, the result also makes
     /// the heal compare the recently modified objects of both replicas.
     pub fn dirty_records_for(&self, partner: BrickId) -> DirtyRecords {
-        let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
+        let (mut dirty, mut record) = (DirtyRecords::new(), DirtyBatch::default());
         let confirmed = self.partners.get(&partner).copied();
         if confirmed.is_none_or(|confirmed| confirmed < self.untracked_up_to) {
-            marks.require_comparison(CompareScope::DirtySpans, &mut record);
+            dirty.require_comparison(CompareScope::DirtySpans, &mut record);
         }
         let confirmed = confirmed.unwrap_or(0);
         // Insert in order of last change, so that the oldest is healed first.
         let mut objects: Vec<(&Gfid, &UnsyncedObject)> = self.objects.iter().collect();
         objects.sort_unstable_by_key(|(gfid, object)| (object.attributes, **gfid));
         for (gfid, object) in objects {
-            if let Some(lacks) = object.lacks
+            if let Some(stale) = object.stale
                 && object.attributes > confirmed
             {
-                marks.mark(Footprint::Object(*gfid, lacks), &mut record);
+                dirty.mark(Footprint::Object(*gfid, stale), &mut record);
             }
             if object.listing > confirmed {
-                marks.mark_whole_dir(*gfid, &mut record);
+                dirty.mark_whole_dir(*gfid, &mut record);
             }
             for (name, _) in object
                 .names
                 .iter()
                 .filter(|(_, number)| **number > confirmed)
             {
-                marks.mark(
+                dirty.mark(
                     Footprint::Name(*gfid, name, EntryBinding::Unknown),
                     &mut record,
                 );
@@ -214,11 +214,11 @@ impl UnsyncedChanges {
                 .iter()
                 .filter(|(_, number)| *number > confirmed)
             {
-                marks.mark(Footprint::Bytes(*gfid, range.clone()), &mut record);
+                dirty.mark(Footprint::Bytes(*gfid, range.clone()), &mut record);
             }
             record = DirtyBatch::default();
         }
-        marks
+        dirty
     }
 
     /// Returns the number of unsynced objects, directory entries and byte ranges tracked. At
@@ -232,8 +232,8 @@ impl UnsyncedChanges {
         self.count == 0
     }
 
-    fn record_access(&mut self, touch: Footprint<'_>, number: u64) {
-        let gfid = match &touch {
+    fn record_access(&mut self, access: Footprint<'_>, number: u64) {
+        let gfid = match &access {
             Footprint::Object(gfid, _) | Footprint::Name(gfid, ..) | Footprint::Bytes(gfid, _) => {
                 *gfid
             }
@@ -244,10 +244,10 @@ impl UnsyncedChanges {
             *count += 1;
             UnsyncedObject::default()
         });
-        match touch {
-            Footprint::Object(_, lacks) => {
+        match access {
+            Footprint::Object(_, stale) => {
                 object.attributes = object.attributes.max(number);
-                object.lacks = object.lacks.max(Some(lacks));
+                object.stale = object.stale.max(Some(stale));
             }
             Footprint::Name(_, name, _) => match object.names.get_mut(name) {
                 Some(last) => *last = (*last).max(number),
@@ -286,9 +286,9 @@ impl UnsyncedChanges {
         let before = object.len();
         object.ranges.retain(|last| last > number);
         if object.attributes <= number && !fsync.data_only {
-            object.lacks = None;
+            object.stale = None;
         }
-        if object.is_needed() {
+        if object.has_unsynced() {
             self.count = self.count + object.len() - before;
         } else {
             self.objects.remove(&fsync.gfid);
@@ -385,10 +385,10 @@ mod tests {
         recent.record_change(&write(3, 10, 0));
         recent.confirm_sync(PARTNER, 2);
         recent.record_change(&write(4, 11, 100));
-        let marks = recent.dirty_records_for(PARTNER);
-        assert!(marks.blocks_change(&write(9, 10, 5)) && marks.blocks_change(&write(9, 11, 0)));
+        let dirty = recent.dirty_records_for(PARTNER);
+        assert!(dirty.blocks_change(&write(9, 10, 5)) && dirty.blocks_change(&write(9, 11, 0)));
         assert!(
-            !marks.blocks_change(&create(9, 1, "a", 12)),
+            !dirty.blocks_change(&create(9, 1, "a", 12)),
             "the entry was synced"
         );
         assert!(
@@ -423,17 +423,17 @@ mod tests {
         recent.fsync_ordered(4, &fsync(10, false));
         recent.record_change(&write(5, 10, 500));
         recent.fsync_done(PARTNER, 4);
-        let marks = recent.dirty_records_for(PARTNER);
+        let dirty = recent.dirty_records_for(PARTNER);
         assert!(
-            marks.blocks_change(&write(9, 10, 0)),
+            dirty.blocks_change(&write(9, 10, 0)),
             "the list is shared, so the range stays until all partners have fsynced"
         );
         recent.fsync_done(OTHER, 4);
-        let marks = recent.dirty_records_for(PARTNER);
-        assert!(marks.pending_parts(gfid(10)).bytes && marks.pending_parts(gfid(11)).bytes);
-        assert_eq!(marks.pending_range(gfid(10), 0), Some(500..510));
+        let dirty = recent.dirty_records_for(PARTNER);
+        assert!(dirty.pending_parts(gfid(10)).bytes && dirty.pending_parts(gfid(11)).bytes);
+        assert_eq!(dirty.pending_range(gfid(10), 0), Some(500..510));
         assert!(
-            marks.pending_parts(gfid(1)).names,
+            dirty.pending_parts(gfid(1)).names,
             "a file's fsync does not cover directory entries"
         );
 
@@ -441,10 +441,10 @@ mod tests {
         recent.fsync_ordered(7, &fsync(11, false));
         recent.fsyncs_done(PARTNER, 6);
         recent.fsyncs_done(OTHER, 7);
-        let marks = recent.dirty_records_for(OTHER);
-        assert!(!marks.pending_parts(gfid(10)).bytes && marks.pending_parts(gfid(10)).attributes);
+        let dirty = recent.dirty_records_for(OTHER);
+        assert!(!dirty.pending_parts(gfid(10)).bytes && dirty.pending_parts(gfid(10)).attributes);
         assert!(
-            marks.pending_parts(gfid(11)).bytes,
+            dirty.pending_parts(gfid(11)).bytes,
             "the other partner has not completed the fsync"
         );
         recent.fsyncs_done(PARTNER, 7);
@@ -477,10 +477,10 @@ mod tests {
             ));
             assert!(recent.len() <= UNSYNCED_MAX + 4);
         }
-        let marks = recent.dirty_records_for(PARTNER);
+        let dirty = recent.dirty_records_for(PARTNER);
         for number in (1..UNSYNCED_MAX as u64).step_by(997) {
-            assert!(marks.blocks_change(&write(0, 100 + number, 0)));
-            assert!(marks.blocks_change(&create(0, 1 + number % 7, &format!("n{number}"), 5)));
+            assert!(dirty.blocks_change(&write(0, 100 + number, 0)));
+            assert!(dirty.blocks_change(&create(0, 1 + number % 7, &format!("n{number}"), 5)));
         }
     }
 }

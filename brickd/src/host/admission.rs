@@ -99,7 +99,9 @@ pub fn may(
     match role {
         Role::Unspecified => stranger("the connection handshake specifies no role"),
         Role::Client => check_mount_access(volume, from, view),
-        _ if !is_member => stranger("the connecting peer is not in this host's list of pool members"),
+        _ if !is_member => {
+            stranger("the connecting peer is not in this host's list of pool members")
+        }
         Role::Link | Role::Watch => Ok(()),
         Role::Stream | Role::Tail | Role::Peer => {
             let mut bricks = view.volumes.values().flat_map(|volume| &volume.bricks);

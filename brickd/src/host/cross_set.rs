@@ -52,7 +52,8 @@ impl BrickHost {
             Err(problem) => {
                 warn!(
                     volume = name,
-                    problem, "cross-set request failed: cannot open a client connection to the volume"
+                    problem,
+                    "cross-set request failed: cannot open a client connection to the volume"
                 );
                 return None;
             }

@@ -126,7 +126,8 @@ impl BrickHost {
         }
         info!(
             volume = volume.name,
-            brick.path, "registry restore: updated the volume from the brick's volume definition, which \
+            brick.path,
+            "registry restore: updated the volume from the brick's volume definition, which \
                  is newer than the backup"
         );
         Ok(DefinitionStatus::Replaced)

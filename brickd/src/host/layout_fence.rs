@@ -46,8 +46,11 @@ impl BrickHost {
             )
         });
         if !waited {
-            return Err("the brick's host has not received the volume's latest layout version from the \
-                 registry in time".to_owned());
+            return Err(
+                "the brick's host has not received the volume's latest layout version from the \
+                 registry in time"
+                    .to_owned(),
+            );
         }
         let running = self.lock_running().get(&BrickId(request.brick)).cloned();
         let mut in_flight_us = None;

@@ -123,10 +123,10 @@ impl BrickHost {
     }
 
     /// Reports the exit of the brickd `process` on `peer` to each local replica that shares a
-    /// replica set with a brick there. `gone` distinguishes a crash from a clean shutdown.
-    fn notify_peer_process_exit(&self, peer: PeerId, process: Incarnation, gone: DeathCause) {
+    /// replica set with a brick there. `cause` distinguishes a crash from a clean shutdown.
+    fn notify_peer_process_exit(&self, peer: PeerId, process: Incarnation, cause: DeathCause) {
         self.for_each_partner_of_peer(peer, |replica, brick| {
-            replica.on_process_gone(brick, process, gone);
+            replica.on_process_gone(brick, process, cause);
         });
     }
 

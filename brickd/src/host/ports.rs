@@ -110,7 +110,8 @@ impl Ports for SetPorts {
             Ok(outcome) => {
                 info!(
                     volume = self.volume,
-                    outcome.refusal, "the registry rejected this replica's proposal of a new epoch for its \
+                    outcome.refusal,
+                    "the registry rejected this replica's proposal of a new epoch for its \
                          replica set"
                 );
                 match self.read_registry() {

@@ -86,7 +86,7 @@ fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
     state.online = true;
     if role == Role::Primary {
         state.relocations = Some(replica.rebalance_progress());
-        state.quarantined = replica.quarantined();
+        state.quarantined = replica.quarantined_count();
     }
     let (shown, detail) = match role {
         Role::Starting => (

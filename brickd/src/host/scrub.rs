@@ -66,9 +66,9 @@ impl BrickHost {
         }
     }
 
-    /// Spawns a thread that scrubs the replica set whose primary is `replica`. `extent` selects all
+    /// Spawns a thread that scrubs the replica set whose primary is `replica`. `scope` selects all
     /// objects, or only those not scrubbed within the scrub interval.
-    pub(super) fn scrub(&self, replica: &Arc<Replica>, extent: ScrubScope) {
+    pub(super) fn scrub(&self, replica: &Arc<Replica>, scope: ScrubScope) {
         let Some(host) = self.this.upgrade() else {
             return;
         };
@@ -76,7 +76,7 @@ impl BrickHost {
         let spawned = std::thread::Builder::new()
             .name("scrub".to_owned())
             .spawn(move || {
-                if let Some(scrubber) = replica.begin_scrub(extent) {
+                if let Some(scrubber) = replica.begin_scrub(scope) {
                     scrubber.run(&*host);
                 }
             });
@@ -96,13 +96,14 @@ impl KeepVersions for BrickHost {
         let session = self.open_session(volume).map_err(|error| {
             warn!(
                 volume,
-                error, "scrub: cannot record a data mismatch as a conflict: opening a client \
+                error,
+                "scrub: cannot record a data mismatch as a conflict: opening a client \
                      session to the volume failed"
             );
             ScrubError::Changed
         })?;
         let ops = RemoteSurvivor(Arc::clone(&session));
-        let kept = keep(
+        let kept = save_backup_version(
             scrubber,
             SurvivorOps::new(&ops, SplitWork::SplitResolve),
             differing,
@@ -118,7 +119,7 @@ impl KeepVersions for BrickHost {
 /// Saves the backup replica's version of a file under `/.split-brain`, after a scrub found that it
 /// differs from the primary's. This marks the file as in conflict. The saved version gets its final
 /// name only when it is complete and durable.
-fn keep(
+fn save_backup_version(
     scrubber: &Scrubber<'_>,
     ops: SurvivorOps<'_>,
     differing: &DataMismatch,

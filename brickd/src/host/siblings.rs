@@ -104,12 +104,12 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
 ///
 /// The first set that spans two hosts decides for the volume and gets a summary of the others.
 /// Every other two-host set gets the state of that deciding set. `pairing` returns the state of a
-/// set's local replica, and `alone_work` whether this host has made changes without quorum.
+/// set's local replica, and `standalone_changes` whether this host has made changes without quorum.
 fn siblings_of(
     volume: &Volume,
     index: u32,
     pairing: impl Fn(&ReplicaSet) -> Pairing,
-    alone_work: impl FnOnce() -> StandaloneChanges,
+    standalone_changes: impl FnOnce() -> StandaloneChanges,
 ) -> Siblings {
     let Some(lead) = lead_set(volume) else {
         return Siblings::None;
@@ -128,5 +128,5 @@ fn siblings_of(
         Pairing::Paired if !spans_two_hosts(volume, set) => Pairing::Sole,
         pairing => pairing,
     });
-    Siblings::for_lead(others, alone_work())
+    Siblings::for_lead(others, standalone_changes())
 }

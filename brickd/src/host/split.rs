@@ -36,7 +36,9 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 enum MergeFailure {
     #[error("{0}")]
     VolumeUnavailable(String),
-    #[error("brick {0}, the target of the split-brain merge, did not confirm in time that it is ready")]
+    #[error(
+        "brick {0}, the target of the split-brain merge, did not confirm in time that it is ready"
+    )]
     NoReply(BrickId),
     #[error(transparent)]
     Merge(#[from] MergeError),

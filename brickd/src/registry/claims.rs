@@ -166,8 +166,8 @@ impl Inner {
         id: u64,
     ) -> Result<ClaimReply, RegistryError> {
         let (reachable, voters) = self.count_voters().await;
-        let standing = self.node().map(|node| node.generation_tracker.get());
-        if let Some(GenerationStatus::Superseded(newer)) = standing {
+        let generation_status = self.node().map(|node| node.generation_tracker.get());
+        if let Some(GenerationStatus::Superseded(newer)) = generation_status {
             return Err(RegistryError::Refused(newer.advice(&self.local().host)));
         }
         let newest = self.node().map(|node| {
@@ -188,8 +188,8 @@ impl Inner {
     }
 
     fn has_claim(&self, id: u64) -> bool {
-        let life = self.instance();
-        let state = life.applied.state();
+        let instance = self.instance();
+        let state = instance.applied.state();
         state.view.claims.iter().any(|claim| claim.id == id)
     }
 }

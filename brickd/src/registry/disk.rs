@@ -286,7 +286,12 @@ fn read(database: &Database) -> Result<Stored, String> {
         value
             .map(|bytes| from_json(bytes.value()))
             .transpose()
-            .map_err(|error| format!("metadata key '{}' in the registry database is corrupt: {error}", key.name()))
+            .map_err(|error| {
+                format!(
+                    "metadata key '{}' in the registry database is corrupt: {error}",
+                    key.name()
+                )
+            })
     }
     stored.pool = get(&meta, Key::Pool)?;
     stored.vote = get(&meta, Key::Vote)?;
@@ -350,10 +355,10 @@ fn run_writer(database: Database, writes: Receiver<Write>, instance: &AtomicU64)
                 .into_iter()
                 .partition(|write| write.instance == current);
             for write in stale {
-                write
-                    .then
-                    .complete(&Err(io::Error::other("write rejected: the registry database was reset since this Raft node \
-                         started")));
+                write.then.complete(&Err(io::Error::other(
+                    "write rejected: the registry database was reset since this Raft node \
+                         started",
+                )));
             }
             let result = match &failed {
                 None => commit(&database, &batch),

@@ -118,16 +118,16 @@ fn next_status(
 /// Periodically polls other peers to detect that `registry recover` has restarted the pool without
 /// this peer. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
-    let mut asked = 0;
+    let mut queried = 0;
     loop {
         let Some(inner) = inner.upgrade() else { return };
         if *inner.stopping.borrow() {
             return;
         }
         if let Some(node) = inner.node() {
-            inner.poll_generations(&node, asked).await;
+            inner.poll_generations(&node, queried).await;
         }
-        asked += QUERIES_MAX;
+        queried += QUERIES_MAX;
         drop(inner);
         tokio::time::sleep(Duration::from_millis(POLL_MS)).await;
     }
@@ -186,8 +186,8 @@ impl Inner {
         let mut others: BTreeMap<u64, (String, String)> = members
             .map(|(id, known)| (*id, (known.addr.clone(), known.addr.clone())))
             .collect();
-        let life = self.instance();
-        let state = life.applied.state();
+        let instance = self.instance();
+        let state = instance.applied.state();
         let known = state.view.peers.values();
         others.extend(known.map(|peer| (peer.id, (peer.host.clone(), address(peer)))));
         others.remove(&node.pool.peer);
@@ -200,7 +200,7 @@ impl Inner {
     async fn query_generation(&self, host: &str, address: &str) -> Option<GenerationReport> {
         let channel = self.connections.to_address(address).ok()?;
         let mut client = PoolClient::new(channel);
-        let asked = async {
+        let queried = async {
             let identity = client.identify(Empty {}).await.ok()?.into_inner();
             // Older releases report the generation only in the status reply.
             let generation = match identity.generation {
@@ -216,7 +216,7 @@ impl Inner {
                 is_active: identity.goes_on,
             })
         };
-        tokio::time::timeout(Duration::from_millis(QUERY_TIMEOUT_MS), asked)
+        tokio::time::timeout(Duration::from_millis(QUERY_TIMEOUT_MS), queried)
             .await
             .ok()?
     }
@@ -224,8 +224,12 @@ impl Inner {
     /// Records whether the pool was recovered without this peer: persists the status `next`, then
     /// wakes the registry's subscribers. Does nothing if `node` is no longer the current Raft node.
     async fn set_generation_status(&self, node: &Arc<Node>, next: GenerationStatus) {
-        let life = self.instance();
-        if !life.node.as_ref().is_some_and(|now| Arc::ptr_eq(now, node)) {
+        let instance = self.instance();
+        if !instance
+            .node
+            .as_ref()
+            .is_some_and(|now| Arc::ptr_eq(now, node))
+        {
             return;
         }
         let newer = match &next {
@@ -237,7 +241,7 @@ impl Inner {
             && (newer.is_some() || node.generation_tracker.get() != GenerationStatus::Unknown)
         {
             let puts = vec![Put::Meta(Key::LeftBehind, written)];
-            if let Err(error) = life.disk.write_durable(puts).await {
+            if let Err(error) = instance.disk.write_durable(puts).await {
                 tracing::info!(
                     "cannot write to the registry database whether the pool was recovered \
                      without this peer: {error}"
@@ -249,7 +253,7 @@ impl Inner {
             tracing::warn!("this peer's bricks will not serve requests: {advice}");
         }
         node.generation_tracker.set(next);
-        life.applied.wake_subscribers();
+        instance.applied.wake_subscribers();
     }
 }
 
@@ -262,11 +266,11 @@ pub struct GenerationTracker {
 }
 
 impl GenerationTracker {
-    /// Creates the tracker for a restarted peer. `left_behind` is the persisted record, if any,
+    /// Creates the tracker for a restarted peer. `superseded_by` is the persisted record, if any,
     /// that the pool was recovered without this peer. The status is `Superseded` if there is one,
     /// otherwise `Unknown` until the first poll.
-    pub fn for_restart(left_behind: Option<NewerGeneration>) -> Self {
-        let status = left_behind.map_or(GenerationStatus::Unknown, GenerationStatus::Superseded);
+    pub fn for_restart(superseded_by: Option<NewerGeneration>) -> Self {
+        let status = superseded_by.map_or(GenerationStatus::Unknown, GenerationStatus::Superseded);
         GenerationTracker {
             now: Mutex::new(status),
             peers_in_other_generations: Mutex::default(),

@@ -177,13 +177,17 @@ impl Inner {
 
     /// Returns an error message if `host` cannot join because the feature level (op-version) it
     /// advertises is lower than the pool requires.
-    pub(super) fn level_rejection(&self, host: &str, speaks: &VersionSupport) -> Option<String> {
+    pub(super) fn level_rejection(
+        &self,
+        host: &str,
+        advertised: &VersionSupport,
+    ) -> Option<String> {
         let used = self.instance().applied.state().view.level;
-        (speaks.level < used).then(|| {
+        (advertised.level < used).then(|| {
             format!(
                 "{host} runs Mortar {}, which does not support all features that this pool uses: \
                  upgrade Mortar on {host}, then probe it again",
-                speaks.release
+                advertised.release
             )
         })
     }
@@ -202,14 +206,14 @@ impl Inner {
     /// received on joining a pool.
     pub(super) fn record_levels(&self, members: &[Peer]) {
         let Some(node) = self.node() else { return };
-        let told = members.iter().filter(|peer| peer.level > 0);
-        told.for_each(|peer| node.levels.record(peer.id, peer.level));
+        let reported = members.iter().filter(|peer| peer.level > 0);
+        reported.for_each(|peer| node.levels.record(peer.id, peer.level));
     }
 
     /// Returns the records of all pool members except this peer.
     fn other_members(&self, node: &Node) -> Vec<Peer> {
-        let life = self.instance();
-        let state = life.applied.state();
+        let instance = self.instance();
+        let state = instance.applied.state();
         let others = state.members.iter().filter(|id| **id != node.pool.peer);
         let others = others.filter_map(|id| state.view.peers.get(id));
         others.cloned().collect()
@@ -293,13 +297,13 @@ mod tests {
             ..Peer::default()
         };
         let others = [peer(1, "gfs01"), peer(2, "gfs02"), peer(3, "gfs03")];
-        let told = |levels: [Option<u32>; 3]| {
+        let reported = |levels: [Option<u32>; 3]| {
             refusal(2, &others, |peer| levels[peer.id as usize - 1]).unwrap_or_default()
         };
-        assert_eq!(told([Some(2), Some(3), Some(2)]), "");
-        let old = told([Some(1), Some(2), Some(0)]);
+        assert_eq!(reported([Some(2), Some(3), Some(2)]), "");
+        let old = reported([Some(1), Some(2), Some(0)]);
         assert!(old.ends_with("upgrade Mortar on gfs01, gfs03"), "{old}");
-        let unknown = told([Some(2), None, Some(2)]);
+        let unknown = reported([Some(2), None, Some(2)]);
         assert!(
             unknown.contains("whether gfs02 supports this feature"),
             "{unknown}"

@@ -301,11 +301,20 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
             "completed an interrupted change of the registry's voters".to_owned()
         }
         MembershipStep::AddLearners(ids) => {
-            format!("added {} to the registry as Raft learner (non-voter)", hosts(ids))
+            format!(
+                "added {} to the registry as Raft learner (non-voter)",
+                hosts(ids)
+            )
         }
-        MembershipStep::SetVoters(ids) => format!("Raft membership changed: the registry's voters are {}", hosts(ids)),
+        MembershipStep::SetVoters(ids) => format!(
+            "Raft membership changed: the registry's voters are {}",
+            hosts(ids)
+        ),
         MembershipStep::RemoveLearners(ids) => {
-            format!("removed Raft learner (non-voter) {} from the registry", hosts(ids))
+            format!(
+                "removed Raft learner (non-voter) {} from the registry",
+                hosts(ids)
+            )
         }
     };
     match node.raft.change_membership(change, true).await {

@@ -205,8 +205,10 @@ impl Inner {
 
     async fn join(self: &Arc<Self>, request: JoinRequest) -> Result<(Peer, String), RegistryError> {
         let Ok(_pool_guard) = self.pool_lock.try_lock() else {
-            return refused("another pool operation, such as a probe or detach, is running on the probed \
-                 host: try again later");
+            return refused(
+                "another pool operation, such as a probe or detach, is running on the probed \
+                 host: try again later",
+            );
         };
         self.check_running()?;
         let identity = self.identity();
@@ -392,7 +394,9 @@ impl Inner {
         let _pool_guard = self.pool_lock.lock().await;
         let ignored = Done {
             failed: true,
-            message: "request to leave the pool ignored: it is stale, or this peer is not in that pool".to_owned(),
+            message:
+                "request to leave the pool ignored: it is stale, or this peer is not in that pool"
+                    .to_owned(),
         };
         let Some(node) = self.node() else {
             return Ok(ignored);
@@ -419,8 +423,10 @@ impl Inner {
         let inner = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(error) = inner.leave(&request).await {
-                tracing::info!("this peer was detached from the pool but failed to reset its identity and \
-                     registry state: {error}");
+                tracing::info!(
+                    "this peer was detached from the pool but failed to reset its identity and \
+                     registry state: {error}"
+                );
             }
         });
     }
@@ -513,8 +519,10 @@ impl Inner {
             ],
         };
         self.bootstrap(meta, State::from_view(view)).await?;
-        tracing::info!("started generation {generation} of pool {pool:016x}: the registry was re-created \
-             with this peer as its only member");
+        tracing::info!(
+            "started generation {generation} of pool {pool:016x}: the registry was re-created \
+             with this peer as its only member"
+        );
         Ok(())
     }
 

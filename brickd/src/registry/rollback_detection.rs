@@ -248,14 +248,14 @@ impl Inner {
     /// in another Raft cluster. If it was detached, returns `Err` with the log index of its
     /// removal.
     pub(super) fn handle_recall(&self, request: &RecallRequest) -> Result<RecallReply, u64> {
-        let life = self.instance();
-        let Some(node) = life.node else {
+        let instance = self.instance();
+        let Some(node) = instance.node else {
             return Ok(RecallReply::default());
         };
         if (node.pool.pool, node.pool.generation_id) != (request.pool, request.generation_id) {
             return Ok(RecallReply::default());
         }
-        if let Some(at) = life.applied.state().detached_at(request.peer) {
+        if let Some(at) = instance.applied.state().detached_at(request.peer) {
             return Err(at);
         }
         let seen = node.peer_positions.of(request.peer);

@@ -77,21 +77,25 @@ impl RaftService {
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let message = request.into_inner();
-        let life = self.registry.inner.instance();
-        let Some(node) = life.node else {
-            return Err(Status::failed_precondition("Raft message rejected: the receiving peer is in no pool"));
+        let instance = self.registry.inner.instance();
+        let Some(node) = instance.node else {
+            return Err(Status::failed_precondition(
+                "Raft message rejected: the receiving peer is in no pool",
+            ));
         };
         let pool = &node.pool;
         if (message.pool, message.generation_id) != (pool.pool, pool.generation_id) {
-            return Err(Status::failed_precondition("Raft message rejected: the receiving peer is in another pool, or was separated \
-                 from the sender by a registry recovery"));
+            return Err(Status::failed_precondition(
+                "Raft message rejected: the receiving peer is in another pool, or was separated \
+                 from the sender by a registry recovery",
+            ));
         }
         if message.to != pool.peer {
             return Err(Status::failed_precondition(
                 "Raft message rejected: it is addressed to a different peer id",
             ));
         }
-        let detached = life.applied.state().detached_at(message.from);
+        let detached = instance.applied.state().detached_at(message.from);
         if let Some(at) = detached {
             return Err(detached_status(at));
         }
@@ -163,13 +167,13 @@ pub struct RegistryService {
 }
 
 impl RegistryService {
-    /// Calls `ask` with this host's bricks on a blocking thread, since it may wait for disk I/O.
+    /// Calls `operation` with this host's bricks on a blocking thread, since it may wait for disk I/O.
     async fn with_bricks<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&dyn LocalBricks) -> T + Send + 'static,
+        operation: impl FnOnce(&dyn LocalBricks) -> T + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let bricks = Arc::clone(&self.bricks);
-        let result = tokio::task::spawn_blocking(move || ask(&*bricks)).await;
+        let result = tokio::task::spawn_blocking(move || operation(&*bricks)).await;
         result
             .map(Response::new)
             .map_err(|error| Status::internal(error.to_string()))
@@ -335,9 +339,9 @@ impl Pool for RegistryService {
 
     async fn identify(&self, _request: Request<Empty>) -> Result<Response<Identity>, Status> {
         let inner = &self.registry.inner;
-        let (identity, life) = (inner.identity(), inner.instance());
-        let state = life.applied.state();
-        let pool = life.node.as_ref().map(|node| &node.pool);
+        let (identity, instance) = (inner.identity(), inner.instance());
+        let state = instance.applied.state();
+        let pool = instance.node.as_ref().map(|node| &node.pool);
         Ok(Response::new(Identity {
             peer: identity.peer,
             pool: pool.map_or(0, |pool| pool.pool),
@@ -351,7 +355,7 @@ impl Pool for RegistryService {
             generation_id: pool.map_or(0, |pool| pool.generation_id),
             process: inner.process,
             overloaded: self.bricks.refused_connections().is_recent,
-            goes_on: life
+            goes_on: instance
                 .node
                 .as_ref()
                 .is_some_and(|node| node.is_generation_active()),
@@ -422,8 +426,10 @@ pub fn parse_forwarded(metadata: &MetadataMap) -> Option<Result<Forwarded, Statu
     let read = number(CHANGE_ID).zip(number(GENERATION_ID));
     let read = read.map(|(id, generation_id)| Forwarded { id, generation_id });
     Some(read.ok_or_else(|| {
-        Status::invalid_argument("invalid metadata in a request forwarded to the registry leader: an id is missing or \
-             not hexadecimal")
+        Status::invalid_argument(
+            "invalid metadata in a request forwarded to the registry leader: an id is missing or \
+             not hexadecimal",
+        )
     }))
 }
 

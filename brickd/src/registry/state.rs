@@ -372,16 +372,16 @@ fn check_new_brick(view: &View, volume: &Volume, brick: &Brick) -> Result<(), St
 }
 
 /// Checks that no volume already has a brick with the same id, or the same host and path, as
-/// `brick`. `beside` is the id of a brick being replaced, which is ignored. `place` is HOST:PATH
+/// `brick`. `replaced` is the id of a brick being replaced, which is ignored. `place` is HOST:PATH
 /// for the error message.
 fn check_unused(
     view: &View,
     brick: &Brick,
-    beside: Option<u64>,
+    replaced: Option<u64>,
     place: &str,
 ) -> Result<(), String> {
     let used = |other: &&Volume| {
-        let mut bricks = other.bricks.iter().filter(|old| beside != Some(old.id));
+        let mut bricks = other.bricks.iter().filter(|old| replaced != Some(old.id));
         bricks.any(|old| old.id == brick.id || (old.peer == brick.peer && old.path == brick.path))
     };
     match view.volumes.values().find(used) {
@@ -412,7 +412,10 @@ fn check_sets(volume: &Volume) -> Result<(), String> {
     let sets: BTreeSet<u32> = volume.sets.iter().map(|set| set.index).collect();
     let layout = volume.layout().map_err(|error| error.to_string())?;
     if layout.sets().any(|set| !sets.contains(&set.0)) {
-        return Err("the volume's layout assigns hash slots to a replica set that the volume does not have".to_owned());
+        return Err(
+            "the volume's layout assigns hash slots to a replica set that the volume does not have"
+                .to_owned(),
+        );
     }
     Ok(())
 }
@@ -516,8 +519,11 @@ fn check_epoch(set: &ReplicaSet, now: &Epoch, next: &Epoch) -> Result<(), String
         ));
     }
     if next.in_sync.is_empty() || next.primary != 0 && !next.lists(next.primary) {
-        return Err("epoch change rejected: the new epoch's list of in-sync replicas is empty or lacks \
-             its primary".to_owned());
+        return Err(
+            "epoch change rejected: the new epoch's list of in-sync replicas is empty or lacks \
+             its primary"
+                .to_owned(),
+        );
     }
     if let Some(replica) = next
         .in_sync

@@ -169,8 +169,8 @@ impl Cluster {
         // Each node requests votes immediately. A request delivered after the partition heals could
         // elect a leader, whose log would then be longer than the others'.
         wait("the initial vote requests to be dropped", || async {
-            let asked = cluster.network.votes_dropped.load(Ordering::Relaxed);
-            (asked as u64 >= peers * (peers - 1)).then_some(())
+            let vote_requests = cluster.network.votes_dropped.load(Ordering::Relaxed);
+            (vote_requests as u64 >= peers * (peers - 1)).then_some(())
         })
         .await;
         cluster.network.heal();

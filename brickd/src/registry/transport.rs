@@ -85,7 +85,10 @@ impl Transport for GrpcTransport {
                 }
             };
             let reply = tokio::time::timeout(timeout, call).await.map_err(|_| {
-                TransportError::Failed(format!("Raft RPC timed out: no reply in {} ms", timeout.as_millis()))
+                TransportError::Failed(format!(
+                    "Raft RPC timed out: no reply in {} ms",
+                    timeout.as_millis()
+                ))
             })?;
             match reply {
                 Ok(reply) => Ok(reply.into_inner().body),

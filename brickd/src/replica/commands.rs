@@ -62,26 +62,26 @@ impl Replica {
             Command::Propose {
                 expect,
                 next,
-                unregistered_ancestors: lone,
+                unregistered_ancestors,
             } => {
                 self.in_background("propose", move |replica| {
-                    let outcome = replica.propose(expect, &next, &lone);
+                    let outcome = replica.propose(expect, &next, &unregistered_ancestors);
                     replica.event(|core, now| core.on_proposal_outcome(expect, outcome, now));
                 });
             }
             Command::Store {
                 epoch,
                 history,
-                standalone: alone,
-            } => self.store_epoch(epoch, history, alone),
+                standalone,
+            } => self.store_epoch(epoch, history, standalone),
             Command::MarkDirty {
                 brick,
                 incarnation,
                 epoch,
-                unacked: unanswered,
+                unacked,
             } => {
-                let went_out = self.eviction_record(brick, incarnation, epoch);
-                self.log_missed_changes(brick, went_out, &unanswered);
+                let eviction = self.eviction_record(brick, incarnation, epoch);
+                self.log_missed_changes(brick, eviction, &unacked);
             }
             Command::SuspectDivergence {
                 brick,
@@ -128,9 +128,9 @@ impl Replica {
             _ => info!(volume, brick, epoch = number, in_sync, ?role, "role"),
         }
         let last = self.newest_change_number();
-        let (absent, incarnation) = (&self.heal_tracker, self.setting.incarnation);
+        let (heal_tracker, incarnation) = (&self.heal_tracker, self.setting.incarnation);
         if let Err(failure) =
-            absent.on_role_change(role, &epoch, incarnation, last, &self.ports.bricks())
+            heal_tracker.on_role_change(role, &epoch, incarnation, last, &self.ports.bricks())
         {
             return self.disk_failed(&failure);
         }

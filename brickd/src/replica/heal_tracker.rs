@@ -45,7 +45,7 @@ use crate::steps::{is_durable, is_heal};
 pub struct HealTracker {
     me: BrickId,
     store: Arc<dyn HealSource>,
-    writer: PageCacheId,
+    page_cache_id: PageCacheId,
     dirty_spans: DirtySpans,
     /// Returns a brick's display name for log messages.
     name_of: NameOf,
@@ -119,8 +119,8 @@ impl HealTracker {
 
     /// Returns this brick's boot id and mount id. While they are unchanged, writes that were not
     /// synced are still in the page cache.
-    pub fn writer(&self) -> &PageCacheId {
-        &self.writer
+    pub fn page_cache_id(&self) -> &PageCacheId {
+        &self.page_cache_id
     }
 
     /// Creates the heal tracker for replica `me`, using the boot id and mount id in `writer`
@@ -134,7 +134,7 @@ impl HealTracker {
                 ..Inner::default()
             }),
             store,
-            writer,
+            page_cache_id: writer,
             name_of: Box::new(|brick| brick.to_string()),
         }
     }
@@ -149,7 +149,7 @@ impl HealTracker {
             return Ok(());
         }
         let durable = is_durable(change);
-        let mut absent = Vec::new();
+        let mut logs = Vec::new();
         {
             let mut inner = self.lock();
             inner.unsynced.record_change(change);
@@ -160,30 +160,30 @@ impl HealTracker {
                         true => LogAction::MarkSent,
                         false => LogAction::MarkDirty,
                     };
-                    absent.push((Arc::clone(standalone_log), action));
+                    logs.push((Arc::clone(standalone_log), action));
                 }
-                let judged = partner
+                let routed = partner
                     .healing_after
                     .is_some_and(|after| change.number > after);
-                if let Some(marks) = &partner.heal_log
-                    && (!judged || durable)
+                if let Some(log) = &partner.heal_log
+                    && (!routed || durable)
                 {
-                    let action = match judged {
+                    let action = match routed {
                         true => LogAction::Skip,
                         false => LogAction::MarkDirty,
                     };
-                    absent.push((Arc::clone(marks), action));
+                    logs.push((Arc::clone(log), action));
                 }
             }
         }
-        for (marks, action) in absent {
+        for (log, action) in logs {
             match action {
-                LogAction::MarkDirty => marks.mark(change)?,
-                LogAction::MarkSent => marks.mark_sent(change)?,
+                LogAction::MarkDirty => log.mark(change)?,
+                LogAction::MarkSent => log.mark_sent(change)?,
                 LogAction::Skip => {}
             }
             if durable {
-                marks.make_durable()?;
+                log.make_durable()?;
             }
         }
         Ok(())
@@ -193,8 +193,8 @@ impl HealTracker {
     /// something not yet healed there. A withheld change is added to the heal log. Also returns
     /// `true` if the log cannot be written. Call under the lock that assigns change numbers.
     pub fn withhold_if_dirty(&self, to: BrickId, change: &Change) -> bool {
-        let marks = self.heal_log(to);
-        match marks.map(|marks| marks.route_change(change)) {
+        let log = self.heal_log(to);
+        match log.map(|log| log.route_change(change)) {
             Some(Ok(Verdict::Send)) | None => false,
             Some(Ok(Verdict::Logged)) => true,
             Some(Err(failure)) => {
@@ -207,8 +207,8 @@ impl HealTracker {
 
     /// Adds `change` to the heal log of the heal target `brick_id`, which did not apply it.
     pub fn log_unapplied(&self, brick_id: BrickId, change: &Change) {
-        if let Some(marks) = self.heal_log(brick_id)
-            && let Err(failure) = marks.mark(change)
+        if let Some(log) = self.heal_log(brick_id)
+            && let Err(failure) = log.mark(change)
         {
             warn!(%failure, "heal: cannot write to the heal log that the replica being healed did not apply \
                  a change");
@@ -291,8 +291,8 @@ impl HealTracker {
         partner.healing_after = None;
         partner.divergence = None;
         partner.retried = RetriedRequests::default();
-        let marks = [partner.heal_log.take(), partner.standalone_log.take()];
-        self.delete_logs(brick_id, marks);
+        let log = [partner.heal_log.take(), partner.standalone_log.take()];
+        self.delete_logs(brick_id, log);
     }
 
     /// Deletes both logs kept for the replica `brick_id`: its heal log and the log of changes made
@@ -300,12 +300,9 @@ impl HealTracker {
     /// trusted at that replica's next eviction.
     ///
     /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
-    fn delete_logs(&self, brick_id: BrickId, marks: [Option<Arc<HealLog>>; 2]) {
+    fn delete_logs(&self, brick_id: BrickId, log: [Option<Arc<HealLog>>; 2]) {
         let names = [brick_id, standalone::standalone_log_id(brick_id)].map(HealLog::file_name);
-        let mut ended = marks
-            .into_iter()
-            .flatten()
-            .try_for_each(|marks| marks.discard());
+        let mut ended = log.into_iter().flatten().try_for_each(|log| log.discard());
         ended = ended.and_then(|()| {
             let written = self.store.record_files()?;
             let mut left = names.iter().filter(|name| written.contains(name));
@@ -375,27 +372,27 @@ impl HealTracker {
         let inner = &mut *inner;
         let recent = inner.unsynced.dirty_records_for(brick_id);
         let partner = inner.partners.entry(brick_id).or_default();
-        let noted = partner
+        let fully_tracked = partner
             .tracked_after
             .is_some_and(|after| partner.synced >= after);
-        let marks = match &partner.heal_log {
-            Some(marks) => {
-                marks.on_target_lost(&recent)?;
-                Arc::clone(marks)
+        let log = match &partner.heal_log {
+            Some(log) => {
+                log.on_target_lost(&recent)?;
+                Arc::clone(log)
             }
             None => {
-                let marks = Arc::new(HealLog::create(
+                let log = Arc::new(HealLog::create(
                     Arc::clone(&self.store) as Arc<dyn Store>,
                     brick_id,
                     epoch,
-                    &self.writer,
+                    &self.page_cache_id,
                     recent,
                 )?);
-                if !noted {
-                    marks.require_comparison(CompareScope::DirtySpans)?;
+                if !fully_tracked {
+                    log.require_comparison(CompareScope::DirtySpans)?;
                 }
-                partner.heal_log = Some(Arc::clone(&marks));
-                marks
+                partner.heal_log = Some(Arc::clone(&log));
+                log
             }
         };
         // Reset the tracking only now, so that a log write that failed on a full disk can be
@@ -404,11 +401,11 @@ impl HealTracker {
         partner.healing_after = None;
         inner.unsynced.untrack_partner(brick_id);
         for change in unacked.filter(|change| !is_heal(change)) {
-            marks.mark(change)?;
+            log.mark(change)?;
         }
         info!(
             copy = (self.name_of)(brick_id),
-            everything = !noted,
+            everything = !fully_tracked,
             "heal: recorded the changes that an evicted replica may be missing in its heal log"
         );
         Ok(())
@@ -426,35 +423,40 @@ impl HealTracker {
     ) -> Result<Arc<HealLog>, BrickError> {
         let mut inner = self.lock();
         let partner = inner.partners.entry(brick_id).or_default();
-        if let Some(marks) = &partner.heal_log {
-            return Ok(Arc::clone(marks));
+        if let Some(log) = &partner.heal_log {
+            return Ok(Arc::clone(log));
         }
         let store = Arc::clone(&self.store) as Arc<dyn Store>;
         // Dirty time spans are meaningless for a replica that was never in sync.
         let scope = last_in_sync.map_or(CompareScope::All, |_| CompareScope::DirtySpans);
-        let (known, writer) = (Arc::clone(&store), &self.writer);
+        let (known, writer) = (Arc::clone(&store), &self.page_cache_id);
         let loaded = HealLog::load(known, brick_id, writer, last_in_sync, scope)?;
-        let marks = match loaded {
-            Some((marks, LogTrust::Complete)) => Arc::new(marks),
-            Some((marks, LogTrust::MaybeIncomplete(why))) => {
+        let log = match loaded {
+            Some((log, LogTrust::Complete)) => Arc::new(log),
+            Some((log, LogTrust::MaybeIncomplete(why))) => {
                 info!(
                     copy = (self.name_of)(brick_id),
                     why,
                     "the heal log of an out-of-sync replica may be incomplete: its heal will \
                      also scan both bricks for differences"
                 );
-                Arc::new(marks)
+                Arc::new(log)
             }
             None => {
                 let epoch = last_in_sync.unwrap_or_default();
-                let marks =
-                    HealLog::create(store, brick_id, epoch, &self.writer, DirtyRecords::new())?;
-                marks.require_comparison(scope)?;
-                Arc::new(marks)
+                let log = HealLog::create(
+                    store,
+                    brick_id,
+                    epoch,
+                    &self.page_cache_id,
+                    DirtyRecords::new(),
+                )?;
+                log.require_comparison(scope)?;
+                Arc::new(log)
             }
         };
-        partner.heal_log = Some(Arc::clone(&marks));
-        Ok(marks)
+        partner.heal_log = Some(Arc::clone(&log));
+        Ok(log)
     }
 
     /// Records that this primary starts healing the replica `brick_id`. Each change after `number`
@@ -471,9 +473,9 @@ impl HealTracker {
     ) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let partner = inner.partners.entry(brick_id).or_default();
-        if let Some(marks) = &partner.heal_log {
+        if let Some(log) = &partner.heal_log {
             for change in in_flight.filter(|change| !is_heal(change)) {
-                marks.mark(change)?;
+                log.mark(change)?;
             }
         }
         partner.healing_after = Some(number);
@@ -486,8 +488,7 @@ impl HealTracker {
 
     /// Returns whether the heal target `brick_id` has a heal log and that log is empty.
     pub fn is_heal_log_empty(&self, brick_id: BrickId) -> bool {
-        self.heal_log(brick_id)
-            .is_some_and(|marks| marks.is_empty())
+        self.heal_log(brick_id).is_some_and(|log| log.is_empty())
     }
 
     /// Records that the heal of the partner `brick_id` ended before it came in sync, and moves its
@@ -504,8 +505,8 @@ impl HealTracker {
             return;
         };
         partner.tracked_after = None;
-        if let Some(marks) = &partner.heal_log
-            && let Err(failure) = marks.on_target_lost(&recent)
+        if let Some(log) = &partner.heal_log
+            && let Err(failure) = log.on_target_lost(&recent)
         {
             warn!(%failure, "cannot write dirty records to the heal log after an aborted heal");
         }
@@ -557,17 +558,17 @@ impl HealTracker {
     pub fn possibly_missing(&self, brick_id: BrickId) -> Option<DirtyRecords> {
         let inner = self.lock();
         let partner = inner.partners.get(&brick_id)?;
-        let noted = partner.tracked_after.map(|after| partner.synced >= after);
-        let recent = noted.map(|_| inner.unsynced.dirty_records_for(brick_id));
+        let fully_tracked = partner.tracked_after.map(|after| partner.synced >= after);
+        let recent = fully_tracked.map(|_| inner.unsynced.dirty_records_for(brick_id));
         match (&partner.heal_log, recent) {
-            (Some(marks), recent) => {
-                let mut marks = marks.with_records(DirtyRecords::clone);
+            (Some(log), recent) => {
+                let mut log = log.with_records(DirtyRecords::clone);
                 for record in recent.iter().flat_map(DirtyRecords::to_batches) {
-                    marks.restore(&record);
+                    log.restore(&record);
                 }
-                Some(marks)
+                Some(log)
             }
-            (None, recent) => recent.filter(|_| noted == Some(true)),
+            (None, recent) => recent.filter(|_| fully_tracked == Some(true)),
         }
     }
 

@@ -137,7 +137,7 @@ impl Replica {
         state.last_number = core.last_number();
         state.applied_at_start = core.takeover_rank();
         state.copied = core.was_copied();
-        state.page_cache = self.heal_tracker.writer().id();
+        state.page_cache = self.heal_tracker.page_cache_id().id();
         state.applying = !matches!(core.role(), Role::Primary | Role::Split);
         state.changed_nothing = core.standalone_changes() == StandaloneChanges::None;
         state

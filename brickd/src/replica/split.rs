@@ -289,7 +289,7 @@ impl Replica {
         if let Some(log) = &log {
             log.assume_sent_lost();
         }
-        let record = log.and_then(|log| log.with_records(|marks| marks.batch_after(request.after)));
+        let record = log.and_then(|log| log.with_records(|dirty| dirty.batch_after(request.after)));
         let Some((record, last)) = record else {
             return data::Result::default();
         };
@@ -325,8 +325,8 @@ impl Replica {
         let mut entries = Vec::new();
         let mut versions = versions(&*self.store)?;
         versions.truncate(REPORT_ENTRIES_MAX);
-        let bases: Vec<Gfid> = versions.iter().map(|version| version.survivor).collect();
-        let paths = self.store.paths_of(&bases);
+        let survivors: Vec<Gfid> = versions.iter().map(|version| version.survivor).collect();
+        let paths = self.store.paths_of(&survivors);
         for version in versions {
             let name = version.name();
             let kept = match self.store.lookup(Gfid::SPLIT, &name) {
@@ -334,10 +334,13 @@ impl Replica {
                 Err(BrickError::Refused { .. }) => continue,
                 Err(failure) => return Err(failure),
             };
-            let noted = self.store.get_xattr(kept, PATH_XATTR).unwrap_or_default();
-            let noted = String::from_utf8_lossy(&noted).into_owned();
+            let recorded_path = self.store.get_xattr(kept, PATH_XATTR).unwrap_or_default();
+            let recorded_path = String::from_utf8_lossy(&recorded_path).into_owned();
             entries.push(HealEntry {
-                path: paths.get(&version.survivor).cloned().unwrap_or(noted),
+                path: paths
+                    .get(&version.survivor)
+                    .cloned()
+                    .unwrap_or(recorded_path),
                 gfid: version.survivor.to_string(),
                 why: format!(
                     "version of {}: /{SPLIT_DIR}/{}",
@@ -357,7 +360,7 @@ impl Replica {
         let Ok(Some(log)) = self.heal_tracker.standalone_log(partner) else {
             return Vec::new();
         };
-        let summaries = log.with_records(|marks| marks.summaries(REPORT_ENTRIES_MAX));
+        let summaries = log.with_records(|dirty| dirty.summaries(REPORT_ENTRIES_MAX));
         let partner = self.ports.name_of(partner);
         let gfids: Vec<Gfid> = summaries.iter().map(|summary| summary.gfid).collect();
         let mut paths = self.store.paths_of(&gfids);

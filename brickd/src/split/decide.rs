@@ -181,21 +181,21 @@ mod tests {
 
     #[test]
     fn standalone_changes_are_copied_once() {
-        let made = mine(Changed, Changed);
+        let created = mine(Changed, Changed);
         assert_eq!(
-            action_for_file(made, SurvivorEntry::Missing, COPIED, false),
+            action_for_file(created, SurvivorEntry::Missing, COPIED, false),
             MergeAction::CopyFile
         );
         assert_eq!(
-            action_for_file(made, SurvivorEntry::File(COPIED), COPIED, true),
+            action_for_file(created, SurvivorEntry::File(COPIED), COPIED, true),
             MergeAction::Skip
         );
         assert_eq!(
-            action_for_file(made, SurvivorEntry::File(OTHER), COPIED, false),
+            action_for_file(created, SurvivorEntry::File(OTHER), COPIED, false),
             MergeAction::Replace(OTHER)
         );
         assert_eq!(
-            action_for_file(made, SurvivorEntry::Directory(OTHER), COPIED, false),
+            action_for_file(created, SurvivorEntry::Directory(OTHER), COPIED, false),
             MergeAction::SaveAsConflict(OTHER)
         );
         let written = mine(Unchanged, Changed);

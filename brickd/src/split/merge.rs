@@ -42,8 +42,10 @@ pub enum MergeError {
     #[error(transparent)]
     LocalBrick(#[from] BrickError),
     /// The entry at this path kept changing concurrently.
-    #[error("split-brain merge: cannot merge {0} because it keeps being modified on the surviving \
-         replica")]
+    #[error(
+        "split-brain merge: cannot merge {0} because it keeps being modified on the surviving \
+         replica"
+    )]
     Contended(String),
 }
 

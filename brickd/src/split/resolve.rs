@@ -153,8 +153,10 @@ fn find_conflict(
                 found = there.filter(is_meant);
             }
             let Some(found) = found else {
-                return refused("cannot find the path of the file in split-brain from its gfid: if it has \
-                     been renamed, specify its current path");
+                return refused(
+                    "cannot find the path of the file in split-brain from its gfid: if it has \
+                     been renamed, specify its current path",
+                );
             };
             found
         }

@@ -338,14 +338,20 @@ async fn a_message_of_another_pool_is_refused() {
         ..RaftMessage::default()
     };
     let status = client.vote(message.clone()).await.unwrap_err();
-    assert_eq!(status.message(), "Raft message rejected: the receiving peer is in no pool");
+    assert_eq!(
+        status.message(),
+        "Raft message rejected: the receiving peer is in no pool"
+    );
     host.registry
         .propose(create("v01", &[host.id()]))
         .await
         .unwrap();
     let status = client.append(message.clone()).await.unwrap_err();
-    assert_eq!(status.message(), "Raft message rejected: the receiving peer is in another pool, or was separated from the \
-         sender by a registry recovery");
+    assert_eq!(
+        status.message(),
+        "Raft message rejected: the receiving peer is in another pool, or was separated from the \
+         sender by a registry recovery"
+    );
     let pool = host.registry.view().pool;
     let status = client
         .vote(RaftMessage { pool, ..message })
@@ -571,7 +577,8 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     let probe = || hosts[0].registry.invite(ALIAS, stranger.port());
     let error = probe().await.unwrap_err().to_string();
     assert!(
-        error.contains("a registered name of the peer 127.0.0.1, which still responds at 127.0.0.1"),
+        error
+            .contains("a registered name of the peer 127.0.0.1, which still responds at 127.0.0.1"),
         "{error}"
     );
     assert_eq!(hosts[0].registry.barrier().await.unwrap(), before.1);
@@ -587,7 +594,9 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     })
     .await;
     assert!(
-        error.contains("the old peer may still be alive. If it has lost its data directory, probe 127.0.0.1"),
+        error.contains(
+            "the old peer may still be alive. If it has lost its data directory, probe 127.0.0.1"
+        ),
         "{error}"
     );
     assert_eq!(stranger.id(), before.0, "the other host's id is unchanged");

@@ -79,7 +79,9 @@ async fn assert_rejoins_as_new_peer(hosts: &mut Vec<Host>, new: Host, old: u64) 
     let probed = hosts[0].probe(&new).await.unwrap();
     assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
     assert!(
-        probed.to_string().contains("takes over the bricks of the old one"),
+        probed
+            .to_string()
+            .contains("takes over the bricks of the old one"),
         "{probed}"
     );
     hosts.push(new);

@@ -80,8 +80,10 @@ impl Router {
         while let Err(problem) = router.open_session(root, PER_SET_OPEN_TIMEOUT) {
             let mut others = (0..sets).map(SetIndex).filter(|set| *set != root);
             if others.any(|set| router.open_session(set, PER_SET_OPEN_TIMEOUT).is_ok()) {
-                tracing::warn!("mounting although the replica set that holds the root directory is down: \
-                     {problem}");
+                tracing::warn!(
+                    "mounting although the replica set that holds the root directory is down: \
+                     {problem}"
+                );
                 break;
             }
             if Instant::now() > until {

@@ -209,7 +209,8 @@ impl Session {
     }
 
     fn finish_open(self: &Arc<Self>) -> Result<(), String> {
-        keepalive::start(self).map_err(|error| format!("cannot spawn the session's keepalive thread: {error}"))?;
+        keepalive::start(self)
+            .map_err(|error| format!("cannot spawn the session's keepalive thread: {error}"))?;
         self.opened.store(true, Ordering::Release);
         self.route.wake();
         Ok(())
@@ -291,8 +292,10 @@ impl Session {
         );
         let waiting = WaitPolicy::until(Instant::now() + CLOSE_TIMEOUT);
         if let Err(error) = self.call_with_policy(call, &waiting) {
-            tracing::info!("the primary did not confirm the session close; the session will expire instead: \
-                 {error}");
+            tracing::info!(
+                "the primary did not confirm the session close; the session will expire instead: \
+                 {error}"
+            );
         }
         self.closing.store(true, Ordering::Release);
         self.route.wake();

@@ -391,8 +391,10 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
     let layout = match volume.layout() {
         Ok(layout) => layout,
         Err(error) => {
-            tracing::error!("the cluster configuration has an invalid layout for volume {name}, so the \
-                 volume is treated as missing: {error}");
+            tracing::error!(
+                "the cluster configuration has an invalid layout for volume {name}, so the \
+                 volume is treated as missing: {error}"
+            );
             return None;
         }
     };

@@ -14,21 +14,24 @@ const SESSION_OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Handles callbacks from the primary of one replica set.
 pub struct MountCallbacks {
-    closes: Arc<PendingReleases>,
+    pending_releases: Arc<PendingReleases>,
     fs: Weak<Fs>,
 }
 
 impl MountCallbacks {
     /// Creates the handler for the callbacks that a primary sends to the mount `fs`, such as a
     /// request to wait for the mount's in-flight FUSE RELEASE requests.
-    pub fn new(closes: Arc<PendingReleases>, fs: Weak<Fs>) -> Self {
-        MountCallbacks { closes, fs }
+    pub fn new(releases: Arc<PendingReleases>, fs: Weak<Fs>) -> Self {
+        MountCallbacks {
+            pending_releases: releases,
+            fs,
+        }
     }
 }
 
 impl CallbackHandler for MountCallbacks {
     fn flush_closes(&self) {
-        self.closes.wait();
+        self.pending_releases.wait();
     }
 
     fn session_with(&self, set: SetIndex) -> Option<u64> {

@@ -32,7 +32,7 @@ pub trait RequestHandler: Send + Sync + 'static {
 
     /// Returns the tracker of in-flight RELEASE requests. The FUSE loop must register each RELEASE
     /// there as soon as it is received.
-    fn closes(&self) -> &Arc<PendingReleases>;
+    fn pending_releases(&self) -> &Arc<PendingReleases>;
 }
 
 /// Passes `request` to the handler, catching panics: a panic fails only this request, with EIO.
@@ -321,7 +321,7 @@ impl RequestHandler for Handler {
         self.fs.forget(node, lookups);
     }
 
-    fn closes(&self) -> &Arc<PendingReleases> {
+    fn pending_releases(&self) -> &Arc<PendingReleases> {
         self.fs.pending_releases()
     }
 }
@@ -374,7 +374,10 @@ impl Handler {
                 offset,
                 whence,
             } => self.seek(caller, node, (handle, offset, whence), response),
-            Operation::SetLock { ask, may_wait } => self.set_lock(caller, ask, may_wait, response),
+            Operation::SetLock {
+                lock_request: ask,
+                may_wait,
+            } => self.set_lock(caller, ask, may_wait, response),
             Operation::ReadDir {
                 handle,
                 offset,

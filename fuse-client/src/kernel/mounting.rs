@@ -132,8 +132,10 @@ pub(super) fn wait_for_unmount(device: &OwnedFd) {
             Ok(_) if fds[0].revents().is_empty() => {}
             Ok(_) => return,
             Err(error) => {
-                return tracing::error!("cannot poll /dev/fuse to detect an unmount; treating the volume as \
-                     unmounted: {error}");
+                return tracing::error!(
+                    "cannot poll /dev/fuse to detect an unmount; treating the volume as \
+                     unmounted: {error}"
+                );
             }
         }
     }

@@ -77,8 +77,8 @@ impl<S: RequestHandler> OwnLoop<S> {
             page_writes: BufferedWrites::default(),
         });
         let order = shared.order.clone();
-        let closes = shared.handler.closes();
-        closes.set_queue_barrier(move || order.wait_for_queued());
+        let releases = shared.handler.pending_releases();
+        releases.set_queue_barrier(move || order.wait_for_queued());
         Ok(OwnLoop { first, shared })
     }
 
@@ -156,7 +156,7 @@ impl<S: RequestHandler> Shared<S> {
         let _close = decoded
             .as_ref()
             .is_ok_and(is_release)
-            .then(|| self.handler.closes().begin());
+            .then(|| self.handler.pending_releases().begin());
         let _page_write = decoded
             .as_ref()
             .ok()
@@ -274,7 +274,9 @@ fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<(
         };
         let message = decode::decode(&buffer[..len.min(buffer.len())]).map_err(io::Error::other)?;
         let Body::Init(offer) = message.body else {
-            return Err(io::Error::other("the kernel's first FUSE request is not INIT"));
+            return Err(io::Error::other(
+                "the kernel's first FUSE request is not INIT",
+            ));
         };
         let out =
             init::negotiate(&offer, listing, crate::fs::page_bytes()).map_err(io::Error::other)?;

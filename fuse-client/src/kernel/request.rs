@@ -125,7 +125,7 @@ pub enum Operation<'a> {
     Access,
     GetLock(LockRequest),
     SetLock {
-        ask: LockRequest,
+        lock_request: LockRequest,
         may_wait: bool,
     },
     Fallocate {

@@ -70,9 +70,12 @@ fn child(
             Some(mut parent) => parent.write_all(MOUNTED),
             None => Ok(()),
         });
-        reported
-            .map_err(|error| format!("cannot detach the mount daemon from the terminal and report the mount to its \
-                 parent: {error}"))
+        reported.map_err(|error| {
+            format!(
+                "cannot detach the mount daemon from the terminal and report the mount to its \
+                 parent: {error}"
+            )
+        })
     });
     let outcome = match rustix::process::setsid() {
         Ok(_) => work(mounted),

@@ -387,7 +387,7 @@ impl World {
                 history,
                 standalone: alone,
             } => {
-                let life = self.replicas[host].incarnation;
+                let replica_incarnation = self.replicas[host].incarnation;
                 let slow = self.hosts[host].slow_until > self.now;
                 let at = self.now + self.random.between(1, if slow { 1_500 } else { 12 });
                 let stored = Stored {
@@ -399,7 +399,7 @@ impl World {
                     at,
                     Event::Stored {
                         host,
-                        incarnation: life,
+                        incarnation: replica_incarnation,
                         stored,
                     },
                 );
@@ -410,10 +410,10 @@ impl World {
                 epoch,
                 ..
             } => {
-                let life = Some(incarnation);
+                let replica_incarnation = Some(incarnation);
                 let out = EvictionInfo {
                     epoch,
-                    incarnation: life,
+                    incarnation: replica_incarnation,
                     ..EvictionInfo::default()
                 };
                 self.start_heal_log(host, brick, out);

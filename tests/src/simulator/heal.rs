@@ -153,11 +153,11 @@ impl World {
             .unwrap_or_default()
             .map(|standalone_changes| standalone_changes.with_records(DirtyRecords::clone));
         let memory = &mut self.replicas[host].memory;
-        let Ok(marks) = memory.absent.ensure_heal_log(brick, last_in_sync) else {
+        let Ok(dirty) = memory.absent.ensure_heal_log(brick, last_in_sync) else {
             return self.check_heal_log_written(host, false);
         };
         if standalone_changes
-            .is_some_and(|standalone_changes| marks.merge_all(&standalone_changes).is_err())
+            .is_some_and(|standalone_changes| dirty.merge_all(&standalone_changes).is_err())
         {
             return self.check_heal_log_written(host, false);
         }
@@ -170,11 +170,11 @@ impl World {
         }
         memory.synced.remove(&target);
         memory.heals.insert(target, Heal::default());
-        let is_full_heal = marks.with_records(|marks| marks.comparison_generation().is_some());
+        let is_full_heal = dirty.with_records(|dirty| dirty.comparison_generation().is_some());
         self.summary.heals += 1;
         self.summary.full_heals += usize::from(is_full_heal);
         self.trace(|| {
-            let what = marks.with_records(dirty_registers);
+            let what = dirty.with_records(dirty_registers);
             format!("host {host} heals host {target}, dirty: {what:?}, full heal: {is_full_heal}")
         });
         if self.bug == Bug::JoinUnhealed {
@@ -213,47 +213,47 @@ impl World {
 
     fn heal_step(&mut self, host: HostNo, target: HostNo) {
         let brick = World::brick(target);
-        let Some(marks) = self.replicas[host].memory.absent.heal_log(brick) else {
+        let Some(dirty) = self.replicas[host].memory.absent.heal_log(brick) else {
             return;
         };
         for _ in 0..HEAL_BATCH {
-            match self.next_heal_item(host, &marks) {
-                Some(item) => self.heal_item(host, target, &marks, item),
-                None => return self.confirm_heal(host, target, &marks),
+            match self.next_heal_item(host, &dirty) {
+                Some(item) => self.heal_item(host, target, &dirty, item),
+                None => return self.confirm_heal(host, target, &dirty),
             }
         }
     }
 
-    /// Returns the next dirty item in `marks` that no ordered but unapplied change touches, or
+    /// Returns the next dirty item in `dirty` that no ordered but unapplied change touches, or
     /// `None` if there is none.
-    fn next_heal_item(&self, host: HostNo, marks: &HealLog) -> Option<HealItem> {
+    fn next_heal_item(&self, host: HostNo, dirty: &HealLog) -> Option<HealItem> {
         let memory = &self.replicas[host].memory;
         let busy = |key: Key| {
             let queued = || memory.jobs.values().any(|job| job.change.key == key);
             memory.ahead.contains_key(&key) || queued()
         };
-        marks.with_records(|marks| {
-            if let Some(generation) = marks.comparison_generation() {
+        dirty.with_records(|dirty| {
+            if let Some(generation) = dirty.comparison_generation() {
                 return Some(HealItem::Everything(generation));
             }
-            marks
+            dirty
                 .oldest_pending(SCAN_LIMIT)
                 .into_iter()
                 .find_map(|gfid| {
-                    let wanted = marks.pending_parts(gfid);
+                    let wanted = dirty.pending_parts(gfid);
                     if wanted.attributes {
                         return (!keys_of(gfid).any(busy)).then_some(HealItem::Object(gfid));
                     }
                     if wanted.listing {
                         return Some(HealItem::Listing(gfid));
                     }
-                    let names = marks.pending_entries(gfid, b"", KEYS as usize);
+                    let names = dirty.pending_entries(gfid, b"", KEYS as usize);
                     let free = |name: &Vec<u8>| key_of_name(name).is_none_or(|key| !busy(key));
                     let name = names.into_iter().map(|(name, _)| name).find(free);
                     let blocks = || {
                         let pending = |key: &Key| {
                             let bytes = bytes_of(*key);
-                            let first = marks.pending_range(gfid, bytes.start);
+                            let first = dirty.pending_range(gfid, bytes.start);
                             first.is_some_and(|range| range.start < bytes.end) && !busy(*key)
                         };
                         keys_of(gfid).filter(|_| wanted.bytes).find(pending)
@@ -264,24 +264,24 @@ impl World {
         })
     }
 
-    fn heal_item(&mut self, host: HostNo, target: HostNo, marks: &HealLog, item: HealItem) {
+    fn heal_item(&mut self, host: HostNo, target: HostNo, dirty: &HealLog, item: HealItem) {
         match item {
             HealItem::Everything(generation) => {
-                let marked = marks.edit(mark_all);
-                let written = marked.and_then(|()| marks.finish_comparison(generation));
+                let marked = dirty.edit(mark_all);
+                let written = marked.and_then(|()| dirty.finish_comparison(generation));
                 self.check_heal_log_written(host, written.is_ok());
             }
             HealItem::Listing(gfid) => {
-                marks.edit_in_memory(|marks| marks.begin_dir_scan(gfid));
-                let written = marks.edit(mark_names);
+                dirty.edit_in_memory(|dirty| dirty.begin_dir_scan(gfid));
+                let written = dirty.edit(mark_names);
                 self.check_heal_log_written(host, written.is_ok());
-                marks.edit_in_memory(|marks| marks.finish_dir_scan(gfid));
+                dirty.edit_in_memory(|dirty| dirty.finish_dir_scan(gfid));
             }
             HealItem::Object(gfid) => {
                 if let Some(number) = self.send_heal(host, target, keys_of(gfid).start, None) {
                     let state = DirtyState::Sent(number);
-                    marks.edit_in_memory(|marks| marks.set_attributes_sent(gfid, state));
-                    self.maybe_clear_early(marks, number);
+                    dirty.edit_in_memory(|dirty| dirty.set_attributes_sent(gfid, state));
+                    self.maybe_clear_early(dirty, number);
                 }
             }
             HealItem::Name(name) => {
@@ -289,23 +289,23 @@ impl World {
                 let cell = key.map(|key| self.replicas[host].disk.cells[key as usize]);
                 let number = self.send_heal(host, target, key.unwrap_or(KEYS - 1), cell);
                 if let Some(number) = number {
-                    marks.edit_in_memory(|marks| marks.set_entry_sent(Gfid::ROOT, &name, number));
-                    self.maybe_clear_early(marks, number);
+                    dirty.edit_in_memory(|dirty| dirty.set_entry_sent(Gfid::ROOT, &name, number));
+                    self.maybe_clear_early(dirty, number);
                 }
             }
             HealItem::Block(key) => {
                 let cell = self.replicas[host].disk.cells[key as usize];
                 if let Some(number) = self.send_heal(host, target, key, Some(cell)) {
                     let (gfid, bytes): (Gfid, Range<u64>) = (object_of(key), bytes_of(key));
-                    marks.edit_in_memory(|marks| marks.set_range_sent(gfid, bytes, number));
-                    self.maybe_clear_early(marks, number);
+                    dirty.edit_in_memory(|dirty| dirty.set_range_sent(gfid, bytes, number));
+                    self.maybe_clear_early(dirty, number);
                 }
             }
         }
     }
 
-    fn maybe_clear_early(&mut self, marks: &HealLog, number: u64) {
-        if self.bug == Bug::ClearEarly && marks.drop_synced(number).is_err() {
+    fn maybe_clear_early(&mut self, dirty: &HealLog, number: u64) {
+        if self.bug == Bug::ClearEarly && dirty.drop_synced(number).is_err() {
             self.fail("failed to clear a dirty record".to_owned());
         }
     }
@@ -347,7 +347,7 @@ impl World {
 
     /// Advances a heal that has nothing left to send: requests a sync from `target`, clears the
     /// dirty records once it is confirmed, and notifies the core when the heal log is empty.
-    fn confirm_heal(&mut self, host: HostNo, target: HostNo, marks: &HealLog) {
+    fn confirm_heal(&mut self, host: HostNo, target: HostNo, dirty: &HealLog) {
         let brick = World::brick(target);
         let memory = &mut self.replicas[host].memory;
         let confirmed = memory.synced.get(&target).copied().unwrap_or(0);
@@ -355,13 +355,13 @@ impl World {
             return;
         };
         match heal.sync {
-            _ if marks.is_empty() => {
+            _ if dirty.is_empty() => {
                 heal.sync = None;
                 self.with_core(host, |core, now| core.on_heal_complete(brick, now));
             }
             Some(number) if confirmed >= number => {
                 heal.sync = None;
-                let written = marks.drop_synced(number).is_ok();
+                let written = dirty.drop_synced(number).is_ok();
                 self.trace(|| {
                     format!("host {host} learns that {number} is durable on host {target}")
                 });
@@ -515,10 +515,10 @@ impl World {
         let replica = &self.replicas[host];
         let Some(core) = &replica.core else { return };
         for other in (0..self.replicas.len()).filter(|other| *other != host) {
-            let Some(marks) = replica.memory.absent.possibly_missing(World::brick(other)) else {
+            let Some(dirty) = replica.memory.absent.possibly_missing(World::brick(other)) else {
                 continue;
             };
-            let marked = dirty_registers(&marks);
+            let marked = dirty_registers(&dirty);
             for key in 0..KEYS {
                 let (here, there) = (
                     replica.disk.cells[key as usize],
@@ -536,21 +536,21 @@ impl World {
     }
 }
 
-fn mark_all(marks: &mut DirtyRecords, record: &mut DirtyBatch) {
+fn mark_all(dirty: &mut DirtyRecords, record: &mut DirtyBatch) {
     for key in (0..KEYS).filter(|key| object_of(*key) != Gfid::ROOT) {
-        marks.mark(
+        dirty.mark(
             Footprint::Object(object_of(key), StaleMetadata::Attributes),
             record,
         );
-        marks.mark(Footprint::Bytes(object_of(key), bytes_of(key)), record);
+        dirty.mark(Footprint::Bytes(object_of(key), bytes_of(key)), record);
     }
-    mark_names(marks, record);
+    mark_names(dirty, record);
 }
 
-fn mark_names(marks: &mut DirtyRecords, record: &mut DirtyBatch) {
+fn mark_names(dirty: &mut DirtyRecords, record: &mut DirtyBatch) {
     for key in (0..KEYS).filter(|key| object_of(*key) == Gfid::ROOT) {
         let name = name_of(key);
-        marks.mark(
+        dirty.mark(
             Footprint::Name(Gfid::ROOT, &name, EntryBinding::Unknown),
             record,
         );

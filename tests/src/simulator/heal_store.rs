@@ -197,12 +197,12 @@ fn set_name(key: Key, before: Option<u64>, value: Option<u64>) -> Does {
     }
 }
 
-/// Returns, for each register, whether a dirty record in `marks` covers it, whatever the record's
+/// Returns, for each register, whether a dirty record in `dirty` covers it, whatever the record's
 /// state.
-pub fn dirty_registers(marks: &DirtyRecords) -> Vec<bool> {
+pub fn dirty_registers(dirty: &DirtyRecords) -> Vec<bool> {
     let mut found = vec![false; KEYS as usize];
     let all = 0..KEYS;
-    for record in marks.to_batches() {
+    for record in dirty.to_batches() {
         for key in all.clone() {
             let object = object_of(key);
             let named = key >= FILES;

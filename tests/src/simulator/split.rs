@@ -185,7 +185,7 @@ impl World {
         let incarnation = Incarnation(self.replicas[other].incarnation);
         let absent = &self.replicas[host].memory.absent;
         let theirs = &self.replicas[other];
-        let page_cache = theirs.memory.absent.writer().id();
+        let page_cache = theirs.memory.absent.page_cache_id().id();
         let (me, partner) = (World::brick(host), World::brick(other));
         let made = theirs
             .memory
@@ -200,9 +200,9 @@ impl World {
     fn changed_standalone(&mut self, host: HostNo, other: HostNo, key: Key) -> bool {
         let absent = &self.replicas[host].memory.absent;
         match absent.standalone_log(World::brick(other)) {
-            Ok(Some(alone)) => alone.with_records(|marks| match key < FILES {
-                true => marks.has_changed(object_of(key)),
-                false => marks.is_entry_dirty(Gfid::ROOT, &name_of(key)),
+            Ok(Some(alone)) => alone.with_records(|dirty| match key < FILES {
+                true => dirty.has_changed(object_of(key)),
+                false => dirty.is_entry_dirty(Gfid::ROOT, &name_of(key)),
             }),
             Ok(None) => true,
             Err(_) => {

@@ -35,9 +35,9 @@ impl World {
                 process,
             } => {
                 let how = DeathCause::Goodbye { process };
-                let life = Incarnation(incarnation);
+                let replica_incarnation = Incarnation(incarnation);
                 self.with_core(host, |core, now| {
-                    core.on_replica_gone(brick, life, how, now)
+                    core.on_replica_gone(brick, replica_incarnation, how, now)
                 });
             }
             PeerMessage::Query(id) => {
@@ -206,7 +206,7 @@ impl World {
         epoch: EpochRef,
     ) {
         let to = World::host_of(to);
-        let life = self.replicas[host].incarnation;
+        let replica_incarnation = self.replicas[host].incarnation;
         if self.replicas[host].memory.streams.contains_key(&to) {
             return;
         }
@@ -220,7 +220,7 @@ impl World {
         }
         let conn = self.network.conns.len();
         self.network.conns.push(Conn {
-            from: (host, life),
+            from: (host, replica_incarnation),
             to: (to, incarnation.0),
             alive: true,
             open: false,
@@ -229,7 +229,7 @@ impl World {
         let note = PeerMessage::Open {
             conn,
             incarnation: incarnation.0,
-            from_incarnation: life,
+            from_incarnation: replica_incarnation,
             epoch,
             joined,
         };
@@ -293,7 +293,7 @@ impl World {
         memory.opening.remove(&from);
         memory.streams.insert(from, conn);
         let brick = World::brick(from);
-        let life = Incarnation(ends.to.1);
+        let replica_incarnation = Incarnation(ends.to.1);
         let required = self.replicas[host]
             .core
             .as_ref()
@@ -315,7 +315,7 @@ impl World {
             )
         });
         self.with_core(host, |core, now| {
-            core.stream_up(brick, life, last_number, now)
+            core.stream_up(brick, replica_incarnation, last_number, now)
         });
     }
 

@@ -178,7 +178,9 @@ pub fn kill_on_parent_exit(command: &mut Command) {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         match getppid() {
             Some(now) if now == parent => Ok(()),
-            _ => Err(io::Error::other("the command was not started because its parent process has exited")),
+            _ => Err(io::Error::other(
+                "the command was not started because its parent process has exited",
+            )),
         }
     };
     // SAFETY: between fork and exec the closure makes two system calls and takes no lock. It

@@ -144,7 +144,9 @@ impl PoolClient {
             self.client = None;
             self.current = (self.current + 1) % self.addresses.len();
         }
-        Err(first.unwrap_or_else(|| Failure("cannot contact the pool: no peer address is known".to_owned())))
+        Err(first.unwrap_or_else(|| {
+            Failure("cannot contact the pool: no peer address is known".to_owned())
+        }))
     }
 
     async fn call_current_peer<T>(

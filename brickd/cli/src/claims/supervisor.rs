@@ -58,7 +58,11 @@ pub fn run(
     heartbeat_timeout: Duration,
     argv: &[OsString],
 ) -> Result<ExitCode, Failure> {
-    let failed = |error: io::Error| Failure(format!("cannot set up the supervisor process, so the command was not started: {error}"));
+    let failed = |error: io::Error| {
+        Failure(format!(
+            "cannot set up the supervisor process, so the command was not started: {error}"
+        ))
+    };
     let (pipe, wakeups) = prepare(pipe).map_err(failed)?;
     let group = ProcessGroup::for_stdin();
     // SAFETY: getpgid(2) has no preconditions. It returns 0 for a group of an outer PID namespace.

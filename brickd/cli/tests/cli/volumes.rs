@@ -36,11 +36,13 @@ fn replica_2_with_two_voters_prompts_and_suggests_a_witness() {
         message.contains("witness") && message.contains("--mode=script"),
         "{message}"
     );
-    let asked = fake.run_with_input(&format!("--mode=interactive {typed}"), "n\n");
-    assert_eq!(asked.code, Some(1));
+    let prompted = fake.run_with_input(&format!("--mode=interactive {typed}"), "n\n");
+    assert_eq!(prompted.code, Some(1));
     assert!(
-        asked.err.contains("Do you still want to continue? (y/n) "),
-        "{asked:?}"
+        prompted
+            .err
+            .contains("Do you still want to continue? (y/n) "),
+        "{prompted:?}"
     );
     assert!(fake.requests().is_empty(), "no volume was created");
     fake.run_with_input(&format!("--mode=interactive {typed}"), "y\n")

@@ -49,16 +49,16 @@ impl<'a> CrossSetCheck<'a> {
         }
     }
 
-    /// Adds a replica set to the cross-set check. `side` is the finished scan of the set's primary
+    /// Adds a replica set to the cross-set check. `scan` is the finished scan of the set's primary
     /// brick.
-    pub fn add(&mut self, side: &BrickScan) {
-        self.sums.join(&side.pointers);
-        self.nesting.join(&side.nesting);
+    pub fn add(&mut self, scan: &BrickScan) {
+        self.sums.join(&scan.pointers);
+        self.nesting.join(&scan.nesting);
         self.sets.push(SetBrick {
-            set: SetIndex(side.counted.set),
-            brick: side.brick,
-            peer: side.peer.clone(),
-            name: side.name.clone(),
+            set: SetIndex(scan.counted.set),
+            brick: scan.brick,
+            peer: scan.peer.clone(),
+            name: scan.name.clone(),
         });
     }
 
@@ -92,7 +92,12 @@ impl<'a> CrossSetCheck<'a> {
 
     fn member(&self, set: SetIndex) -> Result<&SetBrick, Refusal> {
         let found = self.sets.iter().find(|it| it.set == set);
-        found.ok_or_else(|| Refusal(format!("cannot check references between replica sets: the volume has no replica set {}", set.0)))
+        found.ok_or_else(|| {
+            Refusal(format!(
+                "cannot check references between replica sets: the volume has no replica set {}",
+                set.0
+            ))
+        })
     }
 
     async fn report_cycles(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
@@ -213,7 +218,7 @@ impl<'a> CrossSetCheck<'a> {
                 let mut visible = page.pointers.iter().filter(|it| !it.is_unseen);
                 Ok::<_, Refusal>(visible.any(|it| PointerKey::of_pointer(it, self.layout) == *name))
             };
-            if !is_visible().await? || self.is_reachable(name).await? || !is_visible().await? {
+            if !is_visible().await? || self.target_exists(name).await? || !is_visible().await? {
                 continue;
             }
             report.add([CheckFinding {
@@ -233,7 +238,7 @@ impl<'a> CrossSetCheck<'a> {
     /// Returns whether the target of a cross-set directory entry exists. Looks in the replica set
     /// that the entry names, then follows the redirect that a migration may have left there. One
     /// hop suffices: an object does not migrate again until its entry is updated.
-    async fn is_reachable(&self, name: &PointerKey) -> Result<bool, Refusal> {
+    async fn target_exists(&self, name: &PointerKey) -> Result<bool, Refusal> {
         let Ok(home) = self.member(name.home) else {
             return Ok(false);
         };

@@ -19,8 +19,14 @@ const NAMES: [&str; 4] = ["file", "link", "symlink", "renamed"];
 /// Verifies, in a temporary directory under `parent`, that the file system supports all features
 /// that a brick needs. `path` is used in error messages.
 pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError> {
-    let unwritable = |error| setup_error(path, "cannot create, open or remove a test directory (the file system may be full or not \
-         writable)", error);
+    let unwritable = |error| {
+        setup_error(
+            path,
+            "cannot create, open or remove a test directory (the file system may be full or not \
+         writable)",
+            error,
+        )
+    };
     let name = format!(".mortar-probe-{:016x}", mortar_common::ids::random_id());
     rustix::fs::mkdirat(parent, &*name, Mode::from_raw_mode(0o700)).map_err(unwritable)?;
     let dir = rustix::fs::openat(parent, &*name, OPEN_DIR, Mode::empty());

@@ -419,8 +419,8 @@ fn gfids_resolve_to_client_visible_paths() {
     assert_eq!(fix.brick().path_of(fix.gfid()), None);
     let (sub, other) = (fix.dir(dir, "sub"), fix.file(Gfid::ROOT, "other"));
     let deep = fix.file(sub, "deep");
-    let asked = [deep, fix.gfid(), sub, Gfid::ROOT, other, file];
-    let mut paths: Vec<_> = fix.brick().paths_of(&asked).into_values().collect();
+    let queried = [deep, fix.gfid(), sub, Gfid::ROOT, other, file];
+    let mut paths: Vec<_> = fix.brick().paths_of(&queried).into_values().collect();
     paths.sort();
     assert_eq!(paths, ["/", "/d/f", "/d/sub", "/d/sub/deep", "/other"]);
     // An entry whose object is in another replica set resolves to the path that clients see.

@@ -14,8 +14,8 @@ impl DirtyRecords {
     pub fn reset(&mut self) {
         self.links = PendingLinks::default();
         for object in self.objects.values_mut() {
-            if let Some((state, lacks)) = &mut object.attributes {
-                (*state, *lacks) = (DirtyState::Pending, StaleMetadata::Attributes);
+            if let Some((state, stale)) = &mut object.attributes {
+                (*state, *stale) = (DirtyState::Pending, StaleMetadata::Attributes);
             }
             if let Some(listing) = &mut object.listing {
                 *listing = DirScan::Pending;

@@ -202,8 +202,8 @@ mod tests {
     /// Everything then counts as changed, and the merge must still complete.
     #[test]
     fn merge_can_add_new_files_when_everything_counts_as_changed() {
-        let mut marks = DirtyRecords::new();
-        marks.require_comparison(CompareScope::All, &mut DirtyBatch::default());
+        let mut dirty = DirtyRecords::new();
+        dirty.require_comparison(CompareScope::All, &mut DirtyBatch::default());
         let rename = |from, replaced| {
             Step::Rename(RenameStep {
                 from_parent: Some(from),
@@ -216,9 +216,9 @@ mod tests {
             })
         };
         let there = Some(Gfid { hi: 1, lo: 2 });
-        assert!(!marks.would_lose(&rename(Gfid::SPLIT, None), Link::OneOfMany));
-        assert!(marks.would_lose(&rename(Gfid::SPLIT, there), Link::OneOfMany));
-        assert!(marks.would_lose(&rename(Gfid::ROOT, None), Link::OneOfMany));
+        assert!(!dirty.would_lose(&rename(Gfid::SPLIT, None), Link::OneOfMany));
+        assert!(dirty.would_lose(&rename(Gfid::SPLIT, there), Link::OneOfMany));
+        assert!(dirty.would_lose(&rename(Gfid::ROOT, None), Link::OneOfMany));
     }
 
     fn gfid(lo: u64) -> Option<Gfid> {
@@ -228,21 +228,21 @@ mod tests {
     /// Returns records with one dirty entry, and with dirty attributes, times and data for objects
     /// 5, 6 and 7 respectively.
     fn local_changes() -> DirtyRecords {
-        let (mut marks, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
+        let (mut dirty, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
         let [object, times, bytes] = [5, 6, 7].map(|lo| Gfid { hi: 0, lo });
-        marks.mark(
+        dirty.mark(
             Footprint::Name(Gfid::ROOT, b"mine", EntryBinding::Unknown),
             new,
         );
-        marks.mark(Footprint::Object(object, StaleMetadata::Attributes), new);
-        marks.mark(Footprint::Object(times, StaleMetadata::Times), new);
-        marks.mark(Footprint::Bytes(bytes, 0..9), new);
-        marks
+        dirty.mark(Footprint::Object(object, StaleMetadata::Attributes), new);
+        dirty.mark(Footprint::Object(times, StaleMetadata::Times), new);
+        dirty.mark(Footprint::Bytes(bytes, 0..9), new);
+        dirty
     }
 
     #[test]
     fn steps_that_would_lose_local_changes_are_detected() {
-        let marks = local_changes();
+        let dirty = local_changes();
         let name = |name: &'static str| (Some(Gfid::ROOT), name.into());
         for (place, lo, link, loses) in [
             ("mine", 6, Link::OneOfMany, true),
@@ -259,13 +259,13 @@ mod tests {
                 orphan: false,
                 ..Default::default()
             });
-            assert_eq!(marks.would_lose(&step, link), loses, "{step:?}");
+            assert_eq!(dirty.would_lose(&step, link), loses, "{step:?}");
         }
         for (place, lo, loses) in [("mine", 6, true), ("theirs", 5, true), ("theirs", 6, false)] {
             let (parent, name) = name(place);
             let gfid = gfid(lo);
             let step = Step::Rmdir(RmDirStep { parent, name, gfid });
-            assert_eq!(marks.would_lose(&step, Link::Last), loses, "{step:?}");
+            assert_eq!(dirty.would_lose(&step, Link::Last), loses, "{step:?}");
         }
         for (from, to, replaced, loses) in [
             ("mine", "theirs", None, true),
@@ -284,7 +284,7 @@ mod tests {
                 replaced,
                 ..Default::default()
             });
-            assert_eq!(marks.would_lose(&step, Link::Last), loses, "{step:?}");
+            assert_eq!(dirty.would_lose(&step, Link::Last), loses, "{step:?}");
         }
         for (lo, loses) in [(5, true), (6, false), (7, true)] {
             let step = SetAttrStep {
@@ -292,27 +292,27 @@ mod tests {
                 ..Default::default()
             };
             let step = Step::Setattr(step);
-            assert_eq!(marks.would_lose(&step, Link::Last), loses, "{step:?}");
+            assert_eq!(dirty.would_lose(&step, Link::Last), loses, "{step:?}");
         }
-        assert_eq!(marks.dirty_entries(), [(Gfid::ROOT, b"mine".to_vec())]);
+        assert_eq!(dirty.dirty_entries(), [(Gfid::ROOT, b"mine".to_vec())]);
         let mut whole = local_changes();
         whole.mark_whole_dir(Gfid::ROOT, &mut DirtyBatch::default());
         assert!(
             whole.is_entry_dirty(Gfid::ROOT, b"theirs")
-                && !marks.is_entry_dirty(Gfid::ROOT, b"theirs")
+                && !dirty.is_entry_dirty(Gfid::ROOT, b"theirs")
         );
     }
 
     #[test]
     fn dirty_spans_are_needed_only_for_a_span_scoped_comparison() {
-        let (mut marks, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
-        assert!(!marks.needs_dirty_spans());
-        marks.require_comparison(CompareScope::DirtySpans, new);
-        assert!(marks.needs_dirty_spans());
-        marks.set_dirty_spans(Vec::new());
-        assert!(!marks.needs_dirty_spans());
-        marks.require_comparison(CompareScope::All, new);
-        assert!(!marks.needs_dirty_spans());
+        let (mut dirty, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
+        assert!(!dirty.needs_dirty_spans());
+        dirty.require_comparison(CompareScope::DirtySpans, new);
+        assert!(dirty.needs_dirty_spans());
+        dirty.set_dirty_spans(Vec::new());
+        assert!(!dirty.needs_dirty_spans());
+        dirty.require_comparison(CompareScope::All, new);
+        assert!(!dirty.needs_dirty_spans());
     }
 
     #[test]
@@ -322,12 +322,12 @@ mod tests {
             Some(CompareScope::DirtySpans),
             Some(CompareScope::All),
         ] {
-            let (mut marks, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
+            let (mut dirty, new) = (DirtyRecords::new(), &mut DirtyBatch::default());
             if let Some(scope) = scope {
-                marks.require_comparison(scope, new);
+                dirty.require_comparison(scope, new);
             }
             for lo in 10..2_500 {
-                marks.mark(
+                dirty.mark(
                     Footprint::Object(Gfid { hi: 0, lo }, StaleMetadata::Times),
                     new,
                 );
@@ -339,14 +339,14 @@ mod tests {
             ] {
                 for name in 0..names {
                     let (parent, name) = (Gfid { hi: 0, lo }, name.to_string());
-                    marks.mark(
+                    dirty.mark(
                         Footprint::Name(parent, name.as_bytes(), EntryBinding::Unknown),
                         new,
                     );
                 }
             }
             let (mut got, mut after, mut parts) = (DirtyRecords::new(), None, 0);
-            while let Some((record, last)) = marks.batch_after(after) {
+            while let Some((record, last)) = dirty.batch_after(after) {
                 assert_eq!(record.everything, after.is_none() && scope.is_some());
                 assert_eq!(
                     record.touched_only,
@@ -356,7 +356,7 @@ mod tests {
                 (after, parts) = (Some(last), parts + 1);
             }
             assert!((3..10).contains(&parts), "{parts} parts");
-            assert_eq!(got.objects(), marks.objects());
+            assert_eq!(got.objects(), dirty.objects());
             assert_eq!(got.comparison_generation().is_some(), scope.is_some());
             // A directory with very many dirty entries is exported as dirty as a whole.
             let whole = [3, 4, 5].map(|lo| got.pending_parts(Gfid { hi: 0, lo }).listing);

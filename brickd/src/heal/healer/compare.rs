@@ -108,7 +108,7 @@ impl Healer<'_> {
             _ => {
                 let compared = self
                     .heal_log()
-                    .with_records(|marks| marks.comparison_cursor());
+                    .with_records(|dirty| dirty.comparison_cursor());
                 let spans = self.spans_to_compare()?;
                 match &spans {
                     Some(spans) => tracing::info!(
@@ -171,7 +171,7 @@ impl Healer<'_> {
         if let Some(gfid) = walk.compared {
             let generation = walk.generation;
             self.heal_log()
-                .edit(|marks, record| marks.set_comparison_cursor(generation, gfid, record))?;
+                .edit(|dirty, record| dirty.set_comparison_cursor(generation, gfid, record))?;
         }
         walk.since_checkpoint = 0;
         Ok(())
@@ -193,14 +193,14 @@ impl Healer<'_> {
     /// recently modified objects of source and target. `None` means all objects: a full heal is
     /// needed, or one replica has no such record.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
-        if self.heal_log().with_records(|marks| marks.scope()) == CompareScope::All {
+        if self.heal_log().with_records(|dirty| dirty.scope()) == CompareScope::All {
             return Ok(None);
         }
-        let answer = self
+        let reply = self
             .query_target(vec![dirty_spans_query()])?
             .pop()
             .unwrap_or_default();
-        let both = parse_dirty_spans(&answer).zip(read_dirty_spans(self.port.source())?);
+        let both = parse_dirty_spans(&reply).zip(read_dirty_spans(self.port.source())?);
         Ok(both.map(|(mut theirs, ours)| {
             theirs.extend(ours);
             theirs
@@ -236,8 +236,8 @@ impl Healer<'_> {
         let is_equal = object_sum(step) == stat.sum
             || object_sum(&with_labels(self.port.source(), step.clone())?) == stat.sum;
         if !is_equal {
-            self.heal_log().edit(|marks, record| {
-                marks.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
+            self.heal_log().edit(|dirty, record| {
+                dirty.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
             })?;
         }
         Ok(())
@@ -261,17 +261,17 @@ impl Healer<'_> {
     }
 
     fn data_of_either(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<u64>, HealError> {
-        next_data_on_any_replica(self.port.source(), gfid, range, SUM_BYTES, |ask| {
+        next_data_on_any_replica(self.port.source(), gfid, range, SUM_BYTES, |query| {
             self.check_stopped()?;
-            let answers = self.port.query_target(vec![ask])?;
-            Ok(vec![answers.first().and_then(parse_seek_reply)])
+            let replies = self.port.query_target(vec![query])?;
+            Ok(vec![replies.first().and_then(parse_seek_reply)])
         })
     }
 
     fn mark_bytes(&self, gfid: Gfid, range: Range<u64>) -> Result<(), HealError> {
-        self.heal_log().edit(|marks, record| {
-            marks.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
-            marks.mark(Footprint::Bytes(gfid, range), record);
+        self.heal_log().edit(|dirty, record| {
+            dirty.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
+            dirty.mark(Footprint::Bytes(gfid, range), record);
         })?;
         Ok(())
     }
@@ -294,14 +294,14 @@ impl Healer<'_> {
                 pieces.push(at..end);
                 at = end;
             }
-            let asks = pieces
+            let queries = pieces
                 .iter()
                 .map(|piece| sum_query(gfid, piece.start, piece.end - piece.start));
-            let answers = self.port.query_target(asks.collect())?;
+            let replies = self.port.query_target(queries.collect())?;
             for (number, piece) in pieces.into_iter().enumerate() {
                 // A missing or failed reply counts as a difference too: the file is gone on the
                 // target.
-                let sum = answers.get(number).and_then(|answer| match answer.ok {
+                let sum = replies.get(number).and_then(|reply| match reply.ok {
                     Some(Answer::Sum(sum)) => Some(sum),
                     _ => None,
                 });
@@ -357,7 +357,7 @@ impl Healer<'_> {
     fn heal_entries_if_many(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let many = self
             .heal_log()
-            .with_records(|marks| marks.pending_entry_count(gfid) >= NAMES_PENDING_MAX);
+            .with_records(|dirty| dirty.pending_entry_count(gfid) >= NAMES_PENDING_MAX);
         // Entries that wait for free space would be retried every time another entry is added.
         if many && !self.short_of_space {
             self.heal_entries(gfid)?;
@@ -371,14 +371,15 @@ impl Healer<'_> {
     fn mark_target_only_orphans(&mut self) -> Result<(), HealError> {
         let mut after = Gfid::default();
         loop {
-            let answer = self
+            let reply = self
                 .query_target(vec![orphans_query(after)])?
                 .pop()
                 .unwrap_or_default();
-            let Some(Answer::Bytes(bytes)) = answer.ok else {
+            let Some(Answer::Bytes(bytes)) = reply.ok else {
                 return Err(HealError::InvalidReply(
                     "the heal target was queried for its unlinked files, but its reply contains \
-                     no list".to_owned(),
+                     no list"
+                        .to_owned(),
                 ));
             };
             let gfids: Vec<Gfid> = bytes.chunks(16).filter_map(Gfid::from_slice).collect();
@@ -388,8 +389,8 @@ impl Healer<'_> {
             after = *last;
             for gfid in gfids {
                 if if_exists(self.port.source().object(gfid))?.is_none() {
-                    self.heal_log().edit(|marks, record| {
-                        marks.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
+                    self.heal_log().edit(|dirty, record| {
+                        dirty.mark(Footprint::Object(gfid, StaleMetadata::Times), record);
                     })?;
                 }
             }

@@ -21,15 +21,15 @@ impl Healer<'_> {
         }
         if self
             .heal_log()
-            .with_records(|marks| marks.pending_parts(gfid))
+            .with_records(|dirty| dirty.pending_parts(gfid))
             .listing
         {
             self.resolve_dirty_directory(gfid)?;
         }
         self.heal_entries(gfid)?;
-        self.heal_log().edit_in_memory(|marks| {
-            marks.set_range_sent(gfid, 0..END_OF_FILE, 0);
-            marks.set_attributes_sent(gfid, DirtyState::NeedsResend);
+        self.heal_log().edit_in_memory(|dirty| {
+            dirty.set_range_sent(gfid, 0..END_OF_FILE, 0);
+            dirty.set_attributes_sent(gfid, DirtyState::NeedsResend);
         });
         self.to_free.insert(gfid);
         Ok(())
@@ -39,13 +39,13 @@ impl Healer<'_> {
     /// that is not yet empty has its entries marked dirty instead. Called once all dirty directory
     /// entries have been sent.
     pub(super) fn free_deleted(&mut self) -> Result<(), HealError> {
-        let doomed: Vec<Gfid> = self
+        let deleted: Vec<Gfid> = self
             .to_free
             .iter()
             .copied()
             .take(STATS_PER_REQUEST)
             .collect();
-        for (gfid, stat) in doomed.iter().zip(self.stat_on_target(&doomed)?) {
+        for (gfid, stat) in deleted.iter().zip(self.stat_on_target(&deleted)?) {
             self.check_stopped()?;
             let Some(stat) = stat else {
                 self.finish_object(*gfid);
@@ -74,11 +74,11 @@ impl Healer<'_> {
     }
 
     pub(super) fn free(&mut self, gfid: Gfid) -> Result<(), HealError> {
-        let (port, marks) = (self.port, self.heal_log());
+        let (port, dirty) = (self.port, self.heal_log());
         port.wait_for_window(SMALL_CHANGE)?;
         let number = with_keys(port, &[Key::Object(gfid)], || {
             let number = port.send(Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new())?;
-            marks.edit_in_memory(|marks| marks.set_attributes_sent(gfid, DirtyState::Sent(number)));
+            dirty.edit_in_memory(|dirty| dirty.set_attributes_sent(gfid, DirtyState::Sent(number)));
             Ok(number)
         })?;
         self.count_sent(number, 0);
@@ -92,7 +92,7 @@ impl Healer<'_> {
     fn finish_object(&mut self, gfid: Gfid) {
         let number = self.last_sent;
         self.heal_log()
-            .edit_in_memory(|marks| marks.set_all_sent(gfid, number));
+            .edit_in_memory(|dirty| dirty.set_all_sent(gfid, number));
         self.to_free.remove(&gfid);
     }
 
@@ -107,7 +107,7 @@ impl Healer<'_> {
                  exist on the source; comparing everything on both replicas to find other \
                  unlogged differences");
             self.heal_log()
-                .edit(|marks, record| marks.require_comparison(CompareScope::All, record))?;
+                .edit(|dirty, record| dirty.require_comparison(CompareScope::All, record))?;
         } else {
             tracing::info!(%gfid, "heal: the target replica still has a directory entry for an object that does \
                  not exist on the source; leaving it in place");

@@ -80,7 +80,7 @@ impl Healer<'_> {
             self.check_stopped()?;
             let names = self
                 .heal_log()
-                .with_records(|marks| marks.pending_entries(parent, &after, NAMES_BATCH));
+                .with_records(|dirty| dirty.pending_entries(parent, &after, NAMES_BATCH));
             let Some((last, _)) = names.last() else {
                 return Ok(done);
             };
@@ -172,7 +172,7 @@ impl Healer<'_> {
         &self,
         pending: &[PendingEntry],
     ) -> Result<HashSet<Gfid>, HealError> {
-        let made: Vec<Gfid> = pending
+        let created: Vec<Gfid> = pending
             .iter()
             .filter_map(PendingEntry::directory)
             .filter(|gfid| {
@@ -182,18 +182,18 @@ impl Healer<'_> {
             })
             .collect();
         let mut empty = HashSet::new();
-        for some in made.chunks(STATS_PER_REQUEST) {
+        for some in created.chunks(STATS_PER_REQUEST) {
             let page = |gfid: &Gfid| ReadDir {
                 max_bytes: 1,
                 ..first_page(*gfid)
             };
-            let asks = some
+            let queries = some
                 .iter()
                 .map(|gfid| read_dir_query(&page(gfid)))
                 .collect();
             // An error truncates the replies. A directory without a reply is not known to be empty.
-            for (gfid, answer) in some.iter().zip(self.port.query_target(asks)?) {
-                if matches!(&answer.ok, Some(Answer::Readdir(page)) if page.entries.is_empty()) {
+            for (gfid, reply) in some.iter().zip(self.port.query_target(queries)?) {
+                if matches!(&reply.ok, Some(Answer::Readdir(page)) if page.entries.is_empty()) {
                     empty.insert(*gfid);
                 }
             }
@@ -202,7 +202,7 @@ impl Healer<'_> {
     }
 
     fn send_entry(&self, pending: &PendingEntry) -> Result<EntrySend, HealError> {
-        let (port, marks) = (self.port, self.heal_log());
+        let (port, dirty) = (self.port, self.heal_log());
         let PendingEntry {
             parent,
             name,
@@ -213,7 +213,7 @@ impl Healer<'_> {
         let mut keys = vec![Key::Name(*parent, name.clone())];
         keys.extend(gfid.map(Key::Object));
         with_keys(port, &keys, || {
-            let Some(now) = marks.with_records(|marks| marks.pending_entry_version(*parent, name))
+            let Some(now) = dirty.with_records(|dirty| dirty.pending_entry_version(*parent, name))
             else {
                 return Ok(EntrySend::NotPending);
             };
@@ -235,7 +235,7 @@ impl Healer<'_> {
                 directory: again.directory().is_some(),
             };
             let number = port.send(Step::HealName(step), Vec::new())?;
-            marks.edit_in_memory(|marks| marks.set_entry_sent(*parent, name, number));
+            dirty.edit_in_memory(|dirty| dirty.set_entry_sent(*parent, name, number));
             Ok(EntrySend::Sent(number))
         })
     }
@@ -277,12 +277,12 @@ impl Healer<'_> {
             let Some(name) = self.entry_name_on_target(above, child)? else {
                 return Ok(false);
             };
-            self.heal_log().edit(|marks, record| {
-                marks.mark(Footprint::Name(above, &name, EntryBinding::Unknown), record);
+            self.heal_log().edit(|dirty, record| {
+                dirty.mark(Footprint::Name(above, &name, EntryBinding::Unknown), record);
             })?;
             let counter = self
                 .heal_log()
-                .with_records(|marks| marks.pending_entry_version(above, &name));
+                .with_records(|dirty| dirty.pending_entry_version(above, &name));
             let held = if_exists(self.port.source().lookup(above, &name))?;
             let name = Bytes::from(name);
             let pending = PendingEntry {
@@ -307,15 +307,12 @@ impl Healer<'_> {
     ) -> Result<Option<Vec<u8>>, HealError> {
         let mut page = first_page(parent);
         loop {
-            let answer = self.read_dir_on_target(&page)?;
-            let hit = answer
-                .entries
-                .iter()
-                .find(|entry| entry.gfid == Some(child));
+            let reply = self.read_dir_on_target(&page)?;
+            let hit = reply.entries.iter().find(|entry| entry.gfid == Some(child));
             if let Some(entry) = hit {
                 return Ok(Some(entry.name.to_vec()));
             }
-            let Some(last) = answer.entries.last().filter(|_| !answer.end) else {
+            let Some(last) = reply.entries.last().filter(|_| !reply.end) else {
                 return Ok(None);
             };
             (page.after_hash, page.after_name) = (last.hash, last.name.clone());
@@ -325,12 +322,12 @@ impl Healer<'_> {
     /// Reads one page of a directory from the heal target. Returns an empty final page if the
     /// target has no such directory.
     pub(super) fn read_dir_on_target(&self, page: &ReadDir) -> Result<ReadDirPage, HealError> {
-        let answer = self
+        let reply = self
             .port
             .query_target(vec![read_dir_query(page)])?
             .pop()
             .unwrap_or_default();
-        match answer.errno {
+        match reply.errno {
             0 => {}
             libc::ENOENT | libc::ESTALE | libc::ENOTDIR => {
                 return Ok(ReadDirPage {
@@ -344,7 +341,7 @@ impl Healer<'_> {
                 )));
             }
         }
-        match answer.ok {
+        match reply.ok {
             Some(Answer::Readdir(page)) => Ok(page),
             _ => Err(HealError::InvalidReply(
                 "the heal target's readdir reply contains no entry list".to_owned(),
@@ -356,10 +353,10 @@ impl Healer<'_> {
     /// marked dirty as a whole; afterwards only the entries that differ are dirty.
     pub(super) fn resolve_dirty_directory(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.heal_log()
-            .edit_in_memory(|marks| marks.begin_dir_scan(gfid));
+            .edit_in_memory(|dirty| dirty.begin_dir_scan(gfid));
         self.compare_entries(gfid)?;
         self.heal_log()
-            .edit_in_memory(|marks| marks.finish_dir_scan(gfid));
+            .edit_in_memory(|dirty| dirty.finish_dir_scan(gfid));
         Ok(())
     }
 
@@ -370,21 +367,21 @@ impl Healer<'_> {
         &self,
         parent: Gfid,
         name: &[u8],
-        theirs: Option<Gfid>,
-        ours: Option<Gfid>,
+        on_target: Option<Gfid>,
+        on_source: Option<Gfid>,
     ) -> Result<(), HealError> {
-        let lost = match theirs {
+        let lost = match on_target {
             Some(gfid) if if_exists(self.port.source().object(gfid))?.is_none() => Some(gfid),
             _ => None,
         };
-        self.heal_log().edit(|marks, record: &mut DirtyBatch| {
+        self.heal_log().edit(|dirty, record: &mut DirtyBatch| {
             let held = EntryBinding::Known {
-                before: theirs,
-                after: ours,
+                before: on_target,
+                after: on_source,
             };
-            marks.mark(Footprint::Name(parent, name, held), record);
+            dirty.mark(Footprint::Name(parent, name, held), record);
             if let Some(gfid) = lost {
-                marks.mark(Footprint::Object(gfid, super::StaleMetadata::Times), record);
+                dirty.mark(Footprint::Object(gfid, super::StaleMetadata::Times), record);
             }
         })?;
         Ok(())

@@ -55,7 +55,7 @@ impl Healer<'_> {
         let (mut from, mut outcome) = (0, TransferOutcome::Done);
         while let Some(pending) = self
             .heal_log()
-            .with_records(|marks| marks.pending_range(gfid, from))
+            .with_records(|dirty| dirty.pending_range(gfid, from))
         {
             self.check_stopped()?;
             if self.verifies {
@@ -64,7 +64,7 @@ impl Healer<'_> {
             }
             // A change that the target could not apply blocks all further changes to the file until
             // its attributes are sent again.
-            if self.heal_log().with_records(|marks| marks.is_blocked(gfid))
+            if self.heal_log().with_records(|dirty| dirty.is_blocked(gfid))
                 && self.send_object(gfid, DirtyState::NeedsResend)?.is_none()
             {
                 return Ok(TransferOutcome::Done);
@@ -98,7 +98,7 @@ impl Healer<'_> {
         gfid: Gfid,
         range: Range<u64>,
     ) -> Result<TransferOutcome, HealError> {
-        let (port, marks) = (self.port, self.heal_log());
+        let (port, dirty) = (self.port, self.heal_log());
         let mut at = range.start;
         while at < range.end {
             let start = at - at % steps::BLOCK_BYTES;
@@ -113,7 +113,7 @@ impl Healer<'_> {
             let sent = with_keys(port, &[Key::Object(gfid)], || {
                 let size = if_exists(port.source().object(gfid))?.map_or(0, |object| object.size);
                 let block = start..size.min(start + steps::BLOCK_BYTES);
-                if block.is_empty() || marks.with_records(|marks| marks.is_blocked(gfid)) {
+                if block.is_empty() || dirty.with_records(|dirty| dirty.is_blocked(gfid)) {
                     return Ok(None);
                 }
                 let payload = match port.source().read_block(gfid, start) {
@@ -129,7 +129,7 @@ impl Healer<'_> {
                     lost: payload.is_none(),
                 };
                 let number = port.send(Step::HealData(step), payload.unwrap_or_default())?;
-                marks.edit_in_memory(|marks| marks.set_range_sent(gfid, block, number));
+                dirty.edit_in_memory(|dirty| dirty.set_range_sent(gfid, block, number));
                 Ok(Some((number, step)))
             })?;
             let Some((number, step)) = sent else {
@@ -148,10 +148,10 @@ impl Healer<'_> {
         from: u64,
         allocated_end: u64,
     ) -> Result<BlockSend, HealError> {
-        let (port, marks) = (self.port, self.heal_log());
+        let (port, dirty) = (self.port, self.heal_log());
         port.wait_for_window(BLOCK_BYTES)?;
         with_keys(port, &[Key::Object(gfid)], || {
-            let Some(range) = marks.with_records(|marks| marks.pending_range(gfid, from)) else {
+            let Some(range) = dirty.with_records(|dirty| dirty.pending_range(gfid, from)) else {
                 return Ok(BlockSend::End);
             };
             let fits = |block: &Range<u64>| {
@@ -173,7 +173,7 @@ impl Healer<'_> {
             let payload = payload.unwrap_or_default();
             let bytes = payload.len() as u64;
             let number = port.send(Step::HealData(step), payload)?;
-            marks.edit_in_memory(|marks| marks.set_range_sent(gfid, range.clone(), number));
+            dirty.edit_in_memory(|dirty| dirty.set_range_sent(gfid, range.clone(), number));
             Ok(BlockSend::Sent(range, bytes, number))
         })
     }

@@ -16,7 +16,7 @@ impl Healer<'_> {
     /// Moves an object to the back of the heal queue and records that the target is short of space.
     pub(super) fn postpone_for_space(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.short_of_space = true;
-        self.heal_log().edit_in_memory(|marks| marks.postpone(gfid));
+        self.heal_log().edit_in_memory(|dirty| dirty.postpone(gfid));
         Ok(())
     }
 
@@ -43,8 +43,8 @@ impl Healer<'_> {
     /// unlinked on the heal target. Objects that are still linked there are skipped until their
     /// entries are healed.
     pub(super) fn free_unlinked(&mut self) -> Result<(), HealError> {
-        let doomed: Vec<Gfid> = self.to_free.iter().copied().collect();
-        for some in doomed.chunks(STATS_PER_REQUEST) {
+        let deleted: Vec<Gfid> = self.to_free.iter().copied().collect();
+        for some in deleted.chunks(STATS_PER_REQUEST) {
             for (gfid, stat) in some.iter().zip(self.stat_on_target(some)?) {
                 self.check_stopped()?;
                 let Some(stat) = stat.filter(|stat| !is_linked(stat)) else {

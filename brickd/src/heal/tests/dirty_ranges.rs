@@ -11,21 +11,21 @@ const FILE: Gfid = Gfid { hi: 0, lo: 7 };
 
 /// Marks all pending ranges as sent, block by block and pass by pass like the healer. Returns the
 /// number of bytes sent.
-fn send_all(marks: &mut DirtyRecords) -> u64 {
+fn send_all(dirty: &mut DirtyRecords) -> u64 {
     const PASSES_MAX: usize = 10;
     let (mut number, mut bytes) = (0, 0);
     for _ in 0..PASSES_MAX {
         let mut from = 0;
-        while let Some(range) = marks.pending_range(FILE, from) {
+        while let Some(range) = dirty.pending_range(FILE, from) {
             let block = range.start..range.end.min(range.start + BLOCK);
             number += 1;
             bytes += block.end - block.start;
             from = block.end;
-            marks.set_range_sent(FILE, block, number);
+            dirty.set_range_sent(FILE, block, number);
         }
-        if marks.pending_range(FILE, 0).is_none() {
-            marks.drop_synced(number);
-            assert!(marks.is_empty(), "a sync drops all records that were sent");
+        if dirty.pending_range(FILE, 0).is_none() {
+            dirty.drop_synced(number);
+            assert!(dirty.is_empty(), "a sync drops all records that were sent");
             return bytes;
         }
     }
@@ -34,21 +34,21 @@ fn send_all(marks: &mut DirtyRecords) -> u64 {
 
 #[test]
 fn large_file_is_sent_once() {
-    let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
-    marks.mark(Footprint::Bytes(FILE, 0..2_000 * BLOCK), &mut record);
-    assert_eq!(send_all(&mut marks), 2_000 * BLOCK);
+    let (mut dirty, mut record) = (DirtyRecords::new(), DirtyBatch::default());
+    dirty.mark(Footprint::Bytes(FILE, 0..2_000 * BLOCK), &mut record);
+    assert_eq!(send_all(&mut dirty), 2_000 * BLOCK);
 }
 
 #[test]
 fn many_dirty_ranges_are_sent_with_bounded_overhead() {
     const PLACES: u64 = 1_000;
-    let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
+    let (mut dirty, mut record) = (DirtyRecords::new(), DirtyBatch::default());
     for place in 0..PLACES {
         let start = place * 8 * BLOCK;
-        marks.mark(
+        dirty.mark(
             Footprint::Bytes(FILE, start..start + 3 * BLOCK),
             &mut record,
         );
     }
-    assert!(send_all(&mut marks) <= PLACES * 8 * BLOCK);
+    assert!(send_all(&mut dirty) <= PLACES * 8 * BLOCK);
 }

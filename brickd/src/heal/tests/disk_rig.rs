@@ -65,7 +65,7 @@ impl DiskRig {
         let dir = tempfile::tempdir().unwrap();
         let source = Arc::new(open(dir.path(), 1));
         let copy = open(dir.path(), PARTNER.0);
-        let marks = HealLog::create(
+        let new_heal_log = HealLog::create(
             source.clone(),
             PARTNER,
             EPOCH,
@@ -76,7 +76,7 @@ impl DiskRig {
         DiskRig {
             source,
             target: copy,
-            heal_log: marks,
+            heal_log: new_heal_log,
             number: 0,
             _dir: dir,
         }

@@ -82,7 +82,7 @@ fn dirty_records_are_journaled_after_enospc_clears() {
         &writer(),
         DirtyRecords::new(),
     );
-    let marks = begun.unwrap();
+    let heal_log = begun.unwrap();
     let change = Change {
         number: 1,
         step: Some(Step::Setattr(SetAttrStep {
@@ -92,9 +92,9 @@ fn dirty_records_are_journaled_after_enospc_clears() {
         ..Change::default()
     };
     store.is_full.store(true, Ordering::Relaxed);
-    assert!(marks.mark(&change).unwrap_err().is_out_of_resources());
+    assert!(heal_log.mark(&change).unwrap_err().is_out_of_resources());
     store.is_full.store(false, Ordering::Relaxed);
-    marks.mark(&change).unwrap();
+    heal_log.mark(&change).unwrap();
     let written = HealLog::load(store, PARTNER, &writer(), None, CompareScope::All);
     let (written, _) = written.unwrap().expect("the dirty records are journaled");
     assert!(written.with_records(|written| written.blocks_change(&change)));

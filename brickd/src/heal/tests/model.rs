@@ -141,25 +141,25 @@ fn random_change(random: &mut Random, tree: &mut Tree, number: u64) -> Change {
 fn dirty_records_match_a_naive_model() {
     for seed in 0..30 {
         let (mut random, mut tree) = (Random(seed), Tree::new());
-        let (mut marks, mut naive) = (DirtyRecords::new(), Naive::default());
+        let (mut dirty, mut naive) = (DirtyRecords::new(), Naive::default());
         let mut written = DirtyRecords::new();
         for number in 1..600 {
             let change = random_change(&mut random, &mut tree, number);
             assert_eq!(
-                marks.blocks_change(&change),
+                dirty.blocks_change(&change),
                 naive.touches(&change),
                 "seed {seed}: {change:?}"
             );
             if random.below(3) > 0 {
-                written.restore(&marks.add(&change));
+                written.restore(&dirty.add(&change));
                 naive.add(&change);
             }
-            send_some(&mut random, &mut marks, &mut naive, number);
+            send_some(&mut random, &mut dirty, &mut naive, number);
             if random.below(40) == 0 {
-                marks.drop_synced(number - 10.min(number));
+                dirty.drop_synced(number - 10.min(number));
                 naive.synced(number - 10.min(number));
             }
-            assert_eq!(marks.is_empty(), naive_is_empty(&naive), "seed {seed}");
+            assert_eq!(dirty.is_empty(), naive_is_empty(&naive), "seed {seed}");
         }
         let probe = random_change(&mut random, &mut tree, 1_000);
         if naive.touches(&probe) {
@@ -169,11 +169,11 @@ fn dirty_records_match_a_naive_model() {
             );
         }
         let mut again = DirtyRecords::new();
-        marks
+        dirty
             .to_batches()
             .iter()
             .for_each(|record| again.restore(record));
-        marks.reset();
+        dirty.reset();
         assert_eq!(
             again.len(),
             again
@@ -184,7 +184,7 @@ fn dirty_records_match_a_naive_model() {
         );
         for _ in 0..200 {
             let probe = random_change(&mut random, &mut tree, 1_000);
-            assert_eq!(marks.blocks_change(&probe), again.blocks_change(&probe));
+            assert_eq!(dirty.blocks_change(&probe), again.blocks_change(&probe));
         }
     }
 }
@@ -195,20 +195,20 @@ fn naive_is_empty(naive: &Naive) -> bool {
 
 /// Marks a random part of one pending object as sent in both the records and the model, as a healer
 /// would.
-fn send_some(random: &mut Random, marks: &mut DirtyRecords, naive: &mut Naive, number: u64) {
-    let Some(gfid) = marks.oldest_pending(3).last().copied() else {
+fn send_some(random: &mut Random, dirty: &mut DirtyRecords, naive: &mut Naive, number: u64) {
+    let Some(gfid) = dirty.oldest_pending(3).last().copied() else {
         return;
     };
     match random.below(3) {
         0 => {
-            marks.set_attributes_sent(gfid, DirtyState::Sent(number));
+            dirty.set_attributes_sent(gfid, DirtyState::Sent(number));
             if let Some(state) = naive.objects.get_mut(&gfid) {
                 *state = (Some(number), StaleMetadata::Times);
             }
         }
         1 => {
-            for (name, _) in marks.pending_entries(gfid, b"", 3) {
-                marks.set_entry_sent(gfid, &name, number);
+            for (name, _) in dirty.pending_entries(gfid, b"", 3) {
+                dirty.set_entry_sent(gfid, &name, number);
                 if let Some((state, ..)) = naive.names.get_mut(&(gfid, name)) {
                     *state = Some(number);
                 }
@@ -219,7 +219,7 @@ fn send_some(random: &mut Random, marks: &mut DirtyRecords, naive: &mut Naive, n
                 random.below(100) * GRAIN,
                 100 * GRAIN + random.below(150) * GRAIN,
             );
-            marks.set_range_sent(gfid, start..end, number);
+            dirty.set_range_sent(gfid, start..end, number);
             let last = end >= LAST;
             for key in grains(gfid, start, end) {
                 if let Some(state) = naive.bytes.get_mut(&key)
@@ -229,7 +229,7 @@ fn send_some(random: &mut Random, marks: &mut DirtyRecords, naive: &mut Naive, n
                 }
             }
             if last {
-                marks.set_range_sent(gfid, LAST..u64::MAX, number);
+                dirty.set_range_sent(gfid, LAST..u64::MAX, number);
             }
         }
     }
@@ -237,28 +237,28 @@ fn send_some(random: &mut Random, marks: &mut DirtyRecords, naive: &mut Naive, n
 
 #[test]
 fn coarsening_at_the_record_limit_loses_nothing() {
-    let (mut marks, mut record) = (DirtyRecords::new(), DirtyBatch::default());
+    let (mut dirty, mut record) = (DirtyRecords::new(), DirtyBatch::default());
     let mut written = DirtyRecords::new();
     let gfid = |number: u64| Gfid { hi: number, lo: 2 };
     for number in 0..DIRTY_RECORDS_MAX as u64 + 5_000 {
         let name = format!("n{number}");
-        marks.mark(
+        dirty.mark(
             Footprint::Name(gfid(number % 100), name.as_bytes(), EntryBinding::Unknown),
             &mut record,
         );
-        assert!(marks.len() <= DIRTY_RECORDS_MAX);
+        assert!(dirty.len() <= DIRTY_RECORDS_MAX);
         if record.len() > 1_000 {
             written.restore(&std::mem::take(&mut record));
         }
     }
     written.restore(&std::mem::take(&mut record));
     assert!(
-        marks.comparison_generation().is_none(),
+        dirty.comparison_generation().is_none(),
         "whole-directory records suffice here"
     );
     for number in 0..100 {
         assert!(
-            marks.pending_parts(gfid(number)).any() && written.pending_parts(gfid(number)).any()
+            dirty.pending_parts(gfid(number)).any() && written.pending_parts(gfid(number)).any()
         );
     }
     let free = FreeStep {
@@ -269,17 +269,17 @@ fn coarsening_at_the_record_limit_loses_nothing() {
         ..Default::default()
     };
     assert!(
-        marks.blocks_change(&freed),
+        dirty.blocks_change(&freed),
         "any of the directories may have linked the object"
     );
     for number in 0..DIRTY_RECORDS_MAX as u64 + 5_000 {
-        marks.mark(
+        dirty.mark(
             Footprint::Object(gfid(number), StaleMetadata::Times),
             &mut record,
         );
-        assert!(marks.len() <= DIRTY_RECORDS_MAX);
+        assert!(dirty.len() <= DIRTY_RECORDS_MAX);
     }
-    assert!(marks.comparison_generation().is_some() && record.everything);
+    assert!(dirty.comparison_generation().is_some() && record.everything);
 }
 
 #[test]
@@ -300,12 +300,12 @@ fn journal_is_trusted_only_for_the_same_epoch_and_mount() {
     let (found, trust) = load(&writer(), Some(EPOCH));
     assert_eq!(trust, LogTrust::Complete);
     let gfids: BTreeSet<Gfid> = found
-        .with_records(|marks| marks.oldest_pending(10_000))
+        .with_records(|dirty| dirty.oldest_pending(10_000))
         .into_iter()
         .collect();
     let expected: BTreeSet<Gfid> = rig
         .heal_log
-        .with_records(|marks| marks.oldest_pending(10_000))
+        .with_records(|dirty| dirty.oldest_pending(10_000))
         .into_iter()
         .collect();
     assert_eq!(gfids, expected);
@@ -322,7 +322,7 @@ fn journal_is_trusted_only_for_the_same_epoch_and_mount() {
         None,
     );
     assert!(matches!(trust, LogTrust::MaybeIncomplete(_)));
-    assert!(found.with_records(|marks| marks.comparison_generation().is_some()));
+    assert!(found.with_records(|dirty| dirty.comparison_generation().is_some()));
     rig.heal_log.discard().unwrap();
     assert!(
         HealLog::load(

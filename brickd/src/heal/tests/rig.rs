@@ -82,7 +82,7 @@ impl Rig {
     pub fn new(tree: Tree, seed: u64) -> Self {
         let source = Arc::new(MemBrick::new(tree.clone()));
         let store: Arc<dyn Store> = source.clone();
-        let marks = HealLog::create(
+        let dirty = HealLog::create(
             store,
             PARTNER,
             EPOCH,
@@ -112,7 +112,7 @@ impl Rig {
         Rig {
             source,
             target: MemBrick::new(tree),
-            heal_log: marks,
+            heal_log: dirty,
             line: Mutex::new(line),
         }
     }
@@ -122,7 +122,7 @@ impl Rig {
         self.line.lock().unwrap().synced = tree.clone();
         *self.target.tree.lock().unwrap() = tree;
         self.heal_log
-            .edit_in_memory(|marks| *marks = crate::heal::DirtyRecords::new());
+            .edit_in_memory(|dirty| *dirty = crate::heal::DirtyRecords::new());
     }
 
     /// Applies a change to the source while the target is offline, and logs it as dirty. Fails if

@@ -32,7 +32,7 @@ impl FillingVolume {
             gfid,
             ranges: Vec::new(),
         };
-        keep(
+        save_backup_version(
             scrubber,
             SurvivorOps::new(self, SplitWork::SplitResolve),
             &differing,

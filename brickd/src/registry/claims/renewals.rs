@@ -35,7 +35,7 @@ impl RenewalTracker {
         term: u64,
         claims: &[Claim],
         now: Instant,
-        more: Duration,
+        grace: Duration,
     ) -> Vec<u64> {
         self.enter_term(term);
         self.last
@@ -44,7 +44,7 @@ impl RenewalTracker {
             .retain(|id| claims.iter().any(|it| it.id == *id));
         let mut overdue = Vec::new();
         for claim in claims {
-            let last = *self.last.entry(claim.id).or_insert(now + more);
+            let last = *self.last.entry(claim.id).or_insert(now + grace);
             let silence = now.saturating_duration_since(last);
             if silence > Duration::from_millis(claim.ttl_ms) {
                 self.expiring.insert(claim.id);
@@ -120,10 +120,10 @@ mod tests {
                 .is_empty()
         );
         tracker.clear_renewals();
-        let more = Duration::from_secs(5);
-        assert!(tracker.expire(2, &claims, at(22), more).is_empty());
-        assert!(tracker.expire(2, &claims, at(36), more).is_empty());
-        assert_eq!(tracker.expire(2, &claims, at(38), more), [1]);
+        let grace = Duration::from_secs(5);
+        assert!(tracker.expire(2, &claims, at(22), grace).is_empty());
+        assert!(tracker.expire(2, &claims, at(36), grace).is_empty());
+        assert_eq!(tracker.expire(2, &claims, at(38), grace), [1]);
         tracker.clear_renewals();
         assert!(
             !tracker.renew(2, 1, at(39)),

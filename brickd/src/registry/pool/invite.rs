@@ -260,8 +260,8 @@ impl Inner {
     }
 
     fn has_member(&self, host: &str, port: u16) -> bool {
-        let life = self.instance();
-        let state = life.applied.state();
+        let instance = self.instance();
+        let state = instance.applied.state();
         let mut members = state
             .members
             .iter()
@@ -285,8 +285,8 @@ impl Inner {
     /// of the brickd that now replies there. This happens when a host has lost its data directory.
     /// Primary host names take precedence over aliases.
     fn former_peer(&self, responder: u64, host: &str, port: u16) -> Option<Peer> {
-        let life = self.instance();
-        let state = life.applied.state();
+        let instance = self.instance();
+        let state = instance.applied.state();
         let was_there = |peer: &&Peer| peer.port == u32::from(port) && peer.id != responder;
         let peers = || state.view.peers.values().filter(was_there);
         let by_first_name = peers().find(|peer| same_host(&peer.host, host));

@@ -125,8 +125,10 @@ fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, 
     let mut peers = HashMap::new();
     for brick in &volume.bricks {
         let old = stored.peers.get(&brick.peer);
-        let old = old.ok_or("a brick in the stored volume definition refers to a peer that the definition does \
-             not list")?;
+        let old = old.ok_or(
+            "a brick in the stored volume definition refers to a peer that the definition does \
+             not list",
+        )?;
         let is_it = |peer: &&Peer| {
             peer.id == old.id || (peer.port == old.port && has_host_name(peer, &old.host))
         };

@@ -9,7 +9,7 @@ use mortar_proto::registry::{Limits, ReplaceBrick, View, VolumeStatus};
 use super::{check_unused, volume_mut};
 
 /// Error text for a replica that cannot be removed because no other replica has the data.
-pub(super) const ONLY_COPY: &str = "it is the only in-sync replica";
+pub(super) const ONLY_IN_SYNC_REPLICA: &str = "it is the only in-sync replica";
 
 /// Combines two sets of file system limits into limits that satisfy both. `None` means unknown and
 /// imposes no limit.
@@ -74,7 +74,7 @@ pub(super) fn replace_brick(
     let in_sync = set.epoch.as_ref().map_or(&[][..], |epoch| &epoch.in_sync);
     if data == SetData::Kept && !in_sync.iter().any(|replica| replica.brick != old) {
         return Err(format!(
-            "brick {old:016x} of volume {name} cannot be replaced: {ONLY_COPY}"
+            "brick {old:016x} of volume {name} cannot be replaced: {ONLY_IN_SYNC_REPLICA}"
         ));
     }
     if data == SetData::Kept && in_sync.iter().any(|replica| replica.brick == old) {

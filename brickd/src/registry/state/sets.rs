@@ -77,7 +77,10 @@ pub(super) fn add_misplaced(view: &mut View, command: &AddMisplaced) -> Result<(
     let volume = volume_mut(view, &command.volume)?;
     check_version(volume, command.expect_layout_version)?;
     if volume.layout_fenced {
-        return Err(format!("cannot record misplaced objects while the layout of volume {} is changing", volume.name));
+        return Err(format!(
+            "cannot record misplaced objects while the layout of volume {} is changing",
+            volume.name
+        ));
     }
     if volume.misplaced.len() + command.objects.len() > MISPLACED_MAX {
         return Err(format!(
@@ -99,8 +102,11 @@ pub(super) fn set_sole_sync(view: &mut View, command: &SetSoleSync) -> Result<()
                 .as_ref()
                 .is_some_and(|it| it.id == command.epoch_id)
     });
-    set.ok_or("cannot record the primary's last flushed change: its replica set is no longer in the \
-         expected epoch")?.sole_sync = command.sync;
+    set.ok_or(
+        "cannot record the primary's last flushed change: its replica set is no longer in the \
+         expected epoch",
+    )?
+    .sole_sync = command.sync;
     Ok(())
 }
 

@@ -58,7 +58,11 @@ async fn writes_from_a_previous_instance_are_rejected() {
     let late = old
         .write_durable(vec![Put::Meta(Key::Pool, b"garbage".to_vec())])
         .await;
-    assert!(late.unwrap_err().to_string().contains("the registry database was reset"));
+    assert!(
+        late.unwrap_err()
+            .to_string()
+            .contains("the registry database was reset")
+    );
     new.close();
     let (disk, stored) = Disk::open(&path).unwrap();
     assert_eq!(stored.pool, Some(pool));
@@ -76,7 +80,10 @@ async fn a_corrupt_database_gives_a_descriptive_error() {
         .unwrap();
     disk.close();
     let error = Disk::open(&path).err().unwrap();
-    assert!(error.contains("'vote' in the registry database is corrupt"), "{error}");
+    assert!(
+        error.contains("'vote' in the registry database is corrupt"),
+        "{error}"
+    );
     std::fs::write(&path, [7; 9000]).unwrap();
     assert!(Disk::open(&path).is_err());
 }

@@ -125,7 +125,7 @@ impl Replica {
             synced: self.recorded_sync.load(Ordering::Relaxed),
             lost_files: is_rolled_back || stored.emptied || stored.copied,
             page_caches: vec![self.own_page_cache()],
-            page_cache: self.heal_tracker.writer().id(),
+            page_cache: self.heal_tracker.page_cache_id().id(),
             ..Hello::new(HelloRole::Stream)
         };
         let commands = match accepted {
@@ -189,8 +189,8 @@ impl Replica {
                 self.lock_session_state().clear();
             }
             if !ordered.table.is_empty() || !ordered.sessions.is_empty() {
-                let mut memory = self.lock_session_state();
-                memory.import(&ordered.table, &ordered.sessions);
+                let mut session_state = self.lock_session_state();
+                session_state.import(&ordered.table, &ordered.sessions);
             }
             if ordered.table_ends {
                 // Only a replica that holds the session state may become primary.
@@ -212,7 +212,8 @@ impl Replica {
                 Err(refusal) => {
                     info!(
                         number = change.number,
-                        refusal, "closing the replication stream: this replica rejected a change from \
+                        refusal,
+                        "closing the replication stream: this replica rejected a change from \
                              the primary"
                     );
                     return Err(FrameError::Closed);

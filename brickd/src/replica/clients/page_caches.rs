@@ -20,7 +20,7 @@ impl Replica {
     pub(in crate::replica) fn own_page_cache(&self) -> PageCache {
         PageCache {
             brick: self.setting.me.0,
-            name: self.heal_tracker.writer().boot.clone().into(),
+            name: self.heal_tracker.page_cache_id().boot.clone().into(),
         }
     }
 }

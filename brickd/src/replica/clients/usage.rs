@@ -163,10 +163,10 @@ impl Replica {
     /// Returns the identity and I/O statistics of every open session, for `volume status V
     /// clients`, and drops the statistics of ended sessions.
     pub fn clients(&self) -> Vec<ClientState> {
-        let memory = self.lock_session_state();
-        let sessions = memory.sessions();
+        let session_state = self.lock_session_state();
+        let sessions = session_state.sessions();
         let states = sessions.iter().filter_map(|session| {
-            let state = memory.session_state(*session)?;
+            let state = session_state.session_state(*session)?;
             Some(ClientState {
                 host: state.host,
                 pid: state.pid,
@@ -176,7 +176,7 @@ impl Replica {
             })
         });
         let mut states: Vec<ClientState> = states.collect();
-        drop(memory);
+        drop(session_state);
         self.usage.retain_sessions(&sessions);
         let clients = self.usage.clients();
         for state in &mut states {

@@ -46,8 +46,10 @@ impl Awaited {
                 "waiting for registry quorum: both voters must be online".to_owned()
             }
             Awaited::Epoch(number) => {
-                format!("waiting for the registry to report epoch {number}, which another replica \
-                     has already entered")
+                format!(
+                    "waiting for the registry to report epoch {number}, which another replica \
+                     has already entered"
+                )
             }
             Awaited::Newer(_) => format!("waiting for {name}: it holds newer data"),
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),

@@ -443,12 +443,12 @@ impl Core {
                 continue;
             }
             self.links.remove(&brick);
-            let unanswered = self.stop_waiting_for(brick);
+            let unacked = self.stop_waiting_for(brick);
             out.push(Command::MarkDirty {
                 brick,
                 incarnation,
                 epoch: epoch_ref(old),
-                unacked: unanswered,
+                unacked,
             });
             if self.role == Role::Recovering {
                 // Its tail was never fetched, and may be longer than that of any other replica.

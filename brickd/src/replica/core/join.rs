@@ -106,8 +106,17 @@ impl Core {
     ) -> Result<Vec<Command>, String> {
         let mine = self.epoch_ref();
         match self.role {
-            Role::Stopped(ref reason) => return Err(format!("replication stream refused: this replica is stopped: {reason}")),
-            Role::Split => return Err("replication stream refused: this replica is fenced after a split-brain".to_owned()),
+            Role::Stopped(ref reason) => {
+                return Err(format!(
+                    "replication stream refused: this replica is stopped: {reason}"
+                ));
+            }
+            Role::Split => {
+                return Err(
+                    "replication stream refused: this replica is fenced after a split-brain"
+                        .to_owned(),
+                );
+            }
             Role::Primary
             | Role::Recovering
             | Role::Starting
@@ -131,7 +140,8 @@ impl Core {
         if self.newer.is_some() {
             return Err(
                 "replication stream refused: its epoch is stale, because this replica has \
-                 learned of a newer epoch".to_owned(),
+                 learned of a newer epoch"
+                    .to_owned(),
             );
         }
         if self.is_primary() {

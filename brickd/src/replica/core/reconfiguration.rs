@@ -36,7 +36,9 @@ impl Core {
         if self.is_primary() && self.is_local_disk_stalled(now_ms) {
             let secs = self.timing.stall_timeout_ms / 1000;
             self.fail(
-                format!("disk stalled: applying a change to this brick has taken at least {secs} s"),
+                format!(
+                    "disk stalled: applying a change to this brick has taken at least {secs} s"
+                ),
                 &mut out,
             );
         }
@@ -208,7 +210,7 @@ impl Core {
         if history::member_incarnation(&self.epoch, brick).is_none()
             && let Some(link) = self.links.remove(&brick)
         {
-            let unanswered = self.stop_waiting_for(brick);
+            let unacked = self.stop_waiting_for(brick);
             if self.join.is_some_and(|join| join.brick == brick) {
                 self.join = None;
             }
@@ -216,7 +218,7 @@ impl Core {
                 brick,
                 incarnation: link.incarnation,
                 epoch: self.epoch_ref(),
-                unacked: unanswered,
+                unacked,
             });
             out.push(Command::StopHeal(brick));
             out.push(Command::CloseStream(brick));

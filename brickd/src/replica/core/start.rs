@@ -44,7 +44,7 @@ impl Core {
         now_ms: u64,
     ) -> (Core, Vec<Command>) {
         let epoch = stored.epoch.clone().unwrap_or_default();
-        let alone = stored.alone == Some(epoch_ref(&epoch));
+        let standalone = stored.alone == Some(epoch_ref(&epoch));
         let core = Core {
             me,
             incarnation,
@@ -52,8 +52,8 @@ impl Core {
             random: seed,
             role: Role::Starting,
             history: history::extended(&stored.history, []),
-            standalone: alone,
-            unregistered: alone,
+            standalone,
+            unregistered: standalone,
             unregistered_ancestors: Vec::new(),
             newer: None,
             storing: None,

@@ -37,15 +37,15 @@ impl HealTracker {
     ) -> Result<(), BrickError> {
         let mut inner = self.lock();
         let partner = inner.partners.entry(brick).or_default();
-        let Some(marks) = &partner.heal_log else {
+        let Some(log) = &partner.heal_log else {
             return Ok(());
         };
-        if marks.with_records(|marks| marks.comparison_generation().is_some()) {
+        if log.with_records(|log| log.comparison_generation().is_some()) {
             return Ok(());
         }
         // Any extra change on the partner lies within its dirty time spans.
-        marks.require_comparison(CompareScope::DirtySpans)?;
-        let generation = marks.with_records(DirtyRecords::comparison_generation);
+        log.require_comparison(CompareScope::DirtySpans)?;
+        let generation = log.with_records(DirtyRecords::comparison_generation);
         partner.divergence = cleared_by.map(|cleared_by| SuspectedDivergence {
             cleared_by,
             after: epoch,
@@ -64,14 +64,14 @@ impl HealTracker {
     ) -> Result<(), BrickError> {
         let mut inner = self.lock();
         for partner in inner.partners.values_mut() {
-            let clears = |doubt: &mut SuspectedDivergence| {
-                doubt.cleared_by == from && epoch.number > doubt.after.number
+            let clears = |suspicion: &mut SuspectedDivergence| {
+                suspicion.cleared_by == from && epoch.number > suspicion.after.number
             };
-            if let Some(doubt) = partner.divergence.take_if(clears)
-                && let Some(marks) = &partner.heal_log
-                && let Some(generation) = doubt.generation
+            if let Some(suspicion) = partner.divergence.take_if(clears)
+                && let Some(log) = &partner.heal_log
+                && let Some(generation) = suspicion.generation
             {
-                marks.finish_comparison(generation)?;
+                log.finish_comparison(generation)?;
             }
         }
         Ok(())

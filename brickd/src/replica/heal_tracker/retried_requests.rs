@@ -88,16 +88,16 @@ impl RetriedRequests {
     /// Returns the ids in `ids`, the partner's unacknowledged changes, that this replica has
     /// applied too.
     pub(super) fn applied(&self, ids: &[u64]) -> Vec<u64> {
-        let made = ids.iter().filter(|id| self.applied.contains(id));
-        made.copied().collect()
+        let applied_ids = ids.iter().filter(|id| self.applied.contains(id));
+        applied_ids.copied().collect()
     }
 
     /// Drains the changes that the partner replica never acknowledged, and returns those that it
     /// did not apply: those not in `applied_ids`. Returns `None` if there were no unacknowledged
     /// changes.
-    pub(super) fn take_missing(&mut self, made: &[u64]) -> Option<Vec<Change>> {
+    pub(super) fn take_missing(&mut self, applied_ids: &[u64]) -> Option<Vec<Change>> {
         let unanswered = std::mem::take(&mut self.unacked);
-        let is_missing = |change: &Change| !made.contains(&change_id(change));
+        let is_missing = |change: &Change| !applied_ids.contains(&change_id(change));
         (!unanswered.is_empty()).then(|| unanswered.into_values().filter(is_missing).collect())
     }
 }
@@ -120,7 +120,7 @@ fn change_id(change: &Change) -> u64 {
         hash.update(&(name.len() as u64).to_le_bytes());
         hash.update(name);
     };
-    for_each_footprint(change, &mut |touch| match touch {
+    for_each_footprint(change, &mut |access| match access {
         Footprint::Object(gfid, _) => of(0, gfid, [0; 2], b""),
         Footprint::Name(parent, name, _) => of(1, parent, [0; 2], name),
         Footprint::Bytes(gfid, range) => of(2, gfid, [range.start, range.end], b""),

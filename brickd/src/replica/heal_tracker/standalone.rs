@@ -118,9 +118,9 @@ impl HealTracker {
             return Ok(None);
         };
         // Read the spans under the log's lock: any later change gets its own dirty record.
-        log.edit_in_memory(|marks| -> Result<(), BrickError> {
-            if marks.needs_dirty_spans() {
-                marks.set_dirty_spans(self.dirty_spans.spans()?);
+        log.edit_in_memory(|dirty| -> Result<(), BrickError> {
+            if dirty.needs_dirty_spans() {
+                dirty.set_dirty_spans(self.dirty_spans.spans()?);
             }
             Ok(())
         })?;
@@ -156,7 +156,7 @@ impl HealTracker {
             Arc::clone(&self.store) as Arc<dyn Store>,
             standalone_log_id(partner),
             eviction,
-            &self.writer,
+            &self.page_cache_id,
             self.heal_log_records(state, partner)?,
         )?;
         Ok(Arc::clone(state.standalone_log.insert(Arc::new(begun))))
@@ -170,11 +170,11 @@ impl HealTracker {
         partner: BrickId,
     ) -> Result<DirtyRecords, BrickError> {
         match &state.heal_log {
-            Some(marks) => Ok(marks.with_records(DirtyRecords::clone)),
+            Some(dirty) => Ok(dirty.with_records(DirtyRecords::clone)),
             None => {
                 let written = self.load_log(partner)?;
-                Ok(written.map_or_else(DirtyRecords::new, |marks| {
-                    marks.with_records(DirtyRecords::clone)
+                Ok(written.map_or_else(DirtyRecords::new, |dirty| {
+                    dirty.with_records(DirtyRecords::clone)
                 }))
             }
         }
@@ -182,14 +182,20 @@ impl HealTracker {
 
     fn load_log(&self, journal: BrickId) -> Result<Option<HealLog>, BrickError> {
         let store = Arc::clone(&self.store) as Arc<dyn Store>;
-        let loaded = HealLog::load(store, journal, &self.writer, None, CompareScope::DirtySpans)?;
-        Ok(loaded.map(|(marks, trust)| {
+        let loaded = HealLog::load(
+            store,
+            journal,
+            &self.page_cache_id,
+            None,
+            CompareScope::DirtySpans,
+        )?;
+        Ok(loaded.map(|(dirty, trust)| {
             if let LogTrust::MaybeIncomplete(why) = trust {
                 tracing::info!(%journal, why, "a log of the changes that another replica missed may be incomplete: a \
                      split-brain merge will treat all recently modified objects on this brick as \
                      changed");
             }
-            marks
+            dirty
         }))
     }
 
@@ -232,34 +238,34 @@ impl HealTracker {
         let Some(log) = self.standalone_log(partner)? else {
             return Ok(());
         };
-        let lacks = {
+        let missed = {
             let mut inner = self.lock();
             let state = inner.partners.entry(partner).or_default();
             state.retried.take_missing(applied_ids)
         };
-        if let Some(lacks) = lacks {
-            log.resolve_sent(&lacks)?;
+        if let Some(missed) = missed {
+            log.resolve_sent(&missed)?;
         }
-        let has = match log.incarnation() == Some(incarnation) {
+        let applied = match log.incarnation() == Some(incarnation) {
             true => PartnerApplied::All,
             false => PartnerApplied::Uncertain,
         };
-        log.resolve_received(has)?;
+        log.resolve_received(applied)?;
         if page_cache != 0 && log.page_cache() == page_cache {
             return Ok(());
         }
-        if has == PartnerApplied::Uncertain {
-            let lacks = {
+        if applied == PartnerApplied::Uncertain {
+            let missed = {
                 let mut inner = self.lock();
                 let state = inner.partners.entry(partner).or_default();
                 self.heal_log_records(state, partner)?
             };
-            log.merge_all(&lacks)?;
+            log.merge_all(&missed)?;
         }
         // Record the page cache last, so that the import is repeated after an earlier failure.
         match page_cache {
             0 => Ok(()),
-            met => log.record_page_cache(met),
+            reported => log.record_page_cache(reported),
         }
     }
 
@@ -289,7 +295,7 @@ impl HealTracker {
     ) -> Result<bool, BrickError> {
         for other in others {
             let loses = match self.standalone_log(*other)? {
-                Some(log) => log.with_records(|marks| marks.would_lose(step, link)),
+                Some(log) => log.with_records(|dirty| dirty.would_lose(step, link)),
                 None => {
                     let mut all = DirtyRecords::new();
                     all.require_comparison(

@@ -13,7 +13,7 @@ impl HealTracker {
     /// is the last change number that it reports as durable. If it confirmed a higher one earlier,
     /// its heal must compare the whole brick.
     pub fn check_rollback(&self, brick: BrickId, synced: u64) -> Result<(), BrickError> {
-        let (known, marks) = {
+        let (known, heal_log) = {
             let inner = self.lock();
             let partner = inner.partners.get(&brick);
             (
@@ -21,8 +21,8 @@ impl HealTracker {
                 partner.and_then(|partner| partner.heal_log.clone()),
             )
         };
-        match marks {
-            Some(marks) if synced < known => {
+        match heal_log {
+            Some(heal_log) if synced < known => {
                 warn!(
                     copy = (self.name_of)(brick),
                     synced,
@@ -30,7 +30,7 @@ impl HealTracker {
                     "replica was rolled back to an older state: the heal will compare the \
                          whole brick"
                 );
-                marks.require_comparison(CompareScope::All)
+                heal_log.require_comparison(CompareScope::All)
             }
             Some(_) | None => Ok(()),
         }
@@ -39,8 +39,10 @@ impl HealTracker {
     /// Makes the heal of `brick` compare all of its objects with this replica's, because `brick`
     /// reported that it was emptied, copied or rolled back.
     pub fn require_full_comparison(&self, brick: BrickId) -> Result<(), BrickError> {
-        let marks = self.heal_log(brick);
-        marks.map_or(Ok(()), |marks| marks.require_comparison(CompareScope::All))
+        let heal_log = self.heal_log(brick);
+        heal_log.map_or(Ok(()), |heal_log| {
+            heal_log.require_comparison(CompareScope::All)
+        })
     }
 
     /// Records that replica `brick`, which may be this one, has made all changes up to `number`

@@ -76,8 +76,8 @@ fn in_sync(absent: &HealTracker) {
 }
 
 fn needs_comparison(absent: &HealTracker, copy: BrickId) -> bool {
-    let marks = absent.heal_log(copy).expect("marks");
-    marks.with_records(|marks| marks.comparison_generation().is_some())
+    let dirty = absent.heal_log(copy).expect("marks");
+    dirty.with_records(|dirty| dirty.comparison_generation().is_some())
 }
 
 #[test]
@@ -164,9 +164,9 @@ fn aborted_heal_does_not_require_a_comparison() {
         .unwrap();
     absent.on_heal_aborted(OTHER);
     assert!(!needs_comparison(&absent, OTHER));
-    let marks = absent.heal_log(OTHER).expect("marks");
-    assert!(marks.with_records(
-        |marks| marks.blocks_change(&write(9, 50)) && marks.blocks_change(&write(9, 60))
+    let dirty = absent.heal_log(OTHER).expect("marks");
+    assert!(dirty.with_records(
+        |dirty| dirty.blocks_change(&write(9, 50)) && dirty.blocks_change(&write(9, 60))
     ));
 }
 
@@ -243,8 +243,8 @@ fn changes_in_flight_at_heal_start_are_logged() {
         .on_heal_started(OTHER, 5, [&waits].into_iter())
         .unwrap();
     assert!(!absent.is_heal_log_empty(OTHER));
-    let marks = absent.heal_log(OTHER).expect("marks");
-    assert!(marks.with_records(|marks| marks.blocks_change(&waits)));
+    let dirty = absent.heal_log(OTHER).expect("marks");
+    assert!(dirty.with_records(|dirty| dirty.blocks_change(&waits)));
 }
 
 #[test]
@@ -264,11 +264,11 @@ fn change_sent_to_a_heal_target_is_dirty_after_a_restart() {
         "a sent change does not delay the end of the heal"
     );
     // This process is killed, the change is lost in flight, and no other replica was in sync.
-    let again = HealTracker::with_page_cache(store, ME, absent.writer.clone());
+    let again = HealTracker::with_page_cache(store, ME, absent.page_cache_id.clone());
     again.ensure_heal_log(OTHER, Some(epoch_ref(1))).unwrap();
     assert!(!needs_comparison(&again, OTHER));
-    let marks = again.heal_log(OTHER).expect("marks");
-    assert!(marks.with_records(|marks| marks.blocks_change(&write(9, 60))));
+    let dirty = again.heal_log(OTHER).expect("marks");
+    assert!(dirty.with_records(|dirty| dirty.blocks_change(&write(9, 60))));
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn logs_of_an_earlier_incarnation_are_deleted_when_the_partner_is_in_sync() {
         .unwrap();
     assert_eq!(store.record_files().unwrap().len(), 2);
     // This process restarts, and the partner comes in sync without the logs ever being loaded.
-    let again = HealTracker::with_page_cache(store.clone(), ME, absent.writer.clone());
+    let again = HealTracker::with_page_cache(store.clone(), ME, absent.page_cache_id.clone());
     in_sync(&again);
     assert_eq!(store.record_files().unwrap(), Vec::<String>::new());
     assert!(again.standalone_log(OTHER).unwrap().is_none());

@@ -109,10 +109,10 @@ impl Replica {
         }
         let layout = self.layout();
         let mut by_home: BTreeMap<SetIndex, Vec<(Gfid, Pointer)>> = BTreeMap::new();
-        for number in deleted {
-            if self.store.object(number).is_ok_and(|it| it.nlink > 0) {
+        for pointer_id in deleted {
+            if self.store.object(pointer_id).is_ok_and(|it| it.nlink > 0) {
                 // The pointer is still linked, so this only removes its orphan record.
-                let gfid = Some(number);
+                let gfid = Some(pointer_id);
                 if let Err(reason) = self.run_internal_step(&Step::Free(FreeStep { gfid })) {
                     return debug!(
                         ?reason,
@@ -122,12 +122,12 @@ impl Replica {
                 }
                 continue;
             }
-            if let (Some(pointer), Some(layout)) = (self.load_pointer(number), &layout)
+            if let (Some(pointer), Some(layout)) = (self.load_pointer(pointer_id), &layout)
                 // Do not unlink the target while the file is being migrated again.
                 && !self.relocations.dirty.is_tracked(pointer.object)
             {
                 let home = RemoteObject::of(&pointer).home_set(layout);
-                by_home.entry(home).or_default().push((number, pointer));
+                by_home.entry(home).or_default().push((pointer_id, pointer));
             }
         }
         for (home, pointers) in by_home {
@@ -160,7 +160,7 @@ impl Replica {
         pointers: &[(Gfid, Pointer)],
     ) -> Result<Replied, ChangeError> {
         let mut to_unlink = Vec::new();
-        for (number, pointer) in pointers {
+        for (pointer_id, pointer) in pointers {
             let original = self.store.object(pointer.object).ok();
             if let Some(original) = original.filter(|_| home.0 != self.setting().set) {
                 // An aborted migration: the original is still here.
@@ -169,13 +169,13 @@ impl Replica {
                     Some(false) => self.release_aborted_copy(pointer.object, home),
                     // Keep the newer copy. The quarantine of that set reports it.
                     Some(true) => {
-                        let gfid = Some(*number);
+                        let gfid = Some(*pointer_id);
                         self.run_internal_step(&Step::Free(FreeStep { gfid }))?;
                         continue;
                     }
                 }
             }
-            to_unlink.push((*number, pointer.clone()));
+            to_unlink.push((*pointer_id, pointer.clone()));
         }
         let pointers = &to_unlink;
         let unlink = |(_, pointer): &(Gfid, Pointer)| {
@@ -187,18 +187,18 @@ impl Replica {
         };
         let ops = pointers.iter().map(unlink).collect();
         let results = self.run_remote_ops_durably(home, ops, &|_| Gfid::REMOTE);
-        let answered = match results.len() == pointers.len() {
+        let replied = match results.len() == pointers.len() {
             true => Replied::All,
             false => Replied::Partial,
         };
-        for ((number, pointer), result) in pointers.iter().zip(results) {
-            let has_moved_on = result.objects.first().is_some_and(|it| it.elsewhere);
+        for ((pointer_id, pointer), result) in pointers.iter().zip(results) {
+            let has_migrated = result.objects.first().is_some_and(|it| it.elsewhere);
             match result.errno {
                 // The target has migrated again. This set will soon learn its new home.
-                libc::ENOENT | libc::ESTALE if has_moved_on => {}
+                libc::ENOENT | libc::ESTALE if has_migrated => {}
                 0 | libc::ENOENT | libc::ESTALE => {
                     let free = Step::Free(FreeStep {
-                        gfid: Some(*number),
+                        gfid: Some(*pointer_id),
                     });
                     self.run_internal_step(&free)?;
                 }
@@ -210,7 +210,7 @@ impl Replica {
                 }
             }
         }
-        Ok(answered)
+        Ok(replied)
     }
 
     /// Runs `ops` on replica set `set`, continuing after failures, and then makes them durable with
@@ -247,12 +247,12 @@ impl Replica {
         let fsync = vec![Op {
             op: Some(OpKind::Fsync(fsync)),
         }];
-        let answer = self.ports.request_set(set, fsync, REMOTE_TIMEOUT);
-        match answer.as_deref() {
+        let fsync_reply = self.ports.request_set(set, fsync, REMOTE_TIMEOUT);
+        match fsync_reply.as_deref() {
             Some([done]) if done.errno == 0 => results,
             _ => {
                 debug!(
-                    ?answer,
+                    ?fsync_reply,
                     set = set.0,
                     "fsync on another replica set failed or got no reply; the unlinks or \
                      directory entry updates just sent to it will be retried"
@@ -262,8 +262,8 @@ impl Replica {
         }
     }
 
-    pub(super) fn load_pointer(&self, number: Gfid) -> Option<Pointer> {
-        read_pointer(&*self.store, number).ok()?
+    pub(super) fn load_pointer(&self, pointer_id: Gfid) -> Option<Pointer> {
+        read_pointer(&*self.store, pointer_id).ok()?
     }
 
     /// Cleans up after a crash when this replica becomes primary. Removes each cross-set pointer
@@ -285,8 +285,10 @@ impl Replica {
                     self.remove_hidden_pointer(directory, &name);
                 }
             }
-            Err(failure) => debug!(%failure, "cannot scan for entries that point to another replica set and were left behind \
-                 by an interrupted rename or migration; the next primary will retry"),
+            Err(failure) => {
+                debug!(%failure, "cannot scan for entries that point to another replica set and were left behind \
+                 by an interrupted rename or migration; the next primary will retry")
+            }
         }
     }
 
@@ -333,8 +335,11 @@ impl Replica {
             }
             if let Err(reason) = self.run_internal_step_locked(&step, guard) {
                 // The next primary retries.
-                debug!(?reason, "cannot remove an entry that points to another replica set and was left \
-                     behind by an interrupted rename or migration; the next primary will retry");
+                debug!(
+                    ?reason,
+                    "cannot remove an entry that points to another replica set and was left \
+                     behind by an interrupted rename or migration; the next primary will retry"
+                );
             }
             return;
         }

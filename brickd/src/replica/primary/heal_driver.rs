@@ -253,11 +253,11 @@ impl Replica {
         let mut whole = BrickHeal::default();
         let runs = self.heal_driver.runs().clone();
         let bricks = self.ports.bricks();
-        let mut all_marks = self.heal_tracker.heal_logs();
+        let mut heal_logs = self.heal_tracker.heal_logs();
         // Skip heal logs of just replaced bricks. They are dropped shortly.
-        all_marks.retain(|marks| bricks.contains(&marks.partner()));
+        heal_logs.retain(|marks| bricks.contains(&marks.partner()));
         let mut reported = Vec::new();
-        for marks in all_marks {
+        for marks in heal_logs {
             let target = marks.partner();
             let run = runs.get(&target);
             let name = self.ports.name_of(target);
@@ -381,8 +381,8 @@ impl DriverPort {
         };
         let worked = lock(&self.paused_at).elapsed();
         if worked >= WORK_MIN {
-            let programs = replica.usage.activity();
-            let rest = brick_move.pace.pause_after(worked.min(WORK_MAX), programs);
+            let activity = replica.usage.activity();
+            let rest = brick_move.pace.pause_after(worked.min(WORK_MAX), activity);
             replica.stop.sleep(rest);
             *lock(&self.paused_at) = Instant::now();
         }
@@ -422,8 +422,10 @@ impl DriverPort {
             self.marks.merge_batch(&record)?;
             let last = answer.objects.first().and_then(|object| object.gfid);
             after = Some(last.ok_or_else(|| {
-                invalid_reply("the heal target's list of objects changed during a split-brain has a page \
-                     without a continuation cursor")
+                invalid_reply(
+                    "the heal target's list of objects changed during a split-brain has a page \
+                     without a continuation cursor",
+                )
             })?);
         }
     }

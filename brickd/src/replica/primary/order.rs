@@ -244,13 +244,13 @@ impl Replica {
         }
         let bytes = numbered.payload.len() as u64;
         self.usage.add_applied(bytes);
-        let mut memory = self.lock_session_state();
+        let mut session_state = self.lock_session_state();
         let session = SessionId(change.session);
-        if session != SessionId(0) && !memory.is_inter_set_session(session) {
+        if session != SessionId(0) && !session_state.is_inter_set_session(session) {
             self.usage.add_written(bytes);
         }
-        memory.apply(change);
-        drop(memory);
+        session_state.apply(change);
+        drop(session_state);
         if let Some(Step::Settled(SettledStep {
             lost_name: Some(lost),
             ..

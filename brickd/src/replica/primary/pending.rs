@@ -32,7 +32,7 @@ pub struct Waiter {
     progress: Mutex<Progress>,
     woken: Signal,
     /// The source of the change's acks. Set only if the change goes to exactly one backup.
-    answers: OnceLock<Arc<AckReader>>,
+    ack_reader: OnceLock<Arc<AckReader>>,
 }
 
 struct Progress {
@@ -64,7 +64,7 @@ impl Pending {
                 must_read: false,
             }),
             woken: Signal::default(),
-            answers: OnceLock::new(),
+            ack_reader: OnceLock::new(),
         });
         self.lock().insert(number, Arc::clone(&waiter));
         waiter
@@ -138,13 +138,13 @@ impl Waiter {
     /// read them itself. Only for a change sent to a single backup.
     pub fn set_ack_reader(&self, acks: Arc<AckReader>) {
         // Cannot fail: a change is ordered only once.
-        let _ = self.answers.set(acks);
+        let _ = self.ack_reader.set(acks);
     }
 
     /// Returns the connection from which the waiting thread may read acks itself, or `None` unless
     /// the change went to exactly one backup.
-    pub fn answers(&self) -> Option<&Arc<AckReader>> {
-        self.answers.get()
+    pub fn ack_reader(&self) -> Option<&Arc<AckReader>> {
+        self.ack_reader.get()
     }
 
     fn lock(&self) -> MutexGuard<'_, Progress> {

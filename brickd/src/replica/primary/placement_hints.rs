@@ -39,7 +39,7 @@ use crate::replica::{Replica, lock, now_ms};
 /// The primary's in-memory inputs for placement hints. Rebuilt over time after a failover.
 #[derive(Default)]
 pub struct PlacementHints {
-    filling: Mutex<OverflowSlot>,
+    overflow_slot: Mutex<OverflowSlot>,
     recent: Mutex<RecentFiles>,
     spill_over: SpillOver,
 }
@@ -63,7 +63,7 @@ impl Replica {
             }
             for object in result.objects_mut() {
                 if let Some(directory) = self.placement_inputs(layout, object) {
-                    object.begins = Some(begins(directory));
+                    object.begins = Some(placement_hint(directory));
                 }
             }
         }
@@ -85,7 +85,7 @@ impl Replica {
         let slot_bytes = bytes_of(slot);
         let filling = match slot_bytes < SLOT_BYTES {
             true => slot,
-            false => lock(&self.placement_hints.filling).slot(layout, set, bytes_of),
+            false => lock(&self.placement_hints.overflow_slot).slot(layout, set, bytes_of),
         };
         Some(ParentInfo {
             depth: match gfid {
@@ -139,7 +139,7 @@ impl Replica {
 
 /// Computes the hint that tells clients in which replica set to create new files and subdirectories
 /// of `directory`.
-fn begins(directory: ParentInfo) -> data::Begins {
+fn placement_hint(directory: ParentInfo) -> data::Begins {
     let top = ParentInfo {
         depth: match directory.depth {
             Depth::Root => Depth::Root,

@@ -76,8 +76,8 @@ pub enum PlanError {
 }
 
 impl From<Prerequisite> for PlanError {
-    fn from(first: Prerequisite) -> Self {
-        PlanError::Prerequisite(Box::new(first))
+    fn from(prerequisite: Prerequisite) -> Self {
+        PlanError::Prerequisite(Box::new(prerequisite))
     }
 }
 
@@ -106,7 +106,7 @@ pub struct Context<'a> {
     /// The local brick.
     pub store: &'a dyn Store,
     /// The local session state, which is locked only briefly for each query.
-    pub memory: &'a dyn SessionAccess,
+    pub session_state: &'a dyn SessionAccess,
     /// The volume's limits; 0 = unlimited.
     pub limits: Limits,
     /// The free space on the replicas' disks.
@@ -324,7 +324,7 @@ impl Planned {
 /// conflicts fails with EAGAIN; the caller waits and plans it again.
 pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
-        Err(PlanError::Prerequisite(first)) => Ok(Plan::Prerequisite(*first)),
+        Err(PlanError::Prerequisite(prerequisite)) => Ok(Plan::Prerequisite(*prerequisite)),
         other => other,
     }
 }

@@ -92,7 +92,7 @@ impl Replica {
 
     /// Returns the number of objects in this replica set that have lost their directory entry in
     /// another set, whether or not they could be moved into the quarantine directory.
-    pub fn quarantined(&self) -> u64 {
+    pub fn quarantined_count(&self) -> u64 {
         let stranded = lock(&self.quarantine.stranded).len() as u64;
         self.quarantine.visible_count.load(Ordering::Relaxed) + stranded
     }
@@ -108,8 +108,8 @@ impl Replica {
         else {
             return;
         };
-        let quarantined = self.quarantined();
-        let Some(pass) = lock(&state.schedule).next(began_ms, quarantined) else {
+        let quarantined = self.quarantined_count();
+        let Some(pass) = lock(&state.schedule).next_pass(began_ms, quarantined) else {
             return;
         };
         state.is_busy.store(true, Ordering::Release);
@@ -304,10 +304,10 @@ impl Replica {
             };
             let moved: Vec<_> = checked.iter_mut().filter(may_be_there).collect();
             let pointers: Vec<Gfid> = moved.iter().map(|(remote, _)| remote.pointer).collect();
-            for ((_, existence), there) in
+            for ((_, existence), found_in_set) in
                 moved.into_iter().zip(self.query_existence(set, &pointers))
             {
-                *existence = there;
+                *existence = found_in_set;
             }
         }
         checked
@@ -383,8 +383,11 @@ impl Replica {
             .request_one_op(SetIndex(0), OpKind::Create(create))?
             .errno;
         if errno != 0 {
-            warn!(errno, "cannot create the quarantine directory for objects that have lost their \
-                 directory entry");
+            warn!(
+                errno,
+                "cannot create the quarantine directory for objects that have lost their \
+                 directory entry"
+            );
         }
         self.find_quarantine_dir()?.ok()
     }

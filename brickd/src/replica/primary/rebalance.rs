@@ -63,7 +63,7 @@ pub struct Rebalancer {
     settings: Mutex<Option<Rebalance>>,
     progress: Mutex<control::Relocations>,
     /// The target set that was last logged.
-    logged: Mutex<Option<SetIndex>>,
+    logged_target: Mutex<Option<SetIndex>>,
     /// The ranges written in files that are being migrated.
     pub(super) dirty: DirtyTracker,
     /// Set when [`Gfid::FORWARDING`] may contain forwarding records.
@@ -132,11 +132,11 @@ impl From<FsError> for SkipReason {
 impl Replica {
     /// Enables rebalancing of this replica set with the given settings, or disables it with `None`.
     pub fn set_rebalance(&self, settings: Option<Rebalance>) {
-        let mut current = lock(&self.relocations.settings);
-        if *current != settings && settings.is_some() {
+        let mut state = lock(&self.relocations.settings);
+        if *state != settings && settings.is_some() {
             self.relocations.paused_until_ms.store(0, Ordering::Relaxed);
         }
-        *current = settings;
+        *state = settings;
     }
 
     /// Returns the rebalance progress of this replica: files and bytes migrated, bytes left and the
@@ -148,13 +148,13 @@ impl Replica {
     /// Spawns a rebalance round in the background if this replica is primary, rebalancing is
     /// enabled, and a round is due.
     pub(in crate::replica) fn spawn_rebalance_round(self: &Arc<Self>) {
-        let current = &self.relocations;
-        let is_paused = now_ms() < current.paused_until_ms.load(Ordering::Relaxed);
-        if is_paused || !self.may_rebalance() || current.is_busy.swap(true, Ordering::AcqRel) {
+        let state = &self.relocations;
+        let is_paused = now_ms() < state.paused_until_ms.load(Ordering::Relaxed);
+        if is_paused || !self.may_rebalance() || state.is_busy.swap(true, Ordering::AcqRel) {
             return;
         }
         self.in_background("rebalance", |replica| {
-            let current = &replica.relocations;
+            let state = &replica.relocations;
             let began_ms = now_ms();
             let round = replica.run_rebalance_round();
             let took_ms = now_ms().saturating_sub(began_ms);
@@ -163,8 +163,8 @@ impl Replica {
                 Round::Idle => (took_ms * PAUSE_FACTOR).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS),
             };
             let until_ms = now_ms() + rest_ms;
-            current.paused_until_ms.store(until_ms, Ordering::Relaxed);
-            current.is_busy.store(false, Ordering::Release);
+            state.paused_until_ms.store(until_ms, Ordering::Relaxed);
+            state.is_busy.store(false, Ordering::Release);
         });
     }
 
@@ -189,7 +189,7 @@ impl Replica {
                 );
             }
             Some(Share::Fair) => {
-                *lock(&self.relocations.logged) = None;
+                *lock(&self.relocations.logged_target) = None;
                 return self.report_rebalance_done("");
             }
             Some(Share::Surplus { bytes, to }) => (bytes, to),
@@ -202,7 +202,7 @@ impl Replica {
             Ok(candidates) => candidates,
             Err(failure) => return self.report_rebalance_waiting(&failure.to_string()),
         };
-        if !candidates.is_empty() && lock(&self.relocations.logged).replace(to) != Some(to) {
+        if !candidates.is_empty() && lock(&self.relocations.logged_target).replace(to) != Some(to) {
             let (volume, set) = (&self.setting().volume_name, self.setting().set);
             info!(
                 volume,
@@ -261,7 +261,9 @@ impl Replica {
                     SkipReason::Transient(FsError::Busy | FsError::Again)
                     | SkipReason::OpenedMeanwhile,
                 ),
-            ) => self.report_rebalance_waiting("waiting to retry files that are in use or temporarily cannot be migrated"),
+            ) => self.report_rebalance_waiting(
+                "waiting to retry files that are in use or temporarily cannot be migrated",
+            ),
             (None, 0, Some(stays)) => self.report_rebalance_waiting(&format!(
                 "waiting for files that cannot be migrated now: {stays}"
             )),
@@ -287,10 +289,10 @@ impl Replica {
         while let Some(file) = queue.next() {
             let migrated = match (self.may_rebalance(), self.both_sets_in_sync(to)) {
                 (false, _) => Err(Round::Idle),
-                (true, false) => {
-                    Err(self.report_rebalance_waiting("waiting until all replicas of the source and target replica sets are in \
-                         sync"))
-                }
+                (true, false) => Err(self.report_rebalance_waiting(
+                    "waiting until all replicas of the source and target replica sets are in \
+                         sync",
+                )),
                 (true, true) => Ok(self.migrate_file_throttled(&file, to, &mut verifier)),
             };
             let end = match migrated {

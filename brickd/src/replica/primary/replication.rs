@@ -90,7 +90,7 @@ impl Replica {
             from_incarnation: self.setting().incarnation.0,
             epoch: Some(self.lock_core().epoch_ref()),
             joined,
-            page_cache: self.heal_tracker.writer().id(),
+            page_cache: self.heal_tracker.page_cache_id().id(),
             ..Hello::new(HelloRole::Stream)
         };
         let (connection, answer) = self.ports.connect(to, hello)?;
@@ -106,7 +106,8 @@ impl Replica {
         if !answer.refusal.is_empty() {
             debug!(
                 copy = self.ports.name_of(to),
-                answer.refusal, "another replica refused this primary's replication stream; will retry"
+                answer.refusal,
+                "another replica refused this primary's replication stream; will retry"
             );
             return Ok(());
         }
@@ -215,7 +216,7 @@ impl Replica {
         waiter: &Arc<Waiter>,
         stage: Stage,
     ) -> Stage {
-        let Some(acks) = waiter.answers() else {
+        let Some(acks) = waiter.ack_reader() else {
             return waiter.wait(stage);
         };
         loop {
@@ -316,7 +317,8 @@ impl Replica {
         {
             debug!(
                 copy = self.ports.name_of(from),
-                ack.reason, "heal: the target replica rejected a change; the affected objects will be \
+                ack.reason,
+                "heal: the target replica rejected a change; the affected objects will be \
                      healed again"
             );
             if is_heal(&numbered.change) {
@@ -328,7 +330,9 @@ impl Replica {
         }
         warn!(
             copy = self.ports.name_of(from),
-            ack.number, ack.reason, "another replica failed to apply a replicated change: evicting it or aborting \
+            ack.number,
+            ack.reason,
+            "another replica failed to apply a replicated change: evicting it or aborting \
                  its heal"
         );
         // The backup may be right: this brick may be the one that has lost files.

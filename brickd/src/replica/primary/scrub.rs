@@ -149,7 +149,7 @@ impl Replica {
         }
         let mut last = crate::replica::lock(&self.scrub);
         if let Some(running) = last.as_ref().filter(|last| !last.has_ended()) {
-            match (running.extent(), extent) {
+            match (running.scope(), extent) {
                 (_, ScrubScope::Due(_)) => return None,
                 (ScrubScope::All, ScrubScope::All) if running.request_repeat() => return None,
                 (_, ScrubScope::All) => running.end(),
@@ -396,9 +396,10 @@ impl<'a> Scrubber<'a> {
             ),
         };
         let others = names.join(", ");
-        let why =
-            format!("{what} between this brick and {others}, although the bricks are marked in sync: \
-                 {remedy}");
+        let why = format!(
+            "{what} between this brick and {others}, although the bricks are marked in sync: \
+                 {remedy}"
+        );
         warn!(%gfid, what, "scrub: the on-disk copies differ between in-sync replicas for this file or \
              directory; not repaired automatically, see 'volume heal V info' for the remedy");
         self.scrub.add_finding(Finding { gfid, why });

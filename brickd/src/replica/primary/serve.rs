@@ -56,14 +56,14 @@ const SHUTTING_DOWN: &str = "the brick is shutting down";
 /// Input already received is discarded, and the kernel resets the connection if more arrives. The
 /// notice is sent first, so the client can read it even if its own sends fail.
 fn send_shutdown_notice(mut connection: &TcpStream) -> Result<(), FrameError> {
-    let mut farewell = Reply {
+    let mut notice = Reply {
         reason: SHUTTING_DOWN.to_owned(),
         untouched: true,
         farewell: true,
         ..Default::default()
     };
-    farewell.set_status(ReplyStatus::ReplyNotReady);
-    frame::send(&mut connection, Kind::Reply, &farewell, &[])?;
+    notice.set_status(ReplyStatus::ReplyNotReady);
+    frame::send(&mut connection, Kind::Reply, &notice, &[])?;
     // Errors are harmless here: the connection may have been reset.
     let _ = connection.shutdown(Shutdown::Write);
     let _ = std::io::copy(&mut connection, &mut std::io::sink());
@@ -99,8 +99,8 @@ impl Replica {
     pub fn serve(self: &Arc<Self>, connection: TcpStream, hello: &Hello) -> Result<(), FrameError> {
         let served = self.connections.register(connection);
         let mut connection = served.socket();
-        let stops = self.connections.is_shutting_down();
-        let refusal = match stops {
+        let is_shutting_down = self.connections.is_shutting_down();
+        let refusal = match is_shutting_down {
             true => SHUTTING_DOWN,
             false => self.connection_refusal(hello),
         };
@@ -214,7 +214,7 @@ impl Replica {
     /// Executes the heal and scrub queries of another replica, regardless of this replica's role.
     /// Read data is appended to `output`.
     fn handle_peer_request(&self, request: &Request, output: &mut Vec<u8>) -> Vec<data::Result> {
-        let nobody = RequestContext {
+        let peer_context = RequestContext {
             request,
             session: SessionId(0),
             caller: Caller::default(),
@@ -224,12 +224,12 @@ impl Replica {
             .iter()
             .map(|op| match crate::heal::serve_query(&*self.store, op) {
                 Some(result) => result,
-                None if let Some(OpKind::AloneMarks(ask)) = &op.op => {
-                    self.serve_standalone_log(ask)
+                None if let Some(OpKind::AloneMarks(query)) = &op.op => {
+                    self.serve_standalone_log(query)
                 }
                 None => plan::read(
                     op,
-                    &self.plan_context(&nobody, None, &Keys::none(), None),
+                    &self.plan_context(&peer_context, None, &Keys::none(), None),
                     output,
                 )
                 .unwrap_or_else(|error| plan::error_reply(error_of(&error))),
@@ -394,9 +394,9 @@ impl Replica {
             request.ops.first().and_then(|op| op.op.as_ref()),
             Some(OpKind::SessionOpen(_))
         );
-        let mut memory = self.lock_session_state();
-        match memory.session_status(session) {
-            SessionStatus::Known => memory.record_activity(session, now_ms()),
+        let mut sessions = self.lock_session_state();
+        match sessions.session_status(session) {
+            SessionStatus::Known => sessions.record_activity(session, now_ms()),
             SessionStatus::Unknown if opens => {}
             SessionStatus::Unknown => {
                 let status = ReplyStatus::ReplyUnknownSession;
@@ -416,7 +416,8 @@ impl Replica {
         let deadline_ms = now_ms() + READY_TIMEOUT.as_millis() as u64;
         while self.layout_version() < version {
             if now_ms() >= deadline_ms || self.is_stopped() {
-                let reason = "the brick has not yet received the required version of the volume's layout";
+                let reason =
+                    "the brick has not yet received the required version of the volume's layout";
                 return Err(NotServed::new(ReplyStatus::ReplyNotReady, reason));
             }
             self.wait_for_core_change(Duration::from_millis(5));
@@ -428,8 +429,8 @@ impl Replica {
         let deadline_ms = now_ms() + READY_TIMEOUT.as_millis() as u64;
         loop {
             let now = now_ms();
-            let judged = self.lock_core().may_read(now);
-            match judged {
+            let readable = self.lock_core().may_read(now);
+            match readable {
                 Ok(()) => return Ok(()),
                 Err(NotServing::Wait) if now < deadline_ms && !self.is_stopped() => {
                     self.wait_for_core_change(Duration::from_millis(20));
@@ -468,7 +469,7 @@ impl Replica {
             session,
             previous: None,
             store: &*self.store,
-            memory: &self.session_state as &dyn SessionAccess,
+            session_state: &self.session_state as &dyn SessionAccess,
             limits: *crate::replica::lock(&self.limits),
             space: self.space_left(),
             held_keys: held,

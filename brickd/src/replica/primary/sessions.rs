@@ -36,10 +36,10 @@ impl Replica {
     /// name.
     pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
         self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
-        let mut memory = self.lock_session_state();
-        memory.start_expiry_timers(now_ms());
-        memory.set_reclaim(Reclaim::Running);
-        drop(memory);
+        let mut session_state = self.lock_session_state();
+        session_state.start_expiry_timers(now_ms());
+        session_state.set_reclaim(Reclaim::Running);
+        drop(session_state);
         self.in_background("orphans", |replica| match replica.store.orphans() {
             Ok(orphans) => {
                 replica.lock_session_state().add_orphans(orphans);
@@ -78,9 +78,9 @@ impl Replica {
             return self.spawn_deferred_unlinks(Reclaim::Running);
         }
         let freeable = {
-            let mut memory = self.lock_session_state();
-            memory.set_reclaim(Reclaim::Over);
-            memory.freeable()
+            let mut session_state = self.lock_session_state();
+            session_state.set_reclaim(Reclaim::Over);
+            session_state.freeable()
         };
         self.spawn_deferred_unlinks(Reclaim::Over);
         self.spawn_quarantine_pass();

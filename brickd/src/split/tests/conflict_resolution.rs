@@ -66,8 +66,8 @@ fn renamed_file_is_resolved_at_its_current_path() {
     survivor.move_to("/file", "", "moved");
     survivor.create_file("file");
     survivor.overwrite("/file", b"another file");
-    let said = resolve_all(&survivor, &|_| None, FENCED_BRICK).unwrap_err();
-    assert!(said.to_string().contains("has been renamed"), "{said}");
+    let error = resolve_all(&survivor, &|_| None, FENCED_BRICK).unwrap_err();
+    assert!(error.to_string().contains("has been renamed"), "{error}");
     let where_is = |_| Some("/moved".to_owned());
     assert_eq!(resolve_all(&survivor, &where_is, FENCED_BRICK).unwrap(), 1);
     for (path, content) in [("/moved", "of the other"), ("/file", "another file")] {
@@ -97,12 +97,12 @@ fn resolve_all_continues_past_unresolvable_conflicts() {
     }
     merge(&survivor, &fenced, FavoriteChildPolicy::None).unwrap();
     assert_eq!(versions(&survivor).len(), 3);
-    let said = resolve_all(&survivor, &|_| None, FENCED_BRICK)
+    let error = resolve_all(&survivor, &|_| None, FENCED_BRICK)
         .unwrap_err()
         .to_string();
     let begins = "resolved split-brain for 2 files; cannot resolve /mixed: the path is a directory on one \
          replica";
-    assert!(said.starts_with(begins), "{said}");
+    assert!(error.starts_with(begins), "{error}");
     for name in ["/a", "/z"] {
         let content = &survivor.tree()[name].content;
         assert_eq!(content.as_deref(), Some(&b"of the other"[..]));

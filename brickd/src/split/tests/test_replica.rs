@@ -127,7 +127,7 @@ impl TestSide {
             session: SESSION,
             previous: None,
             store: &self.brick,
-            memory: &inner.memory,
+            session_state: &inner.memory,
             limits: UNLIMITED,
             space: Space {
                 others_fit_pointer: false,

@@ -426,7 +426,10 @@ impl Session {
     }
 
     fn record_redirect(&self, brick: &BrickAddress, reply: &Reply, search: &mut BrickSearch) {
-        tracing::debug!("{brick} is not the primary or is not ready to serve the request: {}", reply.reason);
+        tracing::debug!(
+            "{brick} is not the primary or is not ready to serve the request: {}",
+            reply.reason
+        );
         self.route
             .record_redirect(reply.primary, reply.epoch.as_ref());
         search.failed(brick.brick, format!("{brick}: {}", reply.reason));

@@ -212,7 +212,9 @@ pub(super) fn open_when_serving(weak: &Weak<Session>) {
                 return;
             }
             Err(problem) => {
-                tracing::debug!("cannot open the session with the replica set yet, retrying: {problem}")
+                tracing::debug!(
+                    "cannot open the session with the replica set yet, retrying: {problem}"
+                )
             }
         }
     }

@@ -344,12 +344,12 @@ mod tests {
     fn primary_is_tried_first_then_the_others_then_backoff() {
         let (route, mut search, set) = (Route::default(), BrickSearch::default(), set());
         route.update_primary(Some(BrickId(2)), &epoch(1));
-        let mut asked = Vec::new();
+        let mut tried = Vec::new();
         while let Some(address) = route.choose(&set, &mut search) {
-            asked.push(address.brick.0);
+            tried.push(address.brick.0);
             search.failed(address.brick, "gone".into());
         }
-        assert_eq!(asked, [2, 1, 3]);
+        assert_eq!(tried, [2, 1, 3]);
         route.back_off(&mut search);
         assert_eq!(route.choose(&set, &mut search).unwrap().brick, BrickId(2));
     }

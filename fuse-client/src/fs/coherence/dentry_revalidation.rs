@@ -64,12 +64,12 @@ impl KernelDentries {
             names.remove(&name);
         }
         if let Some(node) = node {
-            let (given, verified) = (Instant::now(), Instant::now());
+            let (returned, verified) = (Instant::now(), Instant::now());
             let names = table.names.entry(node).or_default();
             names.insert(
                 name.clone(),
                 Times {
-                    returned_at: given,
+                    returned_at: returned,
                     verified,
                 },
             );

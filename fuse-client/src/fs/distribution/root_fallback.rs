@@ -44,8 +44,8 @@ impl RootFallback {
         }
         let timeout = session.wait_policy(&call.caller);
         loop {
-            if let Some(answer) = session.call_unless_down(&call)? {
-                return Ok(answer);
+            if let Some(served) = session.call_unless_down(&call)? {
+                return Ok(served);
             }
             let known = self
                 .unexpired_snapshot()
@@ -106,7 +106,7 @@ fn targets_root(op: &Op) -> bool {
 /// Computes the results of `ops` from a snapshot of the root directory's entries. Returns `None` if
 /// any operation needs the root's replica set.
 fn results_from_snapshot(names: &RootNames, ops: &[Op]) -> Option<Vec<OpResult>> {
-    let answer = |op: &Op| match op.op.as_ref()? {
+    let served = |op: &Op| match op.op.as_ref()? {
         op::Op::Getattr(_) => Some(OpResult {
             objects: vec![names.root?],
             ..OpResult::default()
@@ -116,7 +116,7 @@ fn results_from_snapshot(names: &RootNames, ops: &[Op]) -> Option<Vec<OpResult>>
         op::Op::Getxattr(get) => xattr(names, get),
         _ => None,
     };
-    ops.iter().map(answer).collect()
+    ops.iter().map(served).collect()
 }
 
 fn look_up(names: &RootNames, lookup: &Lookup) -> Option<OpResult> {

@@ -40,13 +40,13 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
             tracing::debug!(%error, "cannot release the volume-wide directory rename lock left by an earlier rename: \
                  will retry");
         }
-        let holdings = session.open_state().clone();
-        if !holdings.wait_idle(SHUTDOWN_POLL_INTERVAL) {
+        let opens = session.open_state().clone();
+        if !opens.wait_idle(SHUTDOWN_POLL_INTERVAL) {
             continue;
         }
         std::thread::sleep(RELEASE_AFTER);
         let Some(fs) = fs.upgrade() else { return };
-        let gfids = holdings.take_idle(RELEASE_OPS_MAX, RELEASE_AFTER);
+        let gfids = opens.take_idle(RELEASE_OPS_MAX, RELEASE_AFTER);
         if gfids.is_empty() {
             continue;
         }
@@ -71,16 +71,18 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
                 };
                 if let Some(moved) = unknown.filter(|gfid| has_moved(gfid)) {
                     // The file has migrated and is released in its new replica set.
-                    holdings.abort_release(&[*moved]);
-                    holdings.finish_release(&processed[..processed.len() - 1]);
+                    opens.abort_release(&[*moved]);
+                    opens.finish_release(&processed[..processed.len() - 1]);
                 } else {
-                    holdings.finish_release(processed);
+                    opens.finish_release(processed);
                 }
-                holdings.abort_release(left);
+                opens.abort_release(left);
             }
             Err(error) => {
-                tracing::debug!("cannot tell the primary that this mount has closed files, will retry: {error}");
-                holdings.abort_release(&gfids);
+                tracing::debug!(
+                    "cannot tell the primary that this mount has closed files, will retry: {error}"
+                );
+                opens.abort_release(&gfids);
             }
         }
     }

@@ -94,10 +94,10 @@ impl DataLossTracker {
     /// Creates the tracker that makes a new handle's fsync fail if unsynced data may have been
     /// lost. `losses` counts such events in the replica set so far; only later ones are reported.
     pub fn new(losses: LossCount) -> Self {
-        let owed = false;
+        let has_unreported = false;
         DataLossTracker(Mutex::new(SeenLosses {
             losses,
-            unreported: owed,
+            unreported: has_unreported,
         }))
     }
 

@@ -274,10 +274,10 @@ impl Fs {
     pub fn flush(&self, caller: Caller, handle: u64, owner: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;
-        let holdings = session.open_state();
+        let opens = session.open_state();
         let incarnation = session.incarnation_number();
         // Remove the local records before the locks are released; see `Fs::unlock`.
-        let taken = holdings.take_locks_of(file.gfid, owner, LockKind::LockPosix);
+        let taken = opens.take_locks_of(file.gfid, owner, LockKind::LockPosix);
         // Lifts the fence for a lost POSIX lock. Other kinds have another owner and last until
         // RELEASE.
         self.router.open_table().suspects().closed(handle, owner);
@@ -290,7 +290,7 @@ impl Fs {
             };
             let outcome = self.release_locks(caller, release);
             if outcome.is_err() {
-                holdings.restore_locks(file.gfid, taken, incarnation);
+                opens.restore_locks(file.gfid, taken, incarnation);
             }
             outcome?;
         }
@@ -311,9 +311,9 @@ impl Fs {
     pub fn release(&self, caller: Caller, handle: u64) -> FsResult<()> {
         let file = self.handles.remove_file(handle).ok_or(FsError::BadHandle)?;
         let session = self.session_of(file.gfid)?;
-        let holdings = session.open_state();
+        let opens = session.open_state();
         let mut outcome = Ok(());
-        if !holdings.take_locks_through(file.gfid, handle).is_empty() {
+        if !opens.take_locks_through(file.gfid, handle).is_empty() {
             let release = ReleaseOwner {
                 gfid: Some(file.gfid),
                 handle,
@@ -324,7 +324,7 @@ impl Fs {
             outcome = self.release_locks(caller, release);
             self.pending_releases.record_unlock();
         }
-        holdings.close(file.gfid);
+        opens.close(file.gfid);
         outcome
     }
 

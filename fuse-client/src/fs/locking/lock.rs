@@ -239,7 +239,7 @@ impl Fs {
         let file = self.handles.file(request.handle)?;
         file.check_locks()?;
         let session = self.session_of(file.gfid)?;
-        let holdings = session.open_state();
+        let opens = session.open_state();
         if request.lock_type == LockType::LockUnlock {
             return self.unlock(caller, request, &file);
         }
@@ -259,7 +259,7 @@ impl Fs {
             .is_err_and(|error| may_have_been_applied(*error))
         {
             // The lock may have been granted. Record it, so that it is released on close.
-            holdings.lock_granted(file.gfid, held.clone(), incarnation)?;
+            opens.lock_granted(file.gfid, held.clone(), incarnation)?;
         }
         let mut reply = outcome?;
         let result = reply.take(0)?;
@@ -293,8 +293,8 @@ impl Fs {
     /// thread of the owner has acquired meanwhile.
     fn unlock(&self, caller: Caller, request: &LockRequest, file: &File) -> FsResult<LockOutcome> {
         let session = self.session_of(file.gfid)?;
-        let holdings = session.open_state();
-        if !holdings.holds_lock(file.gfid, request.owner, request.kind) {
+        let opens = session.open_state();
+        if !opens.holds_lock(file.gfid, request.owner, request.kind) {
             return Ok(LockOutcome::PagesValid);
         }
         let whole = LockRange {
@@ -303,14 +303,14 @@ impl Fs {
         };
         let incarnation = session.incarnation_number();
         let taken = match request.range == whole {
-            true => holdings.take_locks_of(file.gfid, request.owner, request.kind),
+            true => opens.take_locks_of(file.gfid, request.owner, request.kind),
             false => Vec::new(),
         };
         let ops = vec![set_lock_op(file.gfid, request, Duration::ZERO)];
         let reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Repeatable);
         let outcome = reply.and_then(|mut reply| reply.take(0));
         if outcome.is_err() {
-            holdings.restore_locks(file.gfid, taken, incarnation);
+            opens.restore_locks(file.gfid, taken, incarnation);
         }
         outcome.map(|_| LockOutcome::PagesValid)
     }

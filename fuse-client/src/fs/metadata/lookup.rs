@@ -77,8 +77,8 @@ impl Fs {
     ) -> FsResult<(Object, Instant)> {
         let mut last = None;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let ask = op::Op::Lookup(lookup.clone());
-            let (result, _, sent_at) = self.read_op(caller, ask)?;
+            let query = op::Op::Lookup(lookup.clone());
+            let (result, _, sent_at) = self.read_op(caller, query)?;
             let found = target_object(&result)?;
             match self.with_full_attrs(caller, found, sent_at) {
                 Err(FsError::Stale) => {}
@@ -123,8 +123,8 @@ impl Fs {
     fn hold_open(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         let session = self.session_of(gfid)?;
         let waiting = session.wait_policy(&caller);
-        let holdings = session.open_state();
-        let registration = holdings.begin_open(gfid, &|| session.check_wait(&waiting))?;
+        let opens = session.open_state();
+        let registration = opens.begin_open(gfid, &|| session.check_wait(&waiting))?;
         let session_losses = self.path_retries.session_losses();
         let outcome = match registration {
             Registration::AlreadyRegistered => Ok(()),
@@ -139,10 +139,10 @@ impl Fs {
             }
         };
         if outcome.as_ref().is_ok() || outcome.is_err_and(may_have_been_applied) {
-            holdings.mark_registered(gfid);
+            opens.mark_registered(gfid);
         }
         let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
-        holdings.close_expecting_open(gfid, Instant::now() + HOLD_DURATION);
+        opens.close_expecting_open(gfid, Instant::now() + HOLD_DURATION);
         outcome
     }
 
@@ -176,7 +176,7 @@ pub(in crate::fs) fn resolve_mount_root(
             .collect();
         format!("/{}", parts.join("/"))
     };
-    let ask = |op: op::Op, depth: usize| {
+    let query = |op: op::Op, depth: usize| {
         let describe = |error: FsError| match error {
             FsError::NotFound => format!("the volume has no directory {}", path(depth)),
             FsError::NotDirectory => format!("{} in the volume is not a directory", path(depth)),
@@ -206,7 +206,7 @@ pub(in crate::fs) fn resolve_mount_root(
         let gfid = object.gfid.ok_or_else(|| describe(FsError::Io))?;
         Ok((gfid, object, reply.sent_at))
     };
-    let mut found = ask(
+    let mut found = query(
         op::Op::Getattr(GetAttr {
             gfid: Some(Gfid::ROOT),
             ..Default::default()
@@ -218,7 +218,7 @@ pub(in crate::fs) fn resolve_mount_root(
             parent: Some(found.0),
             name: Bytes::copy_from_slice(name),
         };
-        found = ask(op::Op::Lookup(lookup), at + 1)?;
+        found = query(op::Op::Lookup(lookup), at + 1)?;
     }
     Ok(found)
 }

@@ -334,12 +334,12 @@ impl Fs {
             }),
         };
         let session = self.session_of(gfid)?;
-        let holdings = session.open_state();
+        let opens = session.open_state();
         let waiting = session.wait_policy(&caller);
         let go_on = || session.check_wait(&waiting);
         // The release can be combined with the unlink only if both go to the same replica set.
         let is_remote = parent.is_some_and(|it| self.router.home_of(it) != self.home_of(gfid));
-        if removal == Removal::RmDir || is_remote || !holdings.take_if_idle(gfid, &go_on)? {
+        if removal == Removal::RmDir || is_remote || !opens.take_if_idle(gfid, &go_on)? {
             return self.send_removal(caller, op);
         }
         let release = op::Op::Release(Release {
@@ -354,19 +354,19 @@ impl Fs {
         let mut reply = match reply {
             Ok(reply) => reply,
             Err(error) => {
-                holdings.abort_release(&[gfid]);
+                opens.abort_release(&[gfid]);
                 return Err(error);
             }
         };
         if reply.take(0).is_err() {
             // The primary had no record of the open, so the removal was not executed.
             match self.follow_migration(caller, gfid)? {
-                Some(_) => holdings.abort_release(&[gfid]),
-                None => holdings.finish_release(&[gfid]),
+                Some(_) => opens.abort_release(&[gfid]),
+                None => opens.finish_release(&[gfid]),
             }
             return self.send_removal(caller, op);
         }
-        holdings.finish_release(&[gfid]);
+        opens.finish_release(&[gfid]);
         if let Some(object) = reply.take(1)?.objects.first() {
             self.record_link_removed(object);
         }

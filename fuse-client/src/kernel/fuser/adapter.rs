@@ -323,7 +323,7 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _close = self.handler.closes().begin();
+        let _close = self.handler.pending_releases().begin();
         let op = Operation::Release { handle: fh.0 };
         self.serve(caller_of(req), ino, op, Form::Empty(reply));
     }
@@ -472,8 +472,8 @@ impl Filesystem for Adapter {
         reply: ReplyLock,
     ) {
         match lock_args(ino, fh, lock_owner, (start, end), typ, pid) {
-            Ok(ask) => {
-                let op = Operation::GetLock(ask);
+            Ok(lock_request) => {
+                let op = Operation::GetLock(lock_request);
                 self.serve(caller_of(req), ino, op, Form::Lock(reply));
             }
             Err(error) => reply.error(Errno::from_i32(error.errno())),
@@ -494,9 +494,12 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         match lock_args(ino, fh, lock_owner, (start, end), typ, pid) {
-            Ok(ask) => {
+            Ok(lock_request) => {
                 let may_wait = sleep;
-                let op = Operation::SetLock { ask, may_wait };
+                let op = Operation::SetLock {
+                    lock_request,
+                    may_wait,
+                };
                 self.serve(caller_of(req), ino, op, Form::Empty(reply));
             }
             Err(error) => reply.error(Errno::from_i32(error.errno())),

@@ -90,12 +90,12 @@ pub enum DecodeError {
     #[error("the message has only {0} bytes, less than a FUSE request header")]
     NoHeader(usize),
     /// The length in the header differs from the number of bytes read.
-    #[error("read {came} bytes, but the FUSE request header gives a length of {said}")]
+    #[error("read {bytes_read} bytes, but the FUSE request header gives a length of {header_len}")]
     Length {
         /// Number of bytes read from the device.
-        came: usize,
+        bytes_read: usize,
         /// Length given in the header.
-        said: u32,
+        header_len: u32,
     },
     /// The message ends in the middle of its fields.
     #[error("the FUSE request is too short for its opcode")]
@@ -139,10 +139,13 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
         return Err(no_header);
     }
     let mut fields = Fields(bytes);
-    let said = fields.u32()?;
-    if said as usize != bytes.len() {
-        let came = bytes.len();
-        return Err(DecodeError::Length { came, said });
+    let header_len = fields.u32()?;
+    if header_len as usize != bytes.len() {
+        let bytes_read = bytes.len();
+        return Err(DecodeError::Length {
+            bytes_read,
+            header_len,
+        });
     }
     let opcode = fields.u32()?;
     let unique = fields.u64()?;

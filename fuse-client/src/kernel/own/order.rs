@@ -430,14 +430,18 @@ mod tests {
         deliver(&order, 0, 2, None);
         order.begin_read(0);
         deliver(&order, 1, 8, Some(piece(0)));
-        let asked = spawn_acquire(&order, 8, 0);
+        let acquired = spawn_acquire(&order, 8, 0);
         std::thread::sleep(10 * READ_GRACE);
         assert!(
-            asked.try_recv().is_err(),
+            acquired.try_recv().is_err(),
             "the other thread may hold the missing request"
         );
         SLEEPS.store(true, Ordering::SeqCst);
-        asked.recv_timeout(TIMEOUT).unwrap().unwrap().finish(Ok(()));
+        acquired
+            .recv_timeout(TIMEOUT)
+            .unwrap()
+            .unwrap()
+            .finish(Ok(()));
         assert!(order.lock().missing.is_empty());
     }
 

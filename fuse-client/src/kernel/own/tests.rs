@@ -63,7 +63,7 @@ impl RequestHandler for Arc<TestHandler> {
         }
     }
 
-    fn closes(&self) -> &Arc<PendingReleases> {
+    fn pending_releases(&self) -> &Arc<PendingReleases> {
         &self.closes
     }
 
@@ -303,7 +303,11 @@ fn setattr_and_lock_requests_decode_correctly() {
         let raw = requests::lock_with(decode::SETLK, 2, flags);
         match decode::decode(&raw.bytes).unwrap().body {
             Body::Request(Request {
-                op: Operation::SetLock { ask, may_wait },
+                op:
+                    Operation::SetLock {
+                        lock_request: ask,
+                        may_wait,
+                    },
                 ..
             }) => (ask.kind, may_wait),
             body => panic!("{body:?}"),

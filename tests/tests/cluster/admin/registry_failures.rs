@@ -43,7 +43,10 @@ fn host_that_lost_its_data_directory_regains_its_brick_after_a_probe() {
     assert!(volume.contains("Note: gfs02"), "{volume}");
     let output = cluster.mortar("gfs01", "peer probe gfs02").ok();
     assert!(output.contains("had lost its data directory"), "{output}");
-    assert!(output.contains("takes over the bricks of the old one"), "{output}");
+    assert!(
+        output.contains("takes over the bricks of the old one"),
+        "{output}"
+    );
     cluster.assert_healed_and_equal();
     let log = fs::read_to_string(wiped.log()).unwrap();
     assert!(

@@ -125,7 +125,11 @@ fn a_set_moves_with_all_its_replicas() {
         }))
     };
     let new = [new_brick(77, 3, "/b"), new_brick(78, 1, "/more")];
-    assert_rejected(&mut view, &change(&new[..1], &[]), "or 4 while it is being moved");
+    assert_rejected(
+        &mut view,
+        &change(&new[..1], &[]),
+        "or 4 while it is being moved",
+    );
     let begin = change(&new, &[]);
     assert_applied(&mut view, &begin);
     assert_applied(&mut view, &begin);

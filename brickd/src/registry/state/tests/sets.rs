@@ -64,7 +64,11 @@ fn an_invalid_replica_set_is_rejected() {
     assert_rejected(&mut view, &add(gap), "the next replica set");
     let mut nowhere = add_one_set(1, &new());
     nowhere.layout[1].set = 5;
-    assert_rejected(&mut view, &add(nowhere), "assigns hash slots to a replica set");
+    assert_rejected(
+        &mut view,
+        &add(nowhere),
+        "assigns hash slots to a replica set",
+    );
     let twice = [new_brick(77, 3, "/b"), new_brick(78, 3, "/b")];
     assert_rejected(&mut view, &add(add_one_set(1, &twice)), "already part");
 }

@@ -120,13 +120,13 @@ impl Pointers {
                 before: Some(object),
                 ..
             } = effect
-                && let Some(leaving) = self.pending_unlinks.get_mut(object)
+                && let Some(pending) = self.pending_unlinks.get_mut(object)
             {
-                let went = leaving.remove(*name).is_some();
-                if leaving.is_empty() {
+                let was_pending = pending.remove(*name).is_some();
+                if pending.is_empty() {
                     self.pending_unlinks.remove(object);
                 }
-                if went {
+                if was_pending {
                     self.completed_count += 1;
                     self.completed.push_back(*object);
                     if self.completed.len() > COMPLETED_UNLINKS_MAX {
@@ -165,17 +165,17 @@ impl Pointers {
     }
 
     pub fn add_pending_unlink(&mut self, object: Gfid, name: &[u8], now_ms: u64) {
-        let leaving = self.pending_unlinks.entry(object).or_default();
-        leaving.insert(name.to_vec(), now_ms);
+        let pending = self.pending_unlinks.entry(object).or_default();
+        pending.insert(name.to_vec(), now_ms);
     }
 
     /// Returns how many links of `object` await a deferred unlink, because their directory entries
     /// in other replica sets are already removed. Unlinks pending for longer than
     /// `PENDING_UNLINK_TTL_MS` are not counted.
     pub fn pending_unlinks(&self, object: Gfid, now_ms: u64) -> u32 {
-        let leaving = self.pending_unlinks.get(&object);
+        let pending = self.pending_unlinks.get(&object);
         let leaves = |since_ms: &&u64| now_ms < *since_ms + PENDING_UNLINK_TTL_MS;
-        leaving.map_or(0, |names| names.values().filter(leaves).count() as u32)
+        pending.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
     /// Returns the total number of completed deferred unlinks (removals of links whose directory
@@ -201,12 +201,17 @@ impl Pointers {
     }
 
     pub fn unsynced_of(&self, object: Gfid) -> Vec<(Gfid, SetIndex)> {
-        let young = self.unsynced.iter().filter(|young| young.object == object);
-        young.map(|young| (young.pointer, young.set)).collect()
+        let unsynced = self
+            .unsynced
+            .iter()
+            .filter(|unsynced| unsynced.object == object);
+        unsynced
+            .map(|unsynced| (unsynced.pointer, unsynced.set))
+            .collect()
     }
 
     pub fn mark_synced(&mut self, object: Gfid) {
-        self.unsynced.retain(|young| young.object != object);
+        self.unsynced.retain(|unsynced| unsynced.object != object);
     }
 }
 

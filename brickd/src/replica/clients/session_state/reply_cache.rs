@@ -144,17 +144,17 @@ pub fn cache_entry_of(change: &Change) -> Option<Recorded> {
     if change.session == 0 {
         return None;
     }
-    let told = step_info(change.step.as_ref()?).outcome?;
+    let outcome = step_info(change.step.as_ref()?).outcome?;
     Some(Recorded {
         session: change.session,
         slot: change.slot,
         seq: change.seq,
         index: change.index,
         number: change.number,
-        offset: told.offset,
-        count: told.count,
-        created: told.created,
-        gfid: told.gfid,
-        errno: told.errno,
+        offset: outcome.offset,
+        count: outcome.count,
+        created: outcome.created,
+        gfid: outcome.gfid,
+        errno: outcome.errno,
     })
 }

@@ -68,8 +68,8 @@ fn dirty_offset_after_power_loss(store: &MemBrick) -> Option<u64> {
         CompareScope::DirtySpans,
     )
     .unwrap();
-    let (marks, _) = loaded.expect("the heal log was created durably");
-    marks.with_records(|marks| marks.pending_range(FILE, 0).map(|range| range.start))
+    let (dirty, _) = loaded.expect("the heal log was created durably");
+    dirty.with_records(|dirty| dirty.pending_range(FILE, 0).map(|range| range.start))
 }
 
 #[test]
@@ -90,9 +90,9 @@ fn partner_sync_points_survive_a_restart_and_expose_a_rollback() {
     let (_, absent) = with_evicted_partner(dir.path());
     absent.confirm_recorded_sync(PARTNER, 40);
     absent.check_rollback(PARTNER, 40).unwrap();
-    let marks = absent.heal_log(PARTNER).unwrap();
+    let dirty = absent.heal_log(PARTNER).unwrap();
     assert_eq!(
-        marks.with_records(|marks| marks.comparison_generation()),
+        dirty.with_records(|dirty| dirty.comparison_generation()),
         None
     );
     let known = partners_from_stored_state(&StoredState {
@@ -102,11 +102,11 @@ fn partner_sync_points_survive_a_restart_and_expose_a_rollback() {
     assert_eq!(known[&PARTNER].recorded, 40);
     absent.check_rollback(PARTNER, 39).unwrap();
     assert!(
-        marks
-            .with_records(|marks| marks.comparison_generation())
+        dirty
+            .with_records(|dirty| dirty.comparison_generation())
             .is_some()
     );
-    assert_eq!(marks.with_records(|marks| marks.scope()), CompareScope::All);
+    assert_eq!(dirty.with_records(|dirty| dirty.scope()), CompareScope::All);
 }
 
 #[test]
@@ -114,6 +114,6 @@ fn emptied_brick_requires_a_full_comparison() {
     let dir = tempfile::tempdir().unwrap();
     let (_, absent) = with_evicted_partner(dir.path());
     absent.require_full_comparison(PARTNER).unwrap();
-    let marks = absent.heal_log(PARTNER).unwrap();
-    assert_eq!(marks.with_records(|marks| marks.scope()), CompareScope::All);
+    let dirty = absent.heal_log(PARTNER).unwrap();
+    assert_eq!(dirty.with_records(|dirty| dirty.scope()), CompareScope::All);
 }

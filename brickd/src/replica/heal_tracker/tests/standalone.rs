@@ -36,7 +36,7 @@ fn changed(absent: &HealTracker) -> Vec<u64> {
         .standalone_log(OTHER)
         .unwrap()
         .expect("a standalone log");
-    let has = |id: &u64| alone.with_records(|marks| marks.has_changed(Gfid { hi: 0, lo: *id }));
+    let has = |id: &u64| alone.with_records(|dirty| dirty.has_changed(Gfid { hi: 0, lo: *id }));
     (10..20).filter(has).collect()
 }
 
@@ -49,13 +49,13 @@ fn changes_after_a_restart_are_logged_immediately() {
     absent.record_change(&write(7, 17)).unwrap();
     let known = "15 predates the eviction, and 16 may have reached the partner";
     assert_eq!(changed(&absent), [17], "{known}");
-    let again = restart(&store, absent.writer());
+    let again = restart(&store, absent.page_cache_id());
     again.record_change(&write(8, 18)).unwrap();
-    let third = restart(&store, absent.writer());
+    let third = restart(&store, absent.page_cache_id());
     third.record_change(&write(9, 19)).unwrap();
     assert_eq!(changed(&third), [16, 17, 18, 19]);
     // The replica is fenced, no longer serves, and merges after one more restart.
-    let fenced = HealTracker::with_page_cache(store, ME, absent.writer().clone());
+    let fenced = HealTracker::with_page_cache(store, ME, absent.page_cache_id().clone());
     assert_eq!(changed(&fenced), [16, 17, 18, 19]);
 }
 
@@ -80,7 +80,7 @@ fn after_a_power_loss_all_objects_in_dirty_spans_count_as_changed() {
         .standalone_log(OTHER)
         .unwrap()
         .expect("a standalone log");
-    assert!(!alone.with_records(|marks| marks.has_changed(untouched)));
+    assert!(!alone.with_records(|dirty| dirty.has_changed(untouched)));
     let replaces = |gfid| {
         Step::Setattr(mortar_proto::data::SetAttrStep {
             gfid: Some(gfid),
@@ -137,7 +137,7 @@ fn restarted_partner_with_the_same_page_cache_misses_only_in_flight_changes() {
         absent
             .reconcile_standalone_log(OTHER, incarnation, page_cache, &[])
             .unwrap();
-        let again = restart(&store, absent.writer());
+        let again = restart(&store, absent.page_cache_id());
         assert_eq!(
             changed(&again),
             changed(&absent),
@@ -192,7 +192,7 @@ fn partner_killed_during_a_merge_loses_nothing() {
         .unwrap();
     assert_eq!(changed(&absent), [16]);
     // This replica is killed too.
-    let again = restart(&store, absent.writer());
+    let again = restart(&store, absent.page_cache_id());
     again
         .reconcile_standalone_log(OTHER, Incarnation(24), 40, &[])
         .unwrap();
@@ -214,12 +214,12 @@ fn without_a_standalone_log_the_whole_heal_log_counts_as_changed() {
         .on_partner_evicted(OTHER, epoch_ref(1), [].iter())
         .unwrap();
     absent.record_change(&write(5, 15)).unwrap();
-    let fenced = HealTracker::with_page_cache(store.clone(), ME, absent.writer().clone());
+    let fenced = HealTracker::with_page_cache(store.clone(), ME, absent.page_cache_id().clone());
     assert_eq!(changed(&fenced), [15]);
     // Healing this replica discards its heal logs, but the standalone log stays until it is in
     // sync.
     let second = epoch(2, &[(OTHER, PARTNER_INCARNATION)], OTHER);
-    let healed = HealTracker::with_page_cache(store, ME, absent.writer().clone());
+    let healed = HealTracker::with_page_cache(store, ME, absent.page_cache_id().clone());
     healed
         .on_role_change(&Role::Syncing, &second, INCARNATION, 5, &[ME, OTHER])
         .unwrap();
@@ -271,7 +271,7 @@ fn request_executed_by_both_replicas_is_not_a_standalone_change() {
         ..request(10, 17)
     };
     partner.record_change(&other).unwrap();
-    let killed = HealTracker::with_page_cache(store, ME, absent.writer().clone());
+    let killed = HealTracker::with_page_cache(store, ME, absent.page_cache_id().clone());
     assert_eq!(
         changed(&killed),
         [15, 16, 17],

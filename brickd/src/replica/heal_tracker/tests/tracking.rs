@@ -4,8 +4,8 @@ use super::*;
 use crate::heal::unsynced::SYNC_THRESHOLD;
 
 fn is_dirty(absent: &HealTracker, brick: BrickId, id: u64) -> bool {
-    let marks = absent.heal_log(brick).expect("marks");
-    marks.with_records(|marks| marks.blocks_change(&write(99, id)))
+    let dirty = absent.heal_log(brick).expect("marks");
+    dirty.with_records(|dirty| dirty.blocks_change(&write(99, id)))
 }
 
 /// Returns a tracker whose partner was evicted with an empty heal log and is being healed from
@@ -91,7 +91,7 @@ fn replica_removed_while_this_one_was_down_is_forgotten() {
             .unwrap();
     }
     let source: Arc<dyn HealSource> = store.clone();
-    let again = HealTracker::with_page_cache(source, ME, absent.writer().clone());
+    let again = HealTracker::with_page_cache(source, ME, absent.page_cache_id().clone());
     again.retain_partners(|| vec![ME, OTHER]);
     assert_eq!(
         store.record_files().unwrap().len(),
@@ -130,7 +130,7 @@ fn recorded_sync_points_survive_a_restart() {
     in_sync(&absent);
     absent.confirm_recorded_sync(OTHER, 9);
     store.state.lock().unwrap().recorded = absent.recorded_syncs();
-    let writer = absent.writer().clone();
+    let writer = absent.page_cache_id().clone();
     let again = HealTracker::with_page_cache(store, ME, writer);
     assert_eq!(again.recorded_syncs(), absent.recorded_syncs());
 }
@@ -181,7 +181,7 @@ fn merged_changes_are_not_standalone_changes() {
         .standalone_log(OTHER)
         .unwrap()
         .expect("a standalone log");
-    let has = |lo| alone.with_records(|marks| marks.has_changed(Gfid { hi: 0, lo }));
+    let has = |lo| alone.with_records(|dirty| dirty.has_changed(Gfid { hi: 0, lo }));
     assert!(!has(70) && has(80));
 }
 

@@ -38,9 +38,9 @@ mod tests {
         let set = SetIndex(1);
         let first = layout.slots_of(set).next().unwrap();
         let mut bytes = HashMap::from([(first, 5)]);
-        let mut filling = OverflowSlot::default();
+        let mut overflow = OverflowSlot::default();
         let mut slot = |bytes: &HashMap<Slot, u64>| {
-            let slot = filling.slot(&layout, set, |slot| bytes.get(&slot).copied().unwrap_or(0));
+            let slot = overflow.slot(&layout, set, |slot| bytes.get(&slot).copied().unwrap_or(0));
             assert_eq!(layout.set_of(slot), set);
             slot
         };
@@ -55,10 +55,10 @@ mod tests {
     #[test]
     fn overflow_slot_is_chosen_even_if_all_slots_are_full() {
         let layout = Layout::even(2);
-        let mut filling = OverflowSlot::default();
-        let slot = filling.slot(&layout, SetIndex(0), |_| 3 * SLOT_BYTES);
+        let mut overflow = OverflowSlot::default();
+        let slot = overflow.slot(&layout, SetIndex(0), |_| 3 * SLOT_BYTES);
         assert_eq!(layout.set_of(slot), SetIndex(0));
-        let again = filling.slot(&layout, SetIndex(0), |_| 3 * SLOT_BYTES + 1);
+        let again = overflow.slot(&layout, SetIndex(0), |_| 3 * SLOT_BYTES + 1);
         assert_eq!(slot, again);
     }
 }

@@ -59,14 +59,14 @@ pub(super) fn object_of(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanErr
 /// Validates a name that is being looked up. The brick's private directory yields ENOENT.
 pub(super) fn check_name(parent: Gfid, name: &[u8]) -> Result<(), FsError> {
     check_entry_name(name)?;
-    if is_private(parent, name) {
+    if is_private_dir(parent, name) {
         Err(FsError::NotFound)
     } else {
         Ok(())
     }
 }
 
-fn is_private(parent: Gfid, name: &[u8]) -> bool {
+fn is_private_dir(parent: Gfid, name: &[u8]) -> bool {
     parent == Gfid::ROOT && name == PRIVATE_DIR.as_bytes()
 }
 
@@ -123,7 +123,8 @@ impl Context<'_> {
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
-        if is_private(parent, name) || is_reserved && self.dentry(parent, name)?.object().is_none()
+        if is_private_dir(parent, name)
+            || is_reserved && self.dentry(parent, name)?.object().is_none()
         {
             return Err(FsError::NotPermitted.into());
         }
@@ -258,14 +259,17 @@ impl Context<'_> {
         R: Default,
     {
         let mut value = R::default();
-        self.memory.with_state(&mut |memory| value = query(memory));
+        self.session_state
+            .with_state(&mut |sessions| value = query(sessions));
         value
     }
 
     /// Fails with ENOTCONN unless the caller's session is established. Only such a session may open
     /// or lock files.
     pub(super) fn check_session(&self) -> Result<(), PlanError> {
-        if self.query_state(|memory| memory.session_status(self.session) == SessionStatus::Known) {
+        if self
+            .query_state(|sessions| sessions.session_status(self.session) == SessionStatus::Known)
+        {
             Ok(())
         } else {
             Err(FsError::NotConnected.into())
@@ -276,7 +280,7 @@ impl Context<'_> {
     /// is not open and ENOMEM at the limit of open files.
     pub(super) fn check_open(&self) -> Result<(), PlanError> {
         self.check_session()?;
-        if self.query_state(|memory| memory.can_add_open(self.session)) {
+        if self.query_state(|sessions| sessions.can_add_open(self.session)) {
             Ok(())
         } else {
             Err(FsError::NoMemory.into())
@@ -284,7 +288,7 @@ impl Context<'_> {
     }
 
     pub(super) fn is_open(&self, gfid: Gfid) -> bool {
-        self.query_state(|memory| memory.is_open(gfid))
+        self.query_state(|sessions| sessions.is_open(gfid))
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     let has_name = !op.name.is_empty();
     if has_name {
         let is_quarantine = op.name.starts_with(QUARANTINE_DIR.as_bytes())
-            && context.query_state(|memory| memory.is_inter_set_session(context.session));
+            && context.query_state(|sessions| sessions.is_inter_set_session(context.session));
         match is_quarantine {
             true => check_entry_name(&op.name)?,
             false => context.check_new_name(parent_gfid, &op.name)?,
@@ -142,7 +142,7 @@ fn plan_existing_local(
     }
     let touched = vec![gfid, parent];
     let planned =
-        if op.open && !context.query_state(|memory| memory.has_open(context.session, gfid)) {
+        if op.open && !context.query_state(|sessions| sessions.has_open(context.session, gfid)) {
             let step = OpenStep {
                 session: context.session.0,
                 gfid: Some(gfid),

@@ -118,7 +118,7 @@ impl Context<'_> {
             op => mortar_client::routing_target(op),
         };
         let object = named.filter(|named| self.object(*named).is_err())?;
-        if let Some(home) = self.query_state(|memory| memory.migrated_to(object)) {
+        if let Some(home) = self.query_state(|sessions| sessions.migrated_to(object)) {
             return Some(Object {
                 gfid: Some(object),
                 mode: S_IFREG,

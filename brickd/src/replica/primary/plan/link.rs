@@ -67,18 +67,18 @@ fn link_remote(
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
     context.check_space(METADATA_BYTES, 1)?;
-    let (pointer_id, away) = context.new_pointer(object, &op.name);
+    let (pointer_id, remote_name) = context.new_pointer_ids(object, &op.name);
     let home = SetIndex::from_home(op.home);
     let linked = context.remote_reply(RemoteRequest::Link {
         target: RemoteObject { object, home },
-        away: away.clone(),
+        away: remote_name.clone(),
         unnamed: op.unnamed,
     })?;
     let kind = linked.objects.first().ok_or(FsError::Io)?.mode & libc::S_IFMT;
     let pointer = Pointer {
         object,
         file_type: kind,
-        remote_name: away.to_vec(),
+        remote_name: remote_name.to_vec(),
         home,
     };
     let mut planned = context.plan_pointer((parent, &op.name), pointer_id, &pointer)?;

@@ -17,7 +17,7 @@ pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanEr
     let lock = validated_lock(op.lock.as_ref(), context)?;
     context.check_session()?;
     if lock.r#type() == LockType::LockUnlock {
-        if context.query_state(|memory| memory.holds_overlapping_lock(gfid, &lock)) {
+        if context.query_state(|sessions| sessions.holds_overlapping_lock(gfid, &lock)) {
             check_lock_limit(gfid, context)?;
             return Ok(plan_lock_step(gfid, lock));
         }
@@ -26,11 +26,11 @@ pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanEr
         return Ok(Planned::nothing(vec![gfid]));
     }
     context.object(gfid)?;
-    if context.query_state(|memory| memory.holds_lock(gfid, &lock)) {
+    if context.query_state(|sessions| sessions.holds_lock(gfid, &lock)) {
         return Ok(Planned::nothing(vec![gfid]));
     }
     if context
-        .query_state(|memory| memory.conflicting_lock(gfid, &lock))
+        .query_state(|sessions| sessions.conflicting_lock(gfid, &lock))
         .is_some()
     {
         return plan_conflict(op, gfid, lock, context);
@@ -63,7 +63,7 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
     } else {
         LockScope::Owner
     };
-    if !context.query_state(|memory| memory.holds_any(gfid, &lock, whole)) {
+    if !context.query_state(|sessions| sessions.holds_any(gfid, &lock, whole)) {
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));
     }
@@ -98,14 +98,14 @@ fn plan_conflict(
     lock: Lock,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    if op.wait_ms > 0 && context.query_state(|memory| memory.would_deadlock(gfid, &lock)) {
+    if op.wait_ms > 0 && context.query_state(|sessions| sessions.would_deadlock(gfid, &lock)) {
         return Err(FsError::Deadlock.into());
     }
     // As on any Linux file system, converting a flock drops the existing lock even if the new one
     // is not granted. Otherwise two owners that both upgrade from shared to exclusive would wait
     // forever.
     let is_conversion = lock.kind() == LockKind::LockFlock
-        && context.query_state(|memory| memory.holds_overlapping_lock(gfid, &lock));
+        && context.query_state(|sessions| sessions.holds_overlapping_lock(gfid, &lock));
     if !is_conversion {
         return Err(FsError::Again.into());
     }
@@ -122,7 +122,7 @@ fn plan_conflict(
 }
 
 fn check_lock_limit(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
-    if context.query_state(|memory| memory.can_add_lock(gfid)) {
+    if context.query_state(|sessions| sessions.can_add_lock(gfid)) {
         Ok(())
     } else {
         Err(FsError::NoLocks.into())

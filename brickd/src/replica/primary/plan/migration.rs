@@ -50,7 +50,7 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
     }
     context.check_no_pending_rename(gfid)?;
     // `None` means that sessions are still reclaiming their opens on this primary.
-    let holders = context.query_state(|memory| memory.holders(gfid));
+    let holders = context.query_state(|session_table| session_table.holders(gfid));
     let holders = holders.ok_or(FsError::Again)?;
     if object.nlink != 1 {
         return Err(FsError::Again.into());
@@ -92,7 +92,7 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
                 gfid: Some(gfid),
                 // The file's opens have been transferred to the target set.
                 orphan: false,
-                unseen: context.shown_in(parent).is_some(),
+                unseen: context.directory_to_timestamp(parent).is_some(),
                 ..UnlinkStep::default()
             };
             let mut planned = Planned::disk(Step::Unlink(step), vec![gfid, parent]);
@@ -125,15 +125,15 @@ pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned,
         return Err(FsError::Invalid.into());
     }
     let is_known = |session: &u64| {
-        context.query_state(|memory| {
-            memory.session_status(SessionId(*session)) == SessionStatus::Known
+        context.query_state(|session_table| {
+            session_table.session_status(SessionId(*session)) == SessionStatus::Known
         })
     };
     if !op.sessions.iter().all(is_known) {
         return Err(FsError::Again.into());
     }
     let before = context
-        .query_state(|memory| memory.holders(gfid))
+        .query_state(|session_table| session_table.holders(gfid))
         .unwrap_or_default();
     let before = before.sessions.into_iter();
     let opens = op.sessions.iter().map(|session| {

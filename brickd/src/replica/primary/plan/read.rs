@@ -40,7 +40,8 @@ pub fn read(
             if gfid.is_pointer() {
                 return describe_pointer(gfid, context);
             }
-            if op.held && !context.query_state(|memory| memory.has_open(context.session, gfid)) {
+            if op.held && !context.query_state(|sessions| sessions.has_open(context.session, gfid))
+            {
                 return Err(FsError::Stale.into());
             }
             Ok(reply_with(context.object(gfid)?, None))
@@ -159,7 +160,7 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
     };
     let mut listed = context.store.read_dir(&page).map_err(missing_as_stale)?;
     if context.others.is_some() {
-        listed = with_pointers(listed, &page, gfid, context)?;
+        listed = merge_pointers(listed, &page, gfid, context)?;
         let is_shown = |entry: &DirEntry| !entry.gfid.is_some_and(is_internal);
         listed.entries.retain(is_shown);
     }
@@ -168,7 +169,7 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
 
 /// Merges the entries of `directory` that point to other replica sets into `local`, a readdir page
 /// of its local entries, in hash order.
-fn with_pointers(
+fn merge_pointers(
     local: ReadDirPage,
     page: &ReadDir,
     directory: Gfid,
@@ -248,7 +249,7 @@ fn get_lock(op: &GetLock, context: &Context<'_>) -> Result<Answered, PlanError> 
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     let mut lock = validated_lock(op.lock.as_ref(), context)?;
-    match context.query_state(|memory| memory.conflicting_lock(gfid, &lock)) {
+    match context.query_state(|sessions| sessions.conflicting_lock(gfid, &lock)) {
         Some(other) => lock = other,
         None => lock.set_type(LockType::LockUnlock),
     }

@@ -25,7 +25,7 @@
 //!   directory is given up. Otherwise a renamed directory would appear to have no entry.
 //! - The change that removes the old entry also records the client's request in the reply cache.
 //!   Otherwise the client would get ENOENT if another request completed its rename.
-//! - Changing a pointer also updates the directory's timestamps (`shown_in` in `data.proto`).
+//! - Changing a pointer also updates the directory's timestamps (`directory_to_timestamp` in `data.proto`).
 //!   Otherwise they would not reflect new entries.
 //! - The old entry's removal is durable before `rename` returns. Otherwise a power loss could
 //!   restore the entry and the rename intent.
@@ -108,7 +108,7 @@ pub(super) struct PointerEntry {
     /// The directory in which clients see the entry, if its timestamps are to be updated.
     pub shown_in: Option<Gfid>,
     /// Whether this is the pointer's only link. A crash during a rename can leave two.
-    is_last: bool,
+    is_last_link: bool,
 }
 
 impl PointerEntry {
@@ -157,7 +157,7 @@ impl PointerEntry {
     /// points to it, is removed. False for a directory, which is removed before its entry, and if
     /// an unfinished rename has given the entry a second name.
     pub fn needs_deferred_unlink(&self) -> bool {
-        self.is_last && !self.is_dir()
+        self.is_last_link && !self.is_dir()
     }
 
     /// Returns the location of the entry's object if that object must be unlinked in its own
@@ -258,7 +258,7 @@ impl Context<'_> {
         }
         let at = self.pointer_in(pointer_dir_of(parent), name)?;
         Ok(at.map(|at| PointerEntry {
-            shown_in: self.shown_in(parent),
+            shown_in: self.directory_to_timestamp(parent),
             ..at
         }))
     }
@@ -280,7 +280,7 @@ impl Context<'_> {
             dir,
             pointer,
             shown_in: None,
-            is_last: found.nlink <= 1,
+            is_last_link: found.nlink <= 1,
         }))
     }
 
@@ -377,7 +377,7 @@ impl Context<'_> {
     /// Generates the identifiers for a new entry `name` that points to `object` in another replica
     /// set. Returns the entry's own gfid and the object's internal name in that set. A
     /// retransmitted request gets the same identifiers.
-    pub(super) fn new_pointer(&self, object: Gfid, name: &[u8]) -> (Gfid, Bytes) {
+    pub(super) fn new_pointer_ids(&self, object: Gfid, name: &[u8]) -> (Gfid, Bytes) {
         let (request, this) = match &self.others {
             Some(others) => (others.origin.stable_hash(), others.this),
             None => (0, 0),
@@ -393,7 +393,7 @@ impl Context<'_> {
     /// Returns `directory` if its timestamps should be updated when one of its entries that point
     /// to other replica sets changes. Returns `None` while some peers may run an older release,
     /// whose replicas would not update them.
-    pub(super) fn shown_in(&self, directory: Gfid) -> Option<Gfid> {
+    pub(super) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
@@ -419,7 +419,7 @@ impl Context<'_> {
         pointer: &Pointer,
     ) -> Result<Planned, PlanError> {
         let step = CreateStep {
-            shown_in: self.shown_in(parent),
+            shown_in: self.directory_to_timestamp(parent),
             ..self.pointer_step((parent, name), pointer_id, pointer)?
         };
         Ok(Planned::disk(Step::Create(step), vec![parent]))
@@ -452,7 +452,7 @@ impl Context<'_> {
         let (parent, name) = (step.parent.ok_or(FsError::Invalid)?, step.name.clone());
         let (gfid, mode) = (step.gfid.ok_or(FsError::Invalid)?, step.mode);
         let session = if step.open { remote_session } else { 0 };
-        let (pointer_id, away) = self.new_pointer(gfid, &name);
+        let (pointer_id, away) = self.new_pointer_ids(gfid, &name);
         let step = CreateStep {
             parent: None,
             name: away.clone(),

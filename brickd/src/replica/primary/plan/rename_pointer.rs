@@ -123,7 +123,7 @@ fn rename(
         replaced_orphan: replaced.is_some_and(PointerEntry::needs_deferred_unlink),
         how: RenameMode::RenameReplace.into(),
         from_shown_in: at.shown_in,
-        to_shown_in: context.shown_in(to_parent),
+        to_shown_in: context.directory_to_timestamp(to_parent),
         ..RenameStep::default()
     };
     Planned::disk(Step::Rename(step), Vec::new())

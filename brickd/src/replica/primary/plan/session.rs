@@ -15,14 +15,14 @@ use super::{Context, PlanError, Planned};
 use crate::replica::clients::session_state::SessionStatus;
 
 pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let standing = context.query_state(|memory| Some(memory.session_status(context.session)));
-    if standing == Some(SessionStatus::Fenced) {
+    let status = context.query_state(|sessions| Some(sessions.session_status(context.session)));
+    if status == Some(SessionStatus::Fenced) {
         return Err(FsError::NotConnected.into());
     }
-    if standing == Some(SessionStatus::Known) {
+    if status == Some(SessionStatus::Known) {
         return Ok(Planned::nothing(Vec::new()));
     }
-    if !context.query_state(|memory| memory.can_add_session()) {
+    if !context.query_state(|sessions| sessions.can_add_session()) {
         return Err(FsError::Busy.into());
     }
     let step = SessionOpenStep {
@@ -67,7 +67,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
     if op.truncate {
         return truncate_and_open(&object, op.kill_suidgid, context);
     }
-    if context.query_state(|memory| memory.has_open(context.session, gfid)) {
+    if context.query_state(|sessions| sessions.has_open(context.session, gfid)) {
         return Ok(Planned::nothing(vec![gfid]));
     }
     let step = OpenStep {
@@ -79,7 +79,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
 
 pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
-    if !context.query_state(|memory| memory.has_open(context.session, gfid)) {
+    if !context.query_state(|sessions| sessions.has_open(context.session, gfid)) {
         // ESTALE if the file, and the open with it, has migrated to another replica set.
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));

@@ -86,7 +86,7 @@ impl TestSet {
             session: self.session,
             previous,
             store: &self.store,
-            memory: &self.memory,
+            session_state: &self.memory,
             limits: self.limits,
             space: self.space,
             held_keys: held,

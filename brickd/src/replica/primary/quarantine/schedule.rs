@@ -55,7 +55,7 @@ impl Schedule {
     /// Returns the quarantine pass that is due at `now_ms`, if any. No scan starts until the
     /// objects that the previous one found without a directory entry have been rechecked.
     /// `quarantined` is the current number of quarantined objects.
-    pub fn next(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
+    pub fn next_pass(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;
             // Scan again soon, to restore objects whose pointer appears late.
@@ -105,36 +105,36 @@ mod tests {
     #[test]
     fn a_missing_pointer_is_confirmed_later_and_scanned_once_more() {
         let mut schedule = Schedule::default();
-        assert_eq!(schedule.next(1_000, 0), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(1_000, 0), Some(QuarantinePass::Scan));
         schedule.scan_finished((1_000, 1_010), names(&["a"]), Coverage::Complete);
         schedule.epochs(5);
-        assert_eq!(schedule.next(1_000 + CONFIRM_AFTER_MS, 0), None);
+        assert_eq!(schedule.next_pass(1_000 + CONFIRM_AFTER_MS, 0), None);
         assert_eq!(
-            schedule.next(30_000, 0),
+            schedule.next_pass(30_000, 0),
             Some(QuarantinePass::Confirm(names(&["a"])))
         );
-        assert_eq!(schedule.next(40_000, 1), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(40_000, 1), Some(QuarantinePass::Scan));
         schedule.scan_finished((40_000, 40_010), names(&[]), Coverage::Complete);
-        assert_eq!(schedule.next(60_000, 1), Some(QuarantinePass::Count));
-        assert_eq!(schedule.next(60_000, 0), None);
+        assert_eq!(schedule.next_pass(60_000, 1), Some(QuarantinePass::Count));
+        assert_eq!(schedule.next_pass(60_000, 0), None);
     }
 
     #[test]
     fn new_epoch_or_unresponsive_set_triggers_an_early_scan() {
         let mut schedule = Schedule::default();
-        assert_eq!(schedule.next(0, 0), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(0, 0), Some(QuarantinePass::Scan));
         schedule.scan_finished((0, 5_000), names(&[]), Coverage::Partial);
-        assert_eq!(schedule.next(15_000, 0), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(15_000, 0), Some(QuarantinePass::Scan));
         schedule.scan_finished((15_000, 20_000), names(&[]), Coverage::Complete);
         schedule.epochs(1);
         assert_eq!(
-            schedule.next(60_000, 0),
+            schedule.next_pass(60_000, 0),
             None,
             "the pause after a scan still applies"
         );
-        assert_eq!(schedule.next(70_000, 0), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(70_000, 0), Some(QuarantinePass::Scan));
         schedule.scan_finished((70_000, 70_001), names(&[]), Coverage::Complete);
-        assert_eq!(schedule.next(600_000, 0), None);
-        assert_eq!(schedule.next(670_000, 0), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(600_000, 0), None);
+        assert_eq!(schedule.next_pass(670_000, 0), Some(QuarantinePass::Scan));
     }
 }

@@ -63,11 +63,11 @@ impl Replica {
             name.parse().ok()
         });
         // Skip files that are still being migrated: their outcome is not known yet.
-        let (copied, settled): (Vec<Gfid>, Vec<Gfid>) =
+        let (migrating, settled): (Vec<Gfid>, Vec<Gfid>) =
             objects.partition(|object| self.relocations.dirty.is_tracked(*object));
         let is_unresolved = |part: &&[Gfid]| !self.resolve_forwarding_records(part);
         let unresolved = settled.chunks(REPOINT_BATCH).filter(is_unresolved).count();
-        if unresolved > 0 || !copied.is_empty() {
+        if unresolved > 0 || !migrating.is_empty() {
             self.schedule_forwarding();
         }
     }
@@ -84,12 +84,12 @@ impl Replica {
                 Ok(None) => {}
                 Ok(Some(ForwardingAction::Abort(step))) => steps.push(step),
                 Ok(Some(ForwardingAction::Redirect {
-                    entry_set: named_by,
+                    entry_set: entry_set_index,
                     repoint,
                     on_redirected: done,
                     on_pointer_missing: unnamed,
                 })) => {
-                    let of_set = updates.entry(named_by).or_default();
+                    let of_set = updates.entry(entry_set_index).or_default();
                     of_set.push((repoint, [done, unnamed]));
                 }
                 Err(error) => {
@@ -122,8 +122,11 @@ impl Replica {
         }
         for step in steps {
             if let Err(reason) = self.run_internal_step(&step) {
-                debug!(?reason, "rebalance: cannot remove the record of a finished or aborted file \
-                     migration; will retry");
+                debug!(
+                    ?reason,
+                    "rebalance: cannot remove the record of a finished or aborted file \
+                     migration; will retry"
+                );
                 all_removed = false;
             }
         }

@@ -111,17 +111,17 @@ impl Replica {
         migration: &Migration,
         verifier: &mut Verifier,
     ) -> Result<(), SkipReason> {
-        let number = file.gfid.pointer(ids::random_id());
+        let pointer_id = file.gfid.pointer(ids::random_id());
         let has_remote_dentry = file.parent == Gfid::REMOTE;
         let internal_name: Bytes = match has_remote_dentry {
             true => pointer::next_remote_name(&file.name, ids::random_id() as u16).into(),
-            false => pointer::build_remote_name(&file.name, number, self.setting().set).into(),
+            false => pointer::build_remote_name(&file.name, pointer_id, self.setting().set).into(),
         };
         let step = |goes| Relocate {
             parent: Some(file.parent),
             name: file.name.clone(),
             gfid: Some(file.gfid),
-            pointer: Some(number),
+            pointer: Some(pointer_id),
             away: internal_name.clone(),
             home: SetIndex::to_home(Some(migration.to)),
             goes,
@@ -197,10 +197,10 @@ impl Replica {
     /// updated yet.
     fn pointer_resolves_here(&self, file: &Candidate) -> Result<bool, SkipReason> {
         let internal_name = pointer::pointer_to(file.gfid, &file.name);
-        let (number, set) = internal_name.ok_or(SkipReason::Transient(FsError::Stale))?;
+        let (pointer_id, set) = internal_name.ok_or(SkipReason::Transient(FsError::Stale))?;
         let this = SetIndex(self.setting().set);
         let layout = self.layout().ok_or(SkipReason::Transient(FsError::Stale))?;
-        let ops = [number, file.gfid].map(|gfid| Op {
+        let ops = [pointer_id, file.gfid].map(|gfid| Op {
             op: Some(OpKind::Getattr(GetAttr {
                 gfid: Some(gfid),
                 ..GetAttr::default()

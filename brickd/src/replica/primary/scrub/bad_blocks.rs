@@ -171,7 +171,9 @@ impl Scrubber<'_> {
         self.check_running()?;
         for offset in rewritten {
             if let Err(BrickError::Unreadable(_)) = self.replica.store().read_block(gfid, *offset) {
-                return Err(disk_failure(format!("a bad block of file {gfid} is still unreadable after it was rewritten")));
+                return Err(disk_failure(format!(
+                    "a bad block of file {gfid} is still unreadable after it was rewritten"
+                )));
             }
         }
         warn!(%gfid, blocks = rewritten.len(), "unreadable blocks of a file were repaired from a replica that could read them");

@@ -130,7 +130,9 @@ impl Replica {
                 warn!(%gfid, "file damaged: a range is unreadable or differs between replicas, and cannot \
                      be repaired");
             }
-            Damage::Mismatch => warn!(%gfid, "file damaged: its data does not match the stored checksum on any in-sync replica"),
+            Damage::Mismatch => {
+                warn!(%gfid, "file damaged: its data does not match the stored checksum on any in-sync replica")
+            }
         }
         Ok(())
     }

@@ -11,8 +11,10 @@ use crate::split::merge::MergeError;
 #[derive(Debug, thiserror::Error)]
 pub enum ScrubError {
     /// The epoch changed, the scrub was superseded, or a request to a replica failed or timed out.
-    #[error("scrub or repair interrupted, for example by a membership change, a newer scrub, or a \
-         failed or timed-out request to a replica")]
+    #[error(
+        "scrub or repair interrupted, for example by a membership change, a newer scrub, or a \
+         failed or timed-out request to a replica"
+    )]
     Changed,
     /// An operation on the local brick failed.
     #[error(transparent)]
@@ -21,8 +23,10 @@ pub enum ScrubError {
     #[error("scrub or repair failed: a replica could not read the data from its disk (EIO)")]
     Unreadable,
     /// The two versions of the file cannot be kept as a conflict.
-    #[error("saving both versions of a mismatched file is not possible here: only a scrub of the \
-         volume's first replica set, with two replicas, can do that")]
+    #[error(
+        "saving both versions of a mismatched file is not possible here: only a scrub of the \
+         volume's first replica set, with two replicas, can do that"
+    )]
     NoVersions,
     /// Saving both versions of a file failed with this error.
     #[error("scrub could not save both versions of a mismatched file: {0}")]

@@ -65,13 +65,13 @@ fn first_dirty_range_after_eviction(node: &TestReplica, gfid: Gfid) -> Option<Ra
     absent
         .on_partner_evicted(OTHER, EpochRef::default(), [].iter())
         .unwrap();
-    let marks = absent.heal_log(OTHER).expect("marks");
+    let dirty = absent.heal_log(OTHER).expect("marks");
     assert!(
-        marks
-            .with_records(|marks| marks.comparison_generation())
+        dirty
+            .with_records(|dirty| dirty.comparison_generation())
             .is_none()
     );
-    marks.with_records(|marks| marks.pending_range(gfid, 0))
+    dirty.with_records(|dirty| dirty.pending_range(gfid, 0))
 }
 
 #[test_macros::needs_root]
@@ -124,8 +124,8 @@ fn overwrite_marks_all_ranges_dirty_despite_an_eviction() {
     });
     assert!(matches!(given, Err(ScrubError::Changed)), "{given:?}");
     assert_eq!(first_dirty_range_after_eviction(&node, gfid), Some(0..100));
-    let marks = node.replica.heal_tracker.heal_log(OTHER).expect("marks");
-    let next = marks.with_records(|marks| marks.pending_range(gfid, 100));
+    let dirty = node.replica.heal_tracker.heal_log(OTHER).expect("marks");
+    let next = dirty.with_records(|dirty| dirty.pending_range(gfid, 100));
     assert_eq!(next, Some(10 << 10..300 << 10));
 }
 

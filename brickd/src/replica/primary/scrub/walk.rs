@@ -76,7 +76,7 @@ impl Scrubber<'_> {
         let now_secs = SystemTime::UNIX_EPOCH
             .elapsed()
             .map_or(0, |since| since.as_secs());
-        if let ScrubScope::Due(interval) = self.scrub.extent()
+        if let ScrubScope::Due(interval) = self.scrub.scope()
             && !stored.is_due(now_secs, interval)
         {
             bucket.visited.push((gfid, stored));

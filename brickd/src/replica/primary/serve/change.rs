@@ -124,7 +124,7 @@ impl Replica {
         let lock_until_ms = now_ms() + lock_wait_ms(op);
         let mut space_refreshed = false;
         // A blocking lock request waits anyway, so it does not call back the holder.
-        let mut holder_was_asked = lock_wait_ms(op) > 0;
+        let mut holder_called_back = lock_wait_ms(op) > 0;
         let (mut intent_is_durable, mut renames_completed, mut bad_ranges) = (false, 0, 0);
         let mut object_locks: Vec<KeyedMutexGuard<'_, Gfid>> = Vec::new();
         loop {
@@ -153,7 +153,9 @@ impl Replica {
                     drop(guard);
                     // The other rename may involve an object that this thread has locked.
                     object_locks.clear();
-                    replies.retain(|(ask, _)| !matches!(ask, RemoteRequest::Stat(_)));
+                    replies.retain(|(remote_request, _)| {
+                        !matches!(remote_request, RemoteRequest::Stat(_))
+                    });
                     renames_completed += 1;
                     if renames_completed > RENAMES_COMPLETED_MAX {
                         return Err(self.back_off_for_rename());
@@ -166,8 +168,8 @@ impl Replica {
                 {
                     return Ok((plan::error_reply(FsError::Stale), true));
                 }
-                Ok(Plan::Prerequisite(Prerequisite::Remote(ask)))
-                    if let Some(object) = ask.object_to_lock()
+                Ok(Plan::Prerequisite(Prerequisite::Remote(remote_request)))
+                    if let Some(object) = remote_request.object_to_lock()
                         && !object_locks
                             .iter()
                             .any(|object_lock| object_lock.key() == object) =>
@@ -185,7 +187,9 @@ impl Replica {
                             .map(|object| self.object_locks.lock(object)),
                     );
                     // The object may have been removed while other threads held its lock.
-                    replies.retain(|(ask, _)| !matches!(ask, RemoteRequest::Stat(_)));
+                    replies.retain(|(remote_request, _)| {
+                        !matches!(remote_request, RemoteRequest::Stat(_))
+                    });
                 }
                 Ok(Plan::Prerequisite(Prerequisite::Remote(RemoteRequest::Rename(_))))
                     if !intent_is_durable =>
@@ -194,10 +198,10 @@ impl Replica {
                     self.make_durable(Gfid::RENAME_INTENTS)?;
                     intent_is_durable = true;
                 }
-                Ok(Plan::Prerequisite(Prerequisite::Remote(ask))) => {
+                Ok(Plan::Prerequisite(Prerequisite::Remote(remote_request))) => {
                     drop(guard);
-                    let answer = self.request_other_set(&ask)?;
-                    replies.push((ask, answer));
+                    let remote_result = self.request_other_set(&remote_request)?;
+                    replies.push((remote_request, remote_result));
                 }
                 Ok(Plan::Ready(planned)) => {
                     if self.may_use_stale_dentry(op, req) {
@@ -227,12 +231,12 @@ impl Replica {
                     {
                         self.schedule_rename_completion();
                     }
-                    let is_held_up = is_rename_deferred(op, &planned);
+                    let is_deferred = is_rename_deferred(op, &planned);
                     let done = self.finish_op(*planned, origin, payload, guard, req.request)?;
-                    if let Some(file) = named_durably(op) {
+                    if let Some(file) = file_with_durable_entry(op) {
                         self.lock_session_state().mark_pointers_synced(file);
                     }
-                    if is_held_up {
+                    if is_deferred {
                         drop(object_locks);
                         return Err(self.back_off_for_rename());
                     }
@@ -252,9 +256,9 @@ impl Replica {
                     drop(guard);
                     self.wait_for_lock(op, previous, req)?;
                 }
-                Err(PlanError::Refused(FsError::Again)) if !holder_was_asked => {
+                Err(PlanError::Refused(FsError::Again)) if !holder_called_back => {
                     drop(guard);
-                    holder_was_asked = true;
+                    holder_called_back = true;
                     if !self.call_back_lock_holder(op, previous, req) {
                         return Ok((plan::error_reply(FsError::Again), true));
                     }
@@ -298,8 +302,11 @@ impl Replica {
         })
     }
 
-    fn request_other_set(&self, ask: &RemoteRequest) -> Result<RemoteResult, NotServed> {
-        match (self.request_home_set(ask, OTHER_SET_TIMEOUT), ask) {
+    fn request_other_set(&self, remote_request: &RemoteRequest) -> Result<RemoteResult, NotServed> {
+        match (
+            self.request_home_set(remote_request, OTHER_SET_TIMEOUT),
+            remote_request,
+        ) {
             (Some(Err(FsError::Again)), RemoteRequest::Rename(_)) => Ok(Err(FsError::Again)),
             (Some(Err(FsError::Again)), _) => Err(self.back_off_for_rename()),
             (Some(replies), _) => Ok(replies),
@@ -333,12 +340,12 @@ impl Replica {
     /// reply, or the fsync after that operation failed.
     pub(in crate::replica::primary) fn request_home_set(
         &self,
-        ask: &RemoteRequest,
+        remote_request: &RemoteRequest,
         timeout: Duration,
     ) -> Option<RemoteResult> {
-        let ops = ask.ops();
+        let ops = remote_request.ops();
         let count = ops.len();
-        let set = ask.target_set(&*self.layout()?);
+        let set = remote_request.target_set(&*self.layout()?);
         let results = self.ports.request_set(set, ops, timeout)?;
         let first = results.first()?;
         if first.errno != 0 {
@@ -359,11 +366,11 @@ impl Replica {
     /// Fsyncs the recently created directory entries of file `gfid` that other replica sets hold,
     /// so that its names are as durable as its data.
     fn sync_pointers(&self, gfid: Gfid) -> Result<(), NotServed> {
-        let young = self.lock_session_state().unsynced_pointers(gfid);
-        if young.is_empty() {
+        let unsynced = self.lock_session_state().unsynced_pointers(gfid);
+        if unsynced.is_empty() {
             return Ok(());
         }
-        for (pointer, set) in young {
+        for (pointer, set) in unsynced {
             let fsync = data::Fsync {
                 gfid: Some(pointer),
                 data_only: false,
@@ -470,7 +477,7 @@ impl Replica {
 
 /// Returns the gfid of the file that `op` creates for another replica set, if that set's directory
 /// entry for the file is already durable.
-fn named_durably(op: &Op) -> Option<Gfid> {
+fn file_with_durable_entry(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::MakeAway(make)) if make.named_durably => make.step.as_ref()?.gfid,
         _ => None,

@@ -44,8 +44,8 @@ impl Replica {
         let op = Op {
             op: Some(OpKind::EndMove(end)),
         };
-        let nobody = Origin::default();
-        self.plan_and_execute(&op, nobody, None, &Bytes::new(), &req)
+        let no_origin = Origin::default();
+        self.plan_and_execute(&op, no_origin, None, &Bytes::new(), &req)
             .map(drop)
     }
 
@@ -78,8 +78,8 @@ impl Replica {
             seq,
             index,
         } = origin;
-        let memory = self.lock_session_state();
-        match memory.cached_result(SessionId(session), slot, seq, index) {
+        let sessions = self.lock_session_state();
+        match sessions.cached_result(SessionId(session), slot, seq, index) {
             CacheLookup::Done(recorded) => Some(recorded),
             CacheLookup::New | CacheLookup::Stale => None,
         }

@@ -50,12 +50,12 @@ impl Replica {
     pub(super) fn send_dentry_invalidations(&self, planned: &mut Planned, request: &Request) {
         let removed_at = Instant::now();
         let by = SessionId(request.session);
-        let left = std::mem::take(&mut planned.removed_pointers).into_iter();
-        let left =
-            left.map(|pointer| (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name)));
+        let removed = std::mem::take(&mut planned.removed_pointers).into_iter();
+        let removed =
+            removed.map(|pointer| (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name)));
         let renamed = planned.renamed.take().map(|target| (target, Bytes::new()));
         let mut all_notified = true;
-        for (target, name) in left.chain(renamed) {
+        for (target, name) in removed.chain(renamed) {
             let gfid = target.object;
             let Some(result) = self.send_dentry_invalidation(&target, name, by) else {
                 all_notified = false;
@@ -69,7 +69,7 @@ impl Replica {
                 .iter_mut()
                 .find(|it| it.gfid == Some(gfid))
             {
-                Some(told) => *told = object,
+                Some(reported) => *reported = object,
                 // The replaced file is listed last.
                 None => planned.remote_objects.push(object),
             }
@@ -90,15 +90,15 @@ impl Replica {
         }
         let deleted = self.lock_session_state().deferred_unlinks();
         let are_few = deleted.len() <= RESEND_MAX;
-        let left = deleted
+        let removed = deleted
             .into_iter()
-            .filter_map(|debt| self.load_pointer(debt));
-        let left =
-            left.map(|pointer| (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name)));
+            .filter_map(|pointer_id| self.load_pointer(pointer_id));
+        let removed =
+            removed.map(|pointer| (RemoteObject::of(&pointer), Bytes::from(pointer.remote_name)));
         let renamed = recorded.gfid.filter(|gfid| gfid.is_pointer());
-        let renamed = renamed.and_then(|number| self.load_pointer(number));
+        let renamed = renamed.and_then(|renamed_id| self.load_pointer(renamed_id));
         let renamed = renamed.map(|pointer| (RemoteObject::of(&pointer), Bytes::new()));
-        let mut lost = left.chain(renamed);
+        let mut lost = removed.chain(renamed);
         if !are_few
             || !lost
                 .all(|(target, name)| self.send_dentry_invalidation(&target, name, by).is_some())
@@ -120,13 +120,13 @@ impl Replica {
         let mut target = *target;
         let deadline = Instant::now() + Duration::from_millis(DENTRY_TTL_MS);
         while Instant::now() < deadline {
-            let leave = data::LeaveAway {
+            let invalidation = data::LeaveAway {
                 gfid: Some(target.object),
                 name: name.clone(),
                 by: self.lock_session_state().mount_of(by),
             };
             let ops = vec![Op {
-                op: Some(OpKind::LeaveAway(leave)),
+                op: Some(OpKind::LeaveAway(invalidation)),
             }];
             let home = target.home_set(&*self.layout()?);
             let results = self.ports.request_set(home, ops, OTHER_SET_TIMEOUT)?;

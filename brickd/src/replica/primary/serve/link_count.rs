@@ -27,10 +27,10 @@ impl Replica {
         for result in results {
             for object in result.objects_mut() {
                 let gfid = object.gfid.unwrap_or_default();
-                let memory = self.lock_session_state();
-                let changes = memory.pending_unlink_count(gfid, now_ms()) > 0
-                    || memory.unlink_completed_since(gfid, unlink_count);
-                drop(memory);
+                let sessions = self.lock_session_state();
+                let changes = sessions.pending_unlink_count(gfid, now_ms()) > 0
+                    || sessions.unlink_completed_since(gfid, unlink_count);
+                drop(sessions);
                 if changes && let Some(links) = self.effective_link_count(gfid) {
                     object.nlink = links;
                 }

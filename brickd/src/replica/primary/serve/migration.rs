@@ -56,10 +56,10 @@ impl Replica {
         let op = Op {
             op: Some(OpKind::Relocate(relocate)),
         };
-        let (request, nobody) = (Request::default(), Origin::default());
+        let (request, no_origin) = (Request::default(), Origin::default());
         let done = self.plan_and_execute(
             &op,
-            nobody,
+            no_origin,
             None,
             &Bytes::new(),
             &internal_request(&request),
@@ -103,9 +103,9 @@ impl Replica {
                 Err(error) => return Err(error_of(&error).into()),
             };
             finish_copy()?;
-            let left = self.commit_migration(&planned);
+            let committed = self.commit_migration(&planned);
             drop(guard);
-            return left.map_err(|_| FsError::Again.into());
+            return committed.map_err(|_| FsError::Again.into());
         }
     }
 

@@ -147,7 +147,7 @@ impl super::SpaceTracker {
     /// Records why this replica is taking itself offline. It later restarts automatically if
     /// `failure` is a lack of resources (such as a full disk) or files missing from the brick, but
     /// not after any other failure.
-    pub(in crate::replica) fn closes(&self, failure: &BrickError) {
+    pub(in crate::replica) fn record_fence_reason(&self, failure: &BrickError) {
         *lock(&self.fence_reason) = match failure {
             BrickError::Emptied(_) => Some(SelfFenceReason::MissingFiles),
             failure => failure

@@ -106,7 +106,11 @@ impl Replica {
             return Ok(());
         }
         Err(BrickError::Refused {
-            what: format!("applying change {} on a replica that is being healed", change.number).into(),
+            what: format!(
+                "applying change {} on a replica that is being healed",
+                change.number
+            )
+            .into(),
             error: FsError::NoSpace,
         })
     }

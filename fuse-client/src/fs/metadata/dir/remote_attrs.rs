@@ -46,16 +46,16 @@ impl Fs {
                 lacking.entry(set).or_default().push((at, gfid));
             }
         }
-        let ask = |(set, wanted): (&SetIndex, &Vec<(usize, Gfid)>)| {
+        let fetch = |(set, wanted): (&SetIndex, &Vec<(usize, Gfid)>)| {
             let gfids: Vec<Gfid> = wanted.iter().map(|(_, gfid)| *gfid).collect();
             self.fetch_attrs_from_set(caller, *set, &gfids)
         };
         let found: Vec<FsResult<Vec<RemoteAttrs>>> = match lacking.len() {
             0 => return Ok(()),
-            1 => lacking.iter().map(ask).collect(),
+            1 => lacking.iter().map(fetch).collect(),
             _ => std::thread::scope(|scope| {
                 let threads: Vec<_> = (lacking.iter())
-                    .map(|wanted| scope.spawn(move || ask(wanted)))
+                    .map(|wanted| scope.spawn(move || fetch(wanted)))
                     .collect();
                 let join = |thread: std::thread::ScopedJoinHandle<'_, _>| {
                     thread.join().unwrap_or(Err(FsError::Io))
@@ -93,13 +93,13 @@ impl Fs {
             };
         let mut found = Vec::new();
         while found.len() < gfids.len() {
-            let ask = |gfid: &Gfid| Op {
+            let fetch = |gfid: &Gfid| Op {
                 op: Some(op::Op::Getattr(GetAttr {
                     gfid: Some(*gfid),
                     ..GetAttr::default()
                 })),
             };
-            let ops = gfids[found.len()..].iter().take(BATCH_MAX).map(ask);
+            let ops = gfids[found.len()..].iter().take(BATCH_MAX).map(fetch);
             let call = Call::new(caller, ops.collect(), Idempotency::Read);
             let Some(reply) = session.call_unless_down(&call)? else {
                 found.resize(gfids.len(), RemoteAttrs::Unknown);

@@ -59,7 +59,7 @@ pub(super) fn decode<'a>(
         }
         GETLK => Operation::GetLock(lock(head, fields)?),
         SETLK | SETLKW => Operation::SetLock {
-            ask: lock(head, fields)?,
+            lock_request: lock(head, fields)?,
             may_wait: opcode == SETLKW,
         },
         FALLOCATE => {

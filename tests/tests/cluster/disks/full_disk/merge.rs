@@ -49,8 +49,10 @@ fn merge_reports_lack_of_space_and_resumes_automatically() {
             let status = cluster
                 .mortar("gfs01", &format!("volume status {VOLUME}"))
                 .ok();
-            status.contains("the volume is out of free space or quota, so this replica's split-brain changes \
-                 cannot be merged")
+            status.contains(
+                "the volume is out of free space or quota, so this replica's split-brain changes \
+                 cannot be merged",
+            )
         },
     );
     // Choosing a side now would discard the files that are not merged yet.

@@ -67,8 +67,8 @@ impl ExpectedFile {
         let lens = (actual.len(), expected.len());
         (differs.is_some() || lens.0 != lens.1).then(|| {
             let at = differs.unwrap_or(lens.0.min(lens.1)) / 8 * 8;
-            let marks = (mark(&actual, at), mark(&expected, at));
-            format!("{} at {at}: {marks:?} of {lens:?} bytes", path.display())
+            let markers = (mark(&actual, at), mark(&expected, at));
+            format!("{} at {at}: {markers:?} of {lens:?} bytes", path.display())
         })
     }
 

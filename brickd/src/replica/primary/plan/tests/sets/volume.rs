@@ -349,11 +349,11 @@ impl Volume {
         if self.bug != Bug::UnlinkTargetEarly {
             self.sync(set);
         }
-        let debts = match self.bug {
+        let deferred_unlinks = match self.bug {
             Bug::SkipDeferredUnlinks => Vec::new(),
             _ => self.sets[set].memory.deferred_unlinks(),
         };
-        for number in debts {
+        for number in deferred_unlinks {
             let pointer = read_pointer(&self.sets[set].store, number);
             let pointer = pointer.unwrap().unwrap();
             let there = RemoteObject::of(&pointer).home_set(&self.layout).0 as usize;
@@ -505,10 +505,10 @@ impl Volume {
                 given.is_empty(),
                 "{what}: leftover forwarding records {given:?}"
             );
-            let debts = self.sets[set].memory.deferred_unlinks();
+            let deferred_unlinks = self.sets[set].memory.deferred_unlinks();
             assert!(
-                debts.is_empty(),
-                "{what}: leftover deferred unlinks {debts:?}"
+                deferred_unlinks.is_empty(),
+                "{what}: leftover deferred unlinks {deferred_unlinks:?}"
             );
         }
     }

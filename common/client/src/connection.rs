@@ -439,7 +439,9 @@ mod tests {
             };
             frame::send(&mut stream, Kind::Hello, &answer, &[]).unwrap();
             let mut rest = Vec::new();
-            stream.read_to_end(&mut rest).unwrap()
+            let closed = stream.read_to_end(&mut rest).unwrap_err();
+            assert_eq!(closed.kind(), io::ErrorKind::ConnectionReset);
+            rest.len()
         });
         let relay = BrickAddress {
             brick: BrickId(1),

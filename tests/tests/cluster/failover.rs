@@ -5,6 +5,7 @@ mod client_death;
 mod client_eviction;
 mod clock_skew;
 mod graceful_stop;
+mod lock_release;
 mod long_partition;
 mod lost_replies;
 mod open_state;

@@ -9,7 +9,6 @@
 //! The lock costs two changes, and the verification one request to each replica set along the path.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,17 +52,6 @@ enum WalkEnd {
     Moved,
 }
 
-/// Owners that may still hold the rename lock because a request of theirs got no reply. A rename
-/// releases them all first, so there is at most one per concurrent rename.
-#[derive(Debug, Default)]
-pub(in crate::fs) struct StaleRenameLocks(Mutex<Vec<u64>>);
-
-impl StaleRenameLocks {
-    fn owners(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Guard for the volume-wide lock that keeps other mounts from moving directories.
 pub(in crate::fs) struct RenameLockGuard<'a> {
     fs: &'a Fs,
@@ -80,7 +68,7 @@ impl Drop for RenameLockGuard<'_> {
         if let Err(error) = unlocked {
             tracing::debug!(%error, "cannot release the volume-wide directory rename lock: will retry in the \
                  background");
-            self.fs.stale_rename_locks.owners().push(self.owner);
+            self.fs.unlock_later(caller, self.owner);
         }
     }
 }
@@ -102,12 +90,12 @@ impl Fs {
         if self.router.layout().is_none() || !moves.iter().any(needs_lock) {
             return Ok(None);
         }
-        self.release_stale_rename_locks(caller)?;
+        self.retry_unlocks(caller, &self.session_of(Gfid::ROOT)?)?;
         let owner = LAST_OWNER.fetch_add(1, Ordering::Relaxed) + 1;
         while let Err(error) = self.set_rename_lock(caller, owner, LockType::LockWrite) {
             if error != FsError::Again {
                 // The primary may have granted the lock.
-                self.stale_rename_locks.owners().push(owner);
+                self.unlock_later(caller, owner);
                 return Err(error);
             }
             if has_pending_signal(caller.pid) {
@@ -125,33 +113,13 @@ impl Fs {
         Ok(Some(lock))
     }
 
-    /// Releases the volume-wide directory rename lock on behalf of this mount's earlier renames
-    /// whose lock or unlock request failed, and which may therefore still hold it.
-    pub(in crate::fs) fn release_stale_rename_locks(&self, caller: Caller) -> FsResult<()> {
-        let owners = self.stale_rename_locks.owners().clone();
-        for owner in owners {
-            self.set_rename_lock(caller, owner, LockType::LockUnlock)?;
-            self.stale_rename_locks.owners().retain(|it| *it != owner);
-        }
-        Ok(())
+    fn unlock_later(&self, caller: Caller, owner: u64) {
+        let unlock = lock_op(caller, owner, LockType::LockUnlock);
+        self.failed_unlocks.push(Gfid::ROOT, unlock);
     }
 
     fn set_rename_lock(&self, caller: Caller, owner: u64, how: LockType) -> FsResult<()> {
-        let lock = Lock {
-            kind: LockKind::LockPosix.into(),
-            r#type: how.into(),
-            start: 0,
-            end: i64::MAX as u64,
-            owner,
-            pid: caller.pid,
-            ..Lock::default()
-        };
-        let set = SetLock {
-            gfid: Some(Gfid::ROOT),
-            lock: Some(lock),
-            wait_ms: SERVER_WAIT.as_millis() as u32,
-        };
-        self.change_op(caller, op::Op::Setlock(set), Idempotency::Repeatable)
+        self.change_op(caller, lock_op(caller, owner, how), Idempotency::Repeatable)
             .map(drop)
     }
 
@@ -229,4 +197,22 @@ impl Fs {
         }
         Ok(())
     }
+}
+
+fn lock_op(caller: Caller, owner: u64, how: LockType) -> op::Op {
+    let lock = Lock {
+        kind: LockKind::LockPosix.into(),
+        r#type: how.into(),
+        start: 0,
+        end: i64::MAX as u64,
+        owner,
+        pid: caller.pid,
+        ..Lock::default()
+    };
+    let set = SetLock {
+        gfid: Some(Gfid::ROOT),
+        lock: Some(lock),
+        wait_ms: SERVER_WAIT.as_millis() as u32,
+    };
+    op::Op::Setlock(set)
 }

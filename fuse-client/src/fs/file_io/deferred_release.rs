@@ -32,13 +32,9 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
             return;
         };
         if let Some(fs) = fs.upgrade()
-            && fs
-                .session_of(Gfid::ROOT)
-                .is_ok_and(|it| Arc::ptr_eq(&it, &session))
-            && let Err(error) = fs.release_stale_rename_locks(Caller::default())
+            && let Err(error) = fs.retry_unlocks(Caller::default(), &session)
         {
-            tracing::debug!(%error, "cannot release the volume-wide directory rename lock left by an earlier rename: \
-                 will retry");
+            tracing::debug!(%error, "cannot release the lock of a closed file or a finished rename yet");
         }
         let opens = session.open_state().clone();
         if !opens.wait_idle(SHUTDOWN_POLL_INTERVAL) {

@@ -320,8 +320,11 @@ impl Fs {
                 whole_handle: true,
                 ..Default::default()
             };
-            // If this fails, the locks end when the primary learns that the file is no longer open.
             outcome = self.release_locks(caller, release);
+            if outcome.is_err() {
+                self.failed_unlocks
+                    .push(file.gfid, op::Op::ReleaseOwner(release));
+            }
             self.pending_releases.record_unlock();
         }
         opens.close(file.gfid);

@@ -19,7 +19,9 @@ use directory_moves::{NameAvailability, PendingMove};
 use super::decide::{
     self, Divergence, FavoriteChildPolicy, FencedEntry, MergeAction, SurvivorEntry,
 };
-use super::stage::{copy_directory_attributes, copy_preallocation, is_identical};
+use super::stage::{
+    copy_directory_attributes, copy_preallocation, is_identical, report_discarded_attributes,
+};
 use super::survivor::{Dentry, Survivor, SurvivorOps};
 use super::version::PAGE_BYTES;
 use crate::brick::{BrickError, HealSource};
@@ -274,15 +276,17 @@ impl<'a> Merger<'a> {
     }
 
     /// Copies the owner, mode and xattrs of the fenced replica's directory `gfid` to the directory
-    /// `survivor_object` on the surviving replica. Does nothing if the surviving replica changed
-    /// them too.
+    /// `survivor_object` on the surviving replica. If the surviving replica changed them too, keeps
+    /// its version and logs the discarded one.
     fn merge_directory_attributes(
         &self,
         gfid: Gfid,
         survivor_object: Gfid,
     ) -> Result<(), MergeError> {
         match copy_directory_attributes(self.source, self.survivor, gfid, survivor_object) {
-            Err(MergeError::Survivor(FsError::ChangedByBoth)) => Ok(()),
+            Err(MergeError::Survivor(FsError::ChangedByBoth)) => {
+                report_discarded_attributes(self.source, self.survivor, gfid, survivor_object)
+            }
             result => result,
         }
     }

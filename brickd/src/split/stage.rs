@@ -206,6 +206,40 @@ pub(super) fn copy_directory_attributes(
     Ok(())
 }
 
+/// Logs the owner, mode and xattr names of the fenced replica's directory `source_gfid`, if they
+/// differ from those that the directory `gfid` keeps on the surviving replica.
+pub(super) fn report_discarded_attributes(
+    source: &dyn HealSource,
+    survivor: SurvivorOps<'_>,
+    source_gfid: Gfid,
+    gfid: Gfid,
+) -> Result<(), MergeError> {
+    let metadata = source.heal_object(source_gfid)?;
+    let ours = metadata.object.unwrap_or_default();
+    let Some(theirs) = survivor.object(gfid)? else {
+        return Ok(());
+    };
+    let names = survivor.xattr_names(gfid)?;
+    let mut is_same = (ours.uid, ours.gid, ours.mode) == (theirs.uid, theirs.gid, theirs.mode)
+        && names.iter().filter(|byte| **byte == 0).count() == metadata.xattrs.len();
+    for xattr in &metadata.xattrs {
+        is_same &= survivor.xattr(gfid, &xattr.name)?.as_ref() == Some(&xattr.value);
+    }
+    if !is_same {
+        let xattrs = metadata.xattrs.iter().map(|xattr| &xattr.name);
+        tracing::warn!(
+            path = source.path_of(source_gfid),
+            uid = ours.uid,
+            gid = ours.gid,
+            mode = format!("{:o}", ours.mode & 0o7777),
+            xattrs = ?xattrs.collect::<Vec<_>>(),
+            "split-brain merge: both replicas changed a directory's attributes, and these are \
+             discarded; set them again if they are needed"
+        );
+    }
+    Ok(())
+}
+
 fn owner(object: &Object) -> SetAttr {
     SetAttr {
         uid: Some(object.uid),

@@ -164,10 +164,10 @@ impl<'a> SurvivorOps<'a> {
 
     /// Returns the value of the xattr `name` on the surviving replica, or `None` if the xattr or
     /// the object does not exist.
-    pub fn xattr(&self, gfid: Gfid, name: &'static [u8]) -> Result<Option<Bytes>, FsError> {
+    pub fn xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Option<Bytes>, FsError> {
         let get = GetXattr {
             gfid: Some(gfid),
-            name: Bytes::from_static(name),
+            name: Bytes::copy_from_slice(name),
         };
         match self.call(OpKind::Getxattr(get)) {
             Ok(reply) => Ok(Some(bytes(&reply))),

@@ -468,5 +468,11 @@ fn an_xattr_removed_from_a_directory_stays_removed() {
     });
     let both = split.mounts[0].join("both");
     assert!(has(both.clone(), "user.one") || has(both, "user.two"));
-    split.finish();
+    let discarded = AllowedLogLine {
+        text: "both replicas changed a directory's attributes",
+        why: "both sides set an xattr on the same directory",
+    };
+    let log = |host| fs::read_to_string(split.cluster.host(host).log()).unwrap();
+    assert!(SIDES.map(log).concat().contains(discarded.text));
+    split.finish_allowing(&[FENCED_LOG, discarded]);
 }

@@ -109,7 +109,7 @@ pub enum Command {
     /// few seconds each
     Bench {
         /// A directory in a mounted volume
-        folder: PathBuf,
+        directory: PathBuf,
         /// Directories to compare with [default: the disk of this host's brick of the volume]
         others: Vec<PathBuf>,
         /// Duration of each workload

@@ -89,6 +89,20 @@ impl AdminService {
     ) -> Result<VolumeHealReply, Refusal> {
         let view = self.registry.view();
         let mut at = self.registry.local();
+        if !request.argument.is_empty() && !merges_splits(volume) {
+            let states = self.brick_states(&view, &volume.name).await;
+            if states
+                .values()
+                .any(|state| reason_of(state) == CopyReason::ReasonSplit)
+            {
+                return Err(Refusal(format!(
+                    "Volume {0} is in split-brain as a whole, so a single file cannot be chosen: \
+                     run 'mortar volume heal {0} split-brain source-brick BRICK' with a brick of \
+                     the host whose changes are to be kept",
+                    volume.name
+                )));
+            }
+        }
         if request.action() == HealAction::HealSplitSourceBrick {
             let spec = request.brick.parse()?;
             let brick = find_brick(&view, volume, &spec).ok_or_else(|| {

@@ -48,7 +48,7 @@ impl NewerGeneration {
             generation, host, ..
         } = self;
         format!(
-            "the pool was recovered without {me} ('mortar registry recover') and is at \
+            "the pool was recovered without {me} and is at \
              generation {generation} on {host}. To rejoin, run 'mortar peer probe {me}' on \
              {host}; or, if {host} is permanently lost, 'mortar registry recover --force' on {me}"
         )

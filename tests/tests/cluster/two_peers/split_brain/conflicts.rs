@@ -210,6 +210,14 @@ fn split_unit_volume_waits_for_the_administrator() {
     host.start_brickd();
     wait_until_changes_listed(&split, &fenced);
 
+    let refusal = host
+        .mortar("volume heal v01 split-brain latest-mtime /a")
+        .refused();
+    assert!(
+        refusal.contains("split-brain source-brick BRICK"),
+        "{refusal}"
+    );
+
     let spec = host.brick_spec("glusterfs/distributed");
     // Forcing the fenced brick to start is rejected: it would stay fenced, and get the other one
     // fenced too.

@@ -116,6 +116,7 @@ impl Replica {
         let intents = match self.list_all_entries(Gfid::RENAME_INTENTS) {
             Ok(intents) => intents,
             Err(failure) => {
+                self.schedule_rename_completion();
                 return debug!(%failure, "cannot list the unfinished renames into other replica sets; they stay \
                      unfinished for now");
             }

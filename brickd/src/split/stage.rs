@@ -216,7 +216,7 @@ pub(super) fn report_discarded_attributes(
 ) -> Result<(), MergeError> {
     let metadata = source.heal_object(source_gfid)?;
     let ours = metadata.object.unwrap_or_default();
-    let Some(theirs) = survivor.object(gfid)? else {
+    let Some(theirs) = survivor.getattr(gfid)? else {
         return Ok(());
     };
     let names = survivor.xattr_names(gfid)?;

@@ -1,5 +1,6 @@
 //! Several registries in one process, over gRPC on loopback ports.
 
+mod addresses;
 mod faults;
 mod fixture;
 mod levels;

@@ -11,6 +11,7 @@
 
 mod adapter;
 mod convert;
+mod init;
 mod responder;
 
 use std::ffi::OsStr;

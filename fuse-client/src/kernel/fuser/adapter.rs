@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo,
-    InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier,
+    IoctlFlags, KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier,
     RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
     ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs,
     ReplyWrite, ReplyXattr, TimeOrNow, WriteFlags,
@@ -24,7 +24,6 @@ use crate::kernel::convert::{decode_write, device_from_kernel};
 use crate::kernel::handler::{Handler, RequestHandler, serve_guarded};
 use crate::kernel::reply::{Reply, Responder};
 use crate::kernel::request::{Operation, Request};
-use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
 use crate::options::ListingAttributes;
 
 /// Implements fuser's `Filesystem` trait on top of the request handler.
@@ -50,34 +49,8 @@ impl Adapter {
 }
 
 impl Filesystem for Adapter {
-    /// Requests FUSE capabilities and sets size limits during FUSE_INIT (see `own/init.rs`).
     fn init(&mut self, _req: &fuser::Request, config: &mut KernelConfig) -> io::Result<()> {
-        // No FUSE_ASYNC_DIO: the chunks of one append would arrive concurrently, and fuser does not
-        // expose their order.
-        let mut wanted = InitFlags::FUSE_ATOMIC_O_TRUNC
-            | InitFlags::FUSE_PARALLEL_DIROPS
-            | InitFlags::FUSE_POSIX_LOCKS
-            | InitFlags::FUSE_FLOCK_LOCKS
-            | InitFlags::FUSE_POSIX_ACL
-            | InitFlags::FUSE_DONT_MASK
-            | InitFlags::FUSE_HANDLE_KILLPRIV_V2
-            | InitFlags::FUSE_CACHE_SYMLINKS
-            | InitFlags::FUSE_AUTO_INVAL_DATA
-            | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
-            | InitFlags::FUSE_MAX_PAGES;
-        if self.listing == ListingAttributes::Auto {
-            wanted |= InitFlags::FUSE_DO_READDIRPLUS;
-        }
-        if let Err(missing) = config.add_capabilities(wanted) {
-            tracing::info!(
-                "the kernel lacks the FUSE capabilities {missing:?}; continuing without them"
-            );
-            // Cannot fail: the kernel offers all remaining capabilities.
-            let _ = config.add_capabilities(wanted & !missing);
-        }
-        // Both setters reject only zero and values above fuser's own limits.
-        let _ = config.set_max_write(MAX_WRITE_BYTES as u32);
-        let _ = config.set_max_background(MAX_BACKGROUND);
+        super::init::negotiate(config, self.listing);
         Ok(())
     }
 

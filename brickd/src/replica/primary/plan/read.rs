@@ -10,10 +10,11 @@ use mortar_proto::data::{
 
 use super::context::{check_name, is_dir, is_file, is_symlink, missing_as_stale};
 use super::lock::validated_lock;
-use super::remote::{Dentry, is_internal, pointer_dir_of, read_pointer, resolve_readdir_entry};
+use super::remote::{Dentry, is_internal, pointer_dir_of, read_pointer};
 use super::space::per_set_share;
 use super::xattr::is_private;
 use super::{Context, PlanError, min_statfs};
+use crate::brick::Store;
 
 /// The maximum number of bytes that one read returns.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
@@ -254,4 +255,26 @@ fn get_lock(op: &GetLock, context: &Context<'_>) -> Result<Answered, PlanError> 
         None => lock.set_type(LockType::LockUnlock),
     }
     Ok(reply_with(object, Some(result::Ok::Lock(lock))))
+}
+
+/// Converts the readdir entry of a cross-set pointer (a symlink that locates an object in another
+/// replica set) into an entry for that object. Returns `None` if the pointer is malformed or has
+/// been removed.
+fn resolve_readdir_entry(
+    store: &dyn Store,
+    mut entry: data::DirEntry,
+) -> Result<Option<data::DirEntry>, PlanError> {
+    let pointer_id = entry.gfid.unwrap_or_default();
+    let pointer = match read_pointer(store, pointer_id) {
+        Err(PlanError::Refused(FsError::NotFound)) => return Ok(None),
+        other => other?,
+    };
+    let Some(pointer) = pointer else {
+        return Ok(None);
+    };
+    entry.gfid = Some(pointer.object);
+    entry.r#type = pointer.file_type >> 12;
+    entry.home = SetIndex::to_home(pointer.home);
+    entry.object = None;
+    Ok(Some(entry))
 }

@@ -25,7 +25,7 @@
 //!   directory is given up. Otherwise a renamed directory would appear to have no entry.
 //! - The change that removes the old entry also records the client's request in the reply cache.
 //!   Otherwise the client would get ENOENT if another request completed its rename.
-//! - Changing a pointer also updates the directory's timestamps (`directory_to_timestamp` in `data.proto`).
+//! - Changing a pointer also updates the directory's timestamps (`shown_in` in `data.proto`).
 //!   Otherwise they would not reflect new entries.
 //! - The old entry's removal is durable before `rename` returns. Otherwise a power loss could
 //!   restore the entry and the rename intent.
@@ -558,28 +558,6 @@ fn pointer_of(
     }
     let moved = pointer.with_home_xattr(&store.get_xattr(pointer_id, pointer::HOME_XATTR)?);
     Ok(Some(moved.ok_or(FsError::Io)?))
-}
-
-/// Converts the readdir entry of a cross-set pointer (a symlink that locates an object in another
-/// replica set) into an entry for that object. Returns `None` if the pointer is malformed or has
-/// been removed.
-pub(super) fn resolve_readdir_entry(
-    store: &dyn Store,
-    mut entry: data::DirEntry,
-) -> Result<Option<data::DirEntry>, PlanError> {
-    let pointer_id = entry.gfid.unwrap_or_default();
-    let pointer = match read_pointer(store, pointer_id) {
-        Err(PlanError::Refused(FsError::NotFound)) => return Ok(None),
-        other => other?,
-    };
-    let Some(pointer) = pointer else {
-        return Ok(None);
-    };
-    entry.gfid = Some(pointer.object);
-    entry.r#type = pointer.file_type >> 12;
-    entry.home = SetIndex::to_home(pointer.home);
-    entry.object = None;
-    Ok(Some(entry))
 }
 
 /// Returns whether the local directory `directory` has any entries that point to other replica

@@ -1,0 +1,36 @@
+//! FUSE_INIT negotiation for the fuser loop; see `own/init.rs` for the other loop.
+
+use fuser::{InitFlags, KernelConfig};
+
+use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
+use crate::options::ListingAttributes;
+
+/// Requests the FUSE capabilities that the mount needs, and sets the size limits.
+pub fn negotiate(config: &mut KernelConfig, listing: ListingAttributes) {
+    // No FUSE_ASYNC_DIO: the chunks of one append would arrive concurrently, and fuser does not
+    // expose their order.
+    let mut wanted = InitFlags::FUSE_ATOMIC_O_TRUNC
+        | InitFlags::FUSE_PARALLEL_DIROPS
+        | InitFlags::FUSE_POSIX_LOCKS
+        | InitFlags::FUSE_FLOCK_LOCKS
+        | InitFlags::FUSE_POSIX_ACL
+        | InitFlags::FUSE_DONT_MASK
+        | InitFlags::FUSE_HANDLE_KILLPRIV_V2
+        | InitFlags::FUSE_CACHE_SYMLINKS
+        | InitFlags::FUSE_AUTO_INVAL_DATA
+        | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
+        | InitFlags::FUSE_MAX_PAGES;
+    if listing == ListingAttributes::Auto {
+        wanted |= InitFlags::FUSE_DO_READDIRPLUS;
+    }
+    if let Err(missing) = config.add_capabilities(wanted) {
+        tracing::info!(
+            "the kernel lacks the FUSE capabilities {missing:?}; continuing without them"
+        );
+        // Cannot fail: the kernel offers all remaining capabilities.
+        let _ = config.add_capabilities(wanted & !missing);
+    }
+    // Both setters reject only zero and values above fuser's own limits.
+    let _ = config.set_max_write(MAX_WRITE_BYTES as u32);
+    let _ = config.set_max_background(MAX_BACKGROUND);
+}

@@ -100,7 +100,15 @@ impl CountedVolume {
     /// Remounts the volume, so that the kernel's caches are cold.
     #[must_use]
     pub fn remount(self) -> Self {
+        let old = self.mount.path().display().to_string();
         self.mount.unmount();
+        // The session ends after the unmount, and only a sole client prefetches on opendir.
+        let host = self.cluster.host("gfs01");
+        wait_until(IDLE_TIMEOUT, "the old mount's session has ended", || {
+            let bricks = host.brick_states(VOLUME).expect("read the brick states");
+            let mut clients = bricks.iter().flat_map(|brick| &brick.clients);
+            clients.all(|client| client.mount_point != old)
+        });
         let mount = self.cluster.mount("client", "gfs01:/v01", OPTIONS);
         CountedVolume { mount, ..self }
     }

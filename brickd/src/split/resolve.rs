@@ -102,7 +102,7 @@ pub fn resolve_all(
         return Ok(healed);
     };
     let which = match undecided.len() - 1 {
-        0 => format!("{path}"),
+        0 => path.to_string(),
         more => format!("{path} and {more} more"),
     };
     refused(format!(

@@ -193,7 +193,7 @@ impl Fs {
             let mut names = whole.after(offset);
             while names
                 .next()
-                .is_some_and(|name| sink.add(name.to_listed_entry()) == AddOutcome::Added)
+                .is_some_and(|name| sink.add(name.as_listed_entry()) == AddOutcome::Added)
             {
             }
             return Ok(());
@@ -466,7 +466,7 @@ impl DirVersion {
 }
 
 impl CachedEntry<'_> {
-    fn to_listed_entry(&self) -> ListedEntry<'_> {
+    fn as_listed_entry(&self) -> ListedEntry<'_> {
         ListedEntry {
             name: self.name,
             cookie: self.cookie,

@@ -26,8 +26,8 @@ struct Measurement {
 }
 
 /// Runs `mortar bench`: measures every workload in `dir` (on a mounted volume) and, for comparison,
-/// in the directories `others`. `each` is the time budget per workload. If `others` is empty,
-/// compares with the disk of this host's brick.
+/// in the directories `others`. `each` is the time budget per workload and directory. If `others`
+/// is empty, compares with the disk of this host's brick, if one is found.
 pub async fn run(
     dir: &Path,
     mut others: Vec<PathBuf>,

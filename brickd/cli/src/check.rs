@@ -16,8 +16,9 @@ use super::query::{check_name, query_status};
 use super::set_headings::SetHeadings;
 use super::{Failure, Next, Report, Verdict, print_progress};
 
-/// Runs `mortar volume check`: shows progress while the bricks are compared, then reports the
-/// findings, including damaged and split-brain files.
+/// Runs `mortar volume check` on volume `name`: shows progress while the bricks are compared, then
+/// reports the findings, including damaged and split-brain files. Any finding makes the exit status
+/// nonzero.
 pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume check", &name)?;
     let mut client = session.client().await?;
@@ -55,8 +56,9 @@ async fn fetch_heal_info(name: &str, session: &Session<'_>) -> Result<Vec<BrickH
     Ok(session.call(client.volume_heal(request)).await?.bricks)
 }
 
-/// Adds a finding to the check's `reply` for each file that `heals` lists as damaged or in
-/// split-brain, and updates the total.
+/// Adds a finding to the check's `reply` for each file that the bricks' `heal info` reports
+/// (`heals`) list as damaged or in split-brain. Also raises the total, which includes split-brain
+/// files that a brick counted but did not list. `name` is the volume name.
 fn with_heal_findings(
     name: &str,
     mut reply: VolumeCheckReply,

@@ -120,8 +120,8 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
     }
 }
 
-/// Acquires the named lock, polling while another holder has it. Fails if the `--wait` timeout
-/// expires.
+/// Acquires a pool-wide lock, polling and printing the reason while another holder has it. Fails if
+/// the `--wait` timeout expires, or if an acquire request fails for any other reason.
 async fn acquire_lock(pool: &mut PoolClient, lock: &Lock) -> Result<GrantedClaim, Failure> {
     let deadline = lock.wait.map(|wait| Instant::now() + wait);
     let mut last_reported = String::new();
@@ -191,8 +191,8 @@ async fn join(group: &str, holder: &Holder, global: &Global) -> Result<ExitCode,
     }
 }
 
-/// Runs `mortar lock NAME --free`, which breaks the lock. A live holder finds out at its next
-/// renewal and kills its command.
+/// Runs `mortar lock NAME --free`, which revokes the lock from its holder. A live holder finds out
+/// at its next renewal and kills its command. Fails if nobody holds the lock.
 pub async fn break_lock(name: &str, global: &Global) -> Result<Report, Failure> {
     let mut pool = PoolClient::new(global);
     let list = pool.list().await?;
@@ -207,7 +207,8 @@ pub async fn break_lock(name: &str, global: &Global) -> Result<Report, Failure> 
 }
 
 /// Runs `mortar lock NAME`, which reports the lock's holder. The JSON is `{"lock", "holder",
-/// "since_secs", "note"}`; `holder` and `since_secs` are null if the lock is free.
+/// "since_secs", "note"}`; `holder` and `since_secs` are null if the lock is free. Any warning from
+/// brickd (`note`) is also printed to standard error.
 pub async fn show_lock_holder(name: &str, global: &Global) -> Result<Report, Failure> {
     let list = PoolClient::new(global).list().await?;
     print_status(&list.note);

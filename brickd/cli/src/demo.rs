@@ -39,10 +39,12 @@ const OFFLINE_TIME: Duration = Duration::from_secs(3);
 /// Maximum time after the last change for both bricks to become identical.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs the demo, printing each step with its duration.
+/// Runs `mortar demo`: starts three local peers, mounts a volume, kills a brick under load and
+/// heals it. Prints each step with its duration. Requires root. Removes all processes and files
+/// afterwards, unless the demo succeeds and `--keep` is given.
 ///
 /// # Errors
-/// Returns a message describing the failure. Processes and files are cleaned up in that case too.
+/// Returns a message describing the failure.
 pub fn run(args: &DemoArgs) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err(format!(
@@ -157,8 +159,9 @@ fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
 }
 
 /// Copies the tree `source` into the demo volume as `name`, and returns the file and byte counts.
-/// With several replica sets, copies each subdirectory to `name-SUBDIR` in the volume root instead,
-/// because only top-level entries are spread over the sets.
+/// With several replica sets, copies only the subdirectories of `source`, each to `name-SUBDIR` in
+/// the volume root. This spreads the data, because only top-level entries are distributed over the
+/// sets.
 fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
     let root = pool.mount_point();
     if pool.sets() == 1 {
@@ -173,8 +176,9 @@ fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
     Ok(copied)
 }
 
-/// Kills the primary's brickd under write load, and verifies that reads and writes continue without
-/// errors. Returns the index of the killed peer, which is left offline.
+/// Kills the primary's brickd under write load. Then verifies that the volume still works, by
+/// reading the copied files and copying the tree `source` into it again. Returns the index of the
+/// killed peer, which is left offline.
 fn kill_primary_under_load(
     pool: &mut Pool,
     source: &Path,

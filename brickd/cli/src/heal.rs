@@ -15,8 +15,9 @@ use super::{Failure, Report, keywords};
 /// The status of a reachable brick.
 const CONNECTED: &str = "Connected";
 
-/// Runs `mortar volume heal` on volume `name`. The keyword arguments select the action: launch,
-/// enable or disable healing, report on it, or resolve split-brain.
+/// Runs `mortar volume heal` on volume `name`. The arguments `words` select the action: launch,
+/// enable or disable healing, report on it, or resolve split-brain. An interactive user must
+/// confirm before all split-brain files are resolved from one brick.
 pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume heal", &name)?;
     let parsed = keywords::heal(words)?;
@@ -221,8 +222,8 @@ fn entry_suffix(entry: &HealEntry) -> String {
     }
 }
 
-/// Formats the text printed after a split-brain file's path in `heal info`, which says where the
-/// conflicting version is. Returns an empty string if the brick gave no details.
+/// Formats the text printed after a file's path in `heal info split-brain`: a dash and the brick's
+/// description of the conflict. Returns an empty string if the brick gave no description.
 fn split_brain_suffix(entry: &HealEntry) -> String {
     match entry.why.as_str() {
         "" => String::new(),

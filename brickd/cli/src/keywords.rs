@@ -230,9 +230,8 @@ pub fn reset_brick(words: &[String]) -> Result<VolumeResetBrickRequest, Failure>
     }
 }
 
-/// Parses the `[replica N] BRICK... [force]` arguments of `volume add-brick` into a request. The
-/// caller fills in the volume name. If the replica count is omitted or unchanged, the bricks form
-/// new replica sets.
+/// Parses the `[replica N] BRICK... [force]` arguments of `volume add-brick` into a request. An
+/// omitted replica count becomes 0, which means unchanged. The caller fills in the volume name.
 pub fn add_brick(words: &[String]) -> Result<VolumeAddBrickRequest, Failure> {
     let (words, force) = match words.split_last() {
         Some((last, rest)) if last == "force" => (rest, true),
@@ -257,7 +256,8 @@ pub enum RemoveBrick {
 }
 
 /// Parses the arguments of `volume remove-brick`: `BRICK... start|status|stop|commit` or `[replica
-/// N] BRICK... force`.
+/// N] BRICK... force`. Returns the bricks to query for `status`, otherwise a request in which the
+/// caller fills in the volume name.
 pub fn remove_brick(words: &[String]) -> Result<RemoveBrick, Failure> {
     let (last, words) = match words.split_last() {
         Some((last, rest)) => (last.as_str(), rest),

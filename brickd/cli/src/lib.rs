@@ -123,8 +123,9 @@ impl From<brickd::admin::Refusal> for Failure {
     }
 }
 
-/// Parses this process's arguments, runs the command, prints its output, and returns the exit
-/// status.
+/// Runs the `mortar` CLI: parses this process's arguments, runs the command, prints its output, and
+/// returns the exit status. If invoked through a link such as `mount.mortar`, acts as the mount(8)
+/// helper instead.
 pub fn main() -> ExitCode {
     nss::disable_modules_if_static();
     if local_commands::is_mount_helper() {

@@ -26,7 +26,7 @@ pub fn is_mount_helper() -> bool {
 }
 
 /// Mounts a volume by running the `mount.mortar` entry point in this process, and returns its exit
-/// status.
+/// status. May fork, so call it before any thread starts.
 pub fn mount(mount: &Mount) -> ExitCode {
     let mut arguments: Vec<OsString> = vec![HELPER.into()];
     arguments.push(mount.source.clone().into());
@@ -38,7 +38,8 @@ pub fn mount(mount: &Mount) -> ExitCode {
     fuse_client::mount::main_from(arguments)
 }
 
-/// Runs brickd in this process with the command-line `options`, and returns when it shuts down.
+/// Sets up logging and runs brickd in this process with the command-line `options`. Returns when
+/// brickd shuts down.
 pub fn daemon(options: Vec<std::ffi::OsString>) -> Result<Report, Failure> {
     let named = std::iter::once("brickd".into()).chain(options);
     let config = Config::try_parse_from(named).map_err(|error| Failure(error.to_string()))?;

@@ -45,8 +45,10 @@ const RSYNC_PARTIAL: i32 = 23;
 /// rsync exit status: some source files vanished during the transfer.
 const RSYNC_VANISHED: i32 = 24;
 
-/// Runs `mortar migrate`: copies the directory `from` into `to` on a Mortar volume with rsync.
-/// `last` selects the final pass, which also verifies the copy; `quiet` hides rsync's progress.
+/// Runs `mortar migrate`: mirrors the directory `from` into `to` on a Mortar volume with rsync,
+/// deleting files that `from` lacks. `to` must be empty or an earlier copy of `from`. Nested file
+/// systems are reported but not copied. `last` selects the final pass, which also verifies the
+/// copy; `quiet` hides rsync's progress.
 pub fn run(from: &Path, to: &Path, last: bool, quiet: bool) -> Result<Report, Failure> {
     let from = canonical_dir(from)?;
     let to = canonical_dir(to)?;
@@ -200,8 +202,9 @@ impl Migration {
     }
 
     /// Runs the final rsync pass and verifies by checksum that source and destination are
-    /// identical. Then removes the xattrs that mark the destination as a migration target. Returns
-    /// the success message.
+    /// identical. If they differ, copies once more by checksum, and fails if they still differ.
+    /// Then removes the xattrs that mark the destination as a migration target, and returns the
+    /// success message.
     fn finish(&self) -> Result<String, Failure> {
         self.pass(ChangeDetection::BySizeAndTime)?;
         if !self.differences()?.is_empty() {

@@ -97,7 +97,8 @@ fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
 }
 
 /// Returns the rebalance status of the whole volume: "in progress", "paused" or "completed".
-/// Returns `None` if a rebalance was never started or was stopped.
+/// "Completed" means that no brick in `reply` reports unfinished work. Returns `None` if a
+/// rebalance was never started or was stopped.
 pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'static str> {
     match volume.rebalance?.status() {
         RebalanceStatus::RebalanceStopped => None,

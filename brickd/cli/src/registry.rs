@@ -44,8 +44,8 @@ pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Repo
 }
 
 /// Saves the registry state (peers, volumes and options) as JSON to `file`, or to standard output
-/// for `-`. Refuses to overwrite an existing file if the peer has no quorum, because its state may
-/// be stale.
+/// for `-`. The file is replaced atomically. Fails if the host is in no pool. Refuses to overwrite
+/// an existing file if the peer has no quorum, because its state may be stale.
 async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     let failed = |why: String| Failure(format!("registry backup: failed: {why}"));
     let mut client = session.client().await?;

@@ -28,8 +28,9 @@ const REDUCE_REPLICAS_QUESTION: &str = "The removed bricks will no longer be kep
 const ABANDON_SET_QUESTION: &str = "This abandons the replica set that these bricks form, and is allowed only if the set is \
      down. All its files will be lost. Do you want to continue?";
 
-/// Runs `mortar volume remove-brick` on volume `name`, asking for confirmation before a forced
-/// removal. With `watch`, the status repeats until the migration completes.
+/// Runs `mortar volume remove-brick` on volume `name`. `words` holds the bricks and the action:
+/// `start`, `status`, `stop`, `commit` or `force`. Asks for confirmation before `force`. `watch` is
+/// valid only with `status`, and repeats it until the data migration completes.
 pub async fn run(
     name: String,
     words: &[String],
@@ -135,9 +136,9 @@ async fn show_status(
     Ok(report.with_next(next))
 }
 
-/// Estimates the progress of migrating `set` to its new bricks, from the bytes and objects that
-/// self-heal has copied. The total to copy is approximated by the highest disk usage among the old
-/// bricks.
+/// Estimates the progress and remaining time of migrating replica set `set` to its new bricks. The
+/// work done is the bytes and objects that self-heal has copied, according to `heals`. The total is
+/// approximated by the highest disk and inode usage among the old bricks.
 fn estimate_progress<'a>(
     volume: &Volume,
     set: &ReplicaSet,
@@ -195,8 +196,9 @@ fn estimate_progress<'a>(
     }
 }
 
-/// Returns the replica set that contains one of the `named` bricks, or `None`. Falls back to
-/// matching by path only, because the user may have given a host name that the pool does not use.
+/// Returns the replica set that contains one of the bricks given on the command line (`named`), or
+/// `None`. If no brick matches by host and path, matches by path only, because the user may have
+/// given a host name that the pool does not use.
 fn find_replica_set<'a>(
     volume: &'a Volume,
     reply: &VolumeStatusReply,
@@ -211,8 +213,9 @@ fn find_replica_set<'a>(
     volume.set_with(brick.id)
 }
 
-/// Returns the volume's remove-brick status for `volume status`: "in progress" or "completed".
-/// Returns `None` if no replica set is migrating to new bricks.
+/// Returns the volume's remove-brick status for `volume status`: "completed" once all replacement
+/// bricks are in sync, otherwise "in progress". Returns `None` if no replica set is migrating to
+/// replacement bricks.
 pub(super) fn status_of(volume: &Volume) -> Option<&'static str> {
     let mut moving = volume
         .sets

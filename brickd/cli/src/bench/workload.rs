@@ -104,8 +104,9 @@ impl Bench {
         &self.parent
     }
 
-    /// Runs one workload with a time budget of `time`, and returns its rate per second: bytes for
-    /// sequential I/O, otherwise operations.
+    /// Runs one workload for about `time`, and returns its rate per second: bytes for sequential
+    /// I/O, otherwise operations. The run ends early at a file count or size limit, or when no
+    /// files are left. Rename and remove workloads ignore `time` and process all files.
     pub fn measure(&self, kind: Workload, time: Duration) -> Result<f64, String> {
         let began = Instant::now();
         let count = self.run_workload(kind, began + time);

@@ -57,7 +57,8 @@ impl Signals {
         all.map(Signals)
     }
 
-    /// Waits for the next signal and returns it.
+    /// Waits until this process receives one of the signals being listened for, and returns that
+    /// signal.
     pub async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             for (kind, signal) in &mut self.0 {
@@ -100,8 +101,8 @@ impl ProcessGroup {
         self == ProcessGroup::Own || !matches!(signal, Signal::INT | Signal::QUIT)
     }
 
-    /// Sends `signal` to the command's process group if it has its own, otherwise to the command
-    /// only. Errors are ignored, since the command may have exited.
+    /// Sends `signal` to the child process `command`: to its whole process group if it has its own,
+    /// otherwise to that process only. Errors are ignored, since the child may have exited.
     pub fn signal(self, command: Pid, signal: Signal) {
         let _ = match self {
             ProcessGroup::Own => kill_process_group(command, signal),
@@ -110,8 +111,9 @@ impl ProcessGroup {
     }
 }
 
-/// Spawns a command line (program and arguments) through the `spawn` callback. The child is killed
-/// when this process exits.
+/// Builds a `Command` from `words` (program and arguments) and starts it through the `spawn`
+/// callback. `group` selects whether the child gets its own process group. The child is killed when
+/// this process exits.
 ///
 /// # Errors
 /// Returns the error message and the exit status that a shell would give.
@@ -147,8 +149,9 @@ pub struct ChildCommand {
 }
 
 impl ChildCommand {
-    /// Spawns a command line (program and arguments) as a child that is killed when this process
-    /// exits. On failure, returns the error message and the exit status that a shell would give.
+    /// Spawns `words` (program and arguments) as a child that is killed when this process exits.
+    /// The child gets its own process group unless standard input is a terminal. On failure,
+    /// returns the error message and the exit status that a shell would give.
     pub fn start(words: &[OsString]) -> Result<Self, (Failure, ExitCode)> {
         let group = ProcessGroup::for_stdin();
         let start = |command| tokio::process::Command::from(command).spawn();

@@ -54,8 +54,8 @@ pub struct PoolClient {
 }
 
 impl PoolClient {
-    /// Creates a client for the peers in `--host` (comma-separated), or for the local admin socket.
-    /// Does not connect yet.
+    /// Creates a client for the pool's lock and group membership service, without connecting. It
+    /// uses the peers in `--host` (comma-separated) if given, otherwise the local admin socket.
     pub fn new(global: &Global) -> Self {
         let places = match BrickdAddress::from_flags(global) {
             BrickdAddress::Host(hosts) => hosts
@@ -88,8 +88,8 @@ impl PoolClient {
         }
     }
 
-    /// Releases the lease that an interrupted acquire request asked for, if any, since the registry
-    /// may have granted it.
+    /// Releases the lease requested by the last `acquire` call, if that call was cancelled or
+    /// failed without a reply. The registry may have granted the lease anyway. Errors are ignored.
     pub async fn release_pending(&mut self) {
         if let Some(id) = self.pending_claim.take() {
             self.release(id).await;
@@ -128,8 +128,9 @@ impl PoolClient {
         self.call_with_failover(renew).await
     }
 
-    /// Sends a request to each known peer in turn, starting with the one that replied last, until
-    /// one succeeds or returns a non-retryable error. If all peers fail, returns the first error.
+    /// Sends a request to each known peer in turn, until one succeeds or returns a non-retryable
+    /// error. The peer that replied last is tried first. If all peers fail with retryable errors,
+    /// returns the first error.
     async fn call_with_failover<T>(
         &mut self,
         request: impl AsyncFn(&mut ClaimsClient<Channel>) -> Result<Response<T>, Status>,
@@ -211,7 +212,8 @@ enum State {
 }
 
 impl ClaimRenewer {
-    /// Spawns a task on the current thread that periodically renews the granted lease `taken`.
+    /// Spawns a task on the current thread that renews the granted lease `taken` five times per
+    /// `ttl`. Renewal stops when the registry ends the lease or the returned handle is dropped.
     pub fn start(pool: PoolClient, taken: GrantedClaim, ttl: Duration) -> Self {
         let (state_sender, state) = watch::channel(State::Held(taken.requested_at));
         let task = tokio::task::spawn_local(renew(pool.clone(), taken.id, ttl, state_sender));
@@ -236,8 +238,8 @@ impl ClaimRenewer {
         }
     }
 
-    /// Waits until the lease is lost (expired, revoked, or no longer being renewed), and returns
-    /// the reason.
+    /// Waits until the registry replies that the lease has ended, or the renewal task stops, and
+    /// returns the reason. Keeps waiting while the pool is unreachable, even past the TTL.
     pub async fn lost(&mut self) -> String {
         let lost = self.state.wait_for(|state| matches!(state, State::Lost(_)));
         match lost.await.as_deref() {
@@ -246,7 +248,8 @@ impl ClaimRenewer {
         }
     }
 
-    /// Stops renewing the lease and releases it in the registry.
+    /// Stops renewing the lease and releases it in the registry. Errors are ignored, because the
+    /// lease then expires after its TTL.
     pub async fn release(&mut self) {
         self.task.abort();
         self.pool.release(self.id).await;

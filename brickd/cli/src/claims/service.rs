@@ -42,8 +42,9 @@ pub struct Service {
 }
 
 impl Service {
-    /// Starts the command of `mortar lock` under a supervisor process. The supervisor kills the
-    /// command if this process sends no heartbeat for a quarter of the lock's `ttl`.
+    /// Starts the command `argv` of `mortar lock` under a supervisor process. The supervisor kills
+    /// the command if this process sends no heartbeat for a quarter of the lock's `ttl`. Also makes
+    /// this process a subreaper, so that it adopts the command if the supervisor dies.
     pub fn start(argv: &[OsString], ttl: Duration) -> io::Result<Self> {
         // If the supervisor is killed, this process inherits its children.
         set_child_subreaper(Some(getpid()))?;
@@ -67,9 +68,9 @@ impl Service {
         })
     }
 
-    /// Waits until the command of `mortar lock` exits, or the lock is lost or about to expire, and
-    /// forwards signals meanwhile. Then kills the command's remaining processes and returns why it
-    /// ended.
+    /// Supervises the command of `mortar lock`, forwarding signals, and returns why it ended.
+    /// Normally waits until the command and all its descendants exit. If the lock is lost, kills
+    /// them at once. If the lock is about to expire, sends SIGTERM first and SIGKILL later.
     pub async fn run(mut self, signals: &mut Signals, renewer: &mut ClaimRenewer) -> ServiceExit {
         let ended = self.run_while_held(signals, renewer).await;
         self.send(Signal::KILL.as_raw() as u8);

@@ -51,8 +51,9 @@ struct Supervisor {
     signalled: BTreeSet<i32>,
 }
 
-/// Runs a command until it and all its descendants have exited, and returns the command's exit
-/// status. Kills them all if the heartbeat `pipe` closes or stays silent for the given timeout.
+/// Runs the command `argv` until it and all its descendants have exited, and returns the command's
+/// exit status. `pipe` carries heartbeats, and signals to forward, from `mortar lock`. Kills all
+/// these processes if the pipe closes or stays silent for `heartbeat_timeout`.
 pub fn run(
     pipe: RawFd,
     heartbeat_timeout: Duration,
@@ -186,8 +187,9 @@ impl Supervisor {
         self.signal_orphans(signal);
     }
 
-    /// Sends `signal` to the supervised command or its process group. Does nothing if the command
-    /// has been reaped and its group has no children left, because the PID may have been reused.
+    /// Sends `signal` to the supervised command, or to its process group if it has its own. Once
+    /// the command has been reaped, its PID may be reused. The signal is then sent only if a child
+    /// of this process is still in the command's own group.
     fn signal_command(&self, signal: Signal) {
         let id = self.command.as_raw_nonzero().get();
         let has_member = |all: Descendants| all.children().iter().any(|child| child.group == id);

@@ -19,7 +19,8 @@ pub enum Comparison {
 }
 
 /// Compares two brick directories by names, types, owners, modes, mtimes, symlink targets and file
-/// contents, stopping at the first difference.
+/// contents, stopping at the first difference. Xattrs and Mortar's private metadata directory are
+/// not compared.
 pub fn directories(one: &Path, two: &Path) -> Result<Comparison, String> {
     let (left, right) = (entries(one)?, entries(two)?);
     if let Some(missing) = left.keys().find(|name| !right.contains_key(*name)) {

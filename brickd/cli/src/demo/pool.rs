@@ -41,8 +41,9 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Creates the demo directory (a temporary one if `None`) and reserves three loopback
-    /// addresses. Starts no process yet.
+    /// Prepares a demo pool with `sets` replica sets, without starting any process. Creates `dir`
+    /// (a temporary directory if `None`), which must not exist, and reserves three loopback
+    /// addresses. Also installs handlers for Ctrl-C and other termination signals.
     pub fn new(dir: Option<&Path>, sets: usize) -> Result<Self, String> {
         let dir = dir.map_or_else(
             || std::env::temp_dir().join(format!("mortar-demo-{}", std::process::id())),

@@ -60,8 +60,9 @@ pub fn source_tree() -> PathBuf {
         .unwrap_or(here)
 }
 
-/// Recursively copies regular files, directories and symlinks, skipping `target` and `.git`, up to
-/// `FILES_MAX` files. Returns the file and byte counts.
+/// Recursively copies regular files, directories and symlinks into the new directory `to`, skipping
+/// `target` and `.git`. Regular files beyond `FILES_MAX` are skipped too. Returns the file and byte
+/// counts. Fails if the demo is interrupted, as by Ctrl-C.
 pub fn copy_tree(from: &Path, to: &Path, interruption: &Interruption) -> Result<TreeSize, String> {
     let mut amount = TreeSize::default();
     copy_directory(from, to, interruption, &mut amount)?;
@@ -97,7 +98,8 @@ fn copy_directory(
     Ok(())
 }
 
-/// Reads every regular file under `root` in full, and returns the file and byte counts.
+/// Reads every regular file under `root` in full, and returns the file and byte counts. Fails if
+/// the demo is interrupted, as by Ctrl-C.
 pub fn read_tree(root: &Path, interruption: &Interruption) -> Result<TreeSize, String> {
     let mut amount = TreeSize::default();
     let mut dirs = vec![root.to_owned()];

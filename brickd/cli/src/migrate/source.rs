@@ -60,8 +60,8 @@ impl Source {
         }
     }
 
-    /// Fails if the source directory is empty or has been unmounted or replaced, because rsync
-    /// would then delete the destination's files.
+    /// Fails if the source directory has been unmounted or replaced, or is empty apart from
+    /// GlusterFS's internal directories. rsync would then delete the destination's files.
     pub fn check_present(&self) -> Result<(), Failure> {
         let unreadable = |error| unreadable(&self.path, &error);
         check_same_directory(&self.directory, &self.path)?;
@@ -80,8 +80,8 @@ impl Source {
         )))
     }
 
-    /// Returns the mount points and btrfs subvolumes below the source directory, which rsync copies
-    /// as empty directories.
+    /// Returns the directories below the source that belong to another file system or btrfs
+    /// subvolume. rsync copies them as empty directories.
     pub fn submounts(&self) -> Result<Vec<PathBuf>, Failure> {
         let unreadable = |error| unreadable(&self.path, &error);
         let device = self.directory.metadata().map_err(unreadable)?.dev();
@@ -119,8 +119,9 @@ impl Source {
         Ok(())
     }
 
-    /// Fails if the source is inside a GlusterFS brick that is not a complete replica of its
-    /// volume.
+    /// Fails if the source is inside a GlusterFS brick that does not hold complete files for its
+    /// whole volume: a distributed, dispersed, sharded or arbiter brick. May walk the entire source
+    /// to find out.
     fn check_brick(&self) -> Result<(), Failure> {
         let is_brick = |path: &&Path| {
             xattr(path, "trusted.glusterfs.volume-id").is_ok()

@@ -136,8 +136,9 @@ struct RaftInstance {
 }
 
 impl Registry {
-    /// Opens or creates the registry in the data directory and, if this peer belongs to a pool,
-    /// starts its Raft node.
+    /// Opens or creates the registry in the data directory and spawns its background tasks. If this
+    /// peer belongs to a pool, also starts its Raft node. If the database or the identity file is
+    /// missing, the host starts as a new peer outside any pool.
     ///
     /// # Errors
     /// [`RegistryError::Storage`] if the data directory is unusable.
@@ -181,9 +182,10 @@ impl Registry {
         self.inner.instance().applied.subscribe()
     }
 
-    /// Returns whether this peer's registry is obsolete because `registry recover` on another peer
-    /// has restarted the pool without it. Subscribers to registry updates are woken when the status
-    /// changes.
+    /// Returns whether this peer's registry is current or obsolete. It is obsolete if `registry
+    /// recover` on another peer has restarted the pool without this one. After a restart, the
+    /// status may be `Unknown` until the other peers are polled. A peer outside any pool is
+    /// `Current`.
     pub fn generation_status(&self) -> GenerationStatus {
         let node = self.inner.node();
         node.map_or(GenerationStatus::Current, |node| {
@@ -191,8 +193,9 @@ impl Registry {
         })
     }
 
-    /// Returns the ids of peers that a `registry recover` has left in a separate Raft cluster
-    /// (another generation of this pool). They must be probed again to rejoin.
+    /// Returns the ids of peers that are in a separate Raft cluster since a `registry recover`, and
+    /// must be probed again to rejoin. The set is empty unless this peer is in a pool and its own
+    /// registry is known to be current.
     pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         let node = self.inner.node();
         node.map_or_else(BTreeSet::new, |node| {
@@ -235,8 +238,8 @@ impl Registry {
             .await
     }
 
-    /// Performs a linearizable read: returns a view that includes every change committed before the
-    /// call. Returns the empty view on a peer that is in no pool.
+    /// Performs a linearizable read: returns a copy of the registry that includes every change
+    /// committed before the call. A peer that is in no pool returns its local, empty copy.
     ///
     /// # Errors
     /// [`RegistryError::NoQuorum`] or [`RegistryError::NoLeader`] within about 2 s.
@@ -244,8 +247,9 @@ impl Registry {
         self.run(|inner| async move { inner.barrier().await }).await
     }
 
-    /// Blocking, cancellable version of [`Registry::propose`]. Stops retrying once `wanted` returns
-    /// false, unless an earlier attempt may already have reached a leader.
+    /// Submits `command` to the Raft leader and blocks until its outcome is known, like
+    /// [`Registry::propose`]. Gives up once `wanted` returns false, unless an earlier attempt may
+    /// already have reached a leader.
     ///
     /// # Errors
     /// As [`Registry::propose`], and [`RegistryError::Cancelled`] if cancelled.
@@ -257,7 +261,8 @@ impl Registry {
         self.run_blocking(|inner| async move { inner.propose(command, wanted).await })
     }
 
-    /// Performs a linearizable read of the view; blocking version of [`Registry::barrier`].
+    /// Returns a copy of the registry that includes every change committed before the call (a
+    /// linearizable read). Blocking version of [`Registry::barrier`].
     ///
     /// # Errors
     /// As [`Registry::barrier`].
@@ -276,7 +281,8 @@ impl Registry {
         drop(stopped.await);
     }
 
-    /// Runs `work` on the registry's runtime, which drives its timers and connections.
+    /// Runs `work` on the registry's dedicated tokio runtime and returns its result. `work` runs to
+    /// completion even if the caller is cancelled.
     async fn run<T, F, W>(&self, work: W) -> Result<T, RegistryError>
     where
         T: Send + 'static,
@@ -448,8 +454,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Shuts down the current Raft node, wipes the database and resets the applied state to
-    /// `state`. Then starts a new node for `pool`, if given.
+    /// Shuts down the current Raft node, wipes the registry database and sets the in-memory state
+    /// to `state`. If `pool` is given, then stores it and starts a new node with an empty log.
     async fn reset_instance(
         self: &Arc<Self>,
         pool: Option<PoolMeta>,

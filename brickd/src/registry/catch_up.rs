@@ -22,8 +22,9 @@ const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 pub struct CatchUp(Mutex<(Option<Instant>, Option<Arc<View>>)>);
 
 impl Registry {
-    /// Returns a copy of the registry fetched from another peer, if it is newer than the local
-    /// copy. Fetching runs in the background, so a later call may succeed after `None`.
+    /// Returns the newest copy of the registry fetched from another peer, if it is newer than the
+    /// local copy. Also starts a background fetch from all peers, at most every 2 s. Does not wait
+    /// for that fetch, so a later call may succeed after `None`.
     pub fn newer_view(&self) -> Option<Arc<View>> {
         let own = self.view();
         let catch_up = self.inner.catch_up.0.lock();

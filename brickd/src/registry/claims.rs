@@ -46,7 +46,8 @@ pub(super) const RENEW_MS: u64 = 500;
 const RECONNECT_GRACE_MS: u64 = 5000;
 
 /// Returns whether `command` expires a claim (a leased lock or group membership) but was issued in
-/// a Raft term other than `term`. Such a command must be ignored.
+/// a Raft term other than `term`. Such a command must be ignored. A voluntary release carries no
+/// term and is never stale.
 pub fn is_stale_expiry(command: &Command, term: u64) -> bool {
     matches!(&command.what, Some(What::EndClaim(end)) if end.term != 0 && end.term != term)
 }
@@ -105,8 +106,9 @@ impl Inner {
     }
 
     /// Renews the lease of claim `id` (a lock or group membership) with the Raft leader, retrying
-    /// for `RENEW_MS`. If no leader replies, confirms the lease locally, which is allowed only in a
-    /// two-voter pool.
+    /// for `RENEW_MS`. The reply says whether the claim is still held. If no leader replies, fails,
+    /// except that a voter whose only fellow voter is unreachable confirms the claim from its own
+    /// log.
     async fn renew_claim(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
         let deadline = Instant::now() + Duration::from_millis(RENEW_MS);
         loop {
@@ -146,8 +148,9 @@ impl Inner {
         Ok(answer.ok().and_then(Result::ok).map(|it| it.into_inner()))
     }
 
-    /// Renews, as the Raft leader, the lease of claim `id` (a lock or group membership). Returns
-    /// `None` if the registry is not bootstrapped or no quorum confirms the leadership by `until`.
+    /// Renews, as the Raft leader, the lease of claim `id` (a lock or group membership). The reply
+    /// says "not held" if the claim is unknown or is being expired. Returns `None` if the pool is
+    /// still being initialized or no quorum confirms the leadership by `until`.
     async fn renew_as_leader(&self, node: &Node, id: u64, until: Instant) -> Option<ClaimReply> {
         if !node.is_bootstrapped() || !confirm_leadership(node, until).await {
             return None;
@@ -160,7 +163,8 @@ impl Inner {
 
     /// Confirms from the local Raft log that claim `id` (a leased lock or group membership) is
     /// still held. Succeeds only if the pool has two voters and the other is unreachable: that
-    /// voter cannot revoke the claim without this one.
+    /// voter cannot revoke the claim without this one. Fails if the claim is gone or the pool was
+    /// recovered without this peer.
     async fn confirm_without_quorum(
         self: &Arc<Self>,
         id: u64,

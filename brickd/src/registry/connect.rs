@@ -42,7 +42,8 @@ struct CachedChannel {
 }
 
 impl Connections {
-    /// Creates an empty channel cache whose connections run on `runtime`.
+    /// Creates an empty cache of gRPC channels to other peers. Connections run on `runtime`. A
+    /// channel older than a minute is replaced on its next lookup, to pick up DNS changes.
     pub fn new(runtime: Handle) -> Self {
         Connections {
             runtime,
@@ -60,7 +61,8 @@ impl Connections {
         }
     }
 
-    /// Opens an uncached channel to `peer`, for testing whether the peer is reachable right now.
+    /// Creates a gRPC channel to `peer` that bypasses the cache, for testing whether the peer is
+    /// reachable right now. The channel connects on first use.
     ///
     /// # Errors
     /// A message if the peer's host and port are not a valid address.
@@ -80,8 +82,8 @@ impl Connections {
         Ok(endpoint.connect_lazy())
     }
 
-    /// Reports that an unexpected peer replied at `address`. Drops the cached channel, unless it is
-    /// very recent, so that the host name is resolved again.
+    /// Drops the cached channel to `address` after an unexpected peer replied there, so that the
+    /// host name is resolved again. A channel less than 2 s old is kept.
     pub fn report_wrong_peer(&self, address: &str) {
         let limit = Duration::from_millis(WRONG_AGE_MAX_MS);
         self.lock()
@@ -108,8 +110,9 @@ impl Connections {
         self.to_address(&host_port(host, u32::from(port)))
     }
 
-    /// Returns the cached channel to `address` (HOST:PORT), creating it if it is missing or
-    /// expired.
+    /// Returns the cached gRPC channel to `address` (HOST:PORT), creating it if it is missing or
+    /// expired. A new channel connects on first use, and evicts the least recently used one if the
+    /// cache is full.
     ///
     /// # Errors
     /// A message if the address is invalid.

@@ -174,8 +174,9 @@ impl Disk {
         ))
     }
 
-    /// Queues `puts` for the writer thread. `then` is notified when they are durable or have
-    /// failed.
+    /// Queues the database mutations `puts` for the writer thread, blocking while the queue is
+    /// full. `then` is notified when they are durable or have failed, unless it is
+    /// `Completion::Lazy`.
     pub fn write(&self, puts: Vec<Put>, then: Completion) {
         let queue = lock(&self.shared.queue).clone();
         let write = Write {
@@ -230,7 +231,7 @@ impl Disk {
 }
 
 /// Preallocates disk space for the database file, because a write that fails on a full disk stops
-/// this peer's Raft node.
+/// this peer's Raft node. A failure is only logged.
 ///
 /// On `ENOSPC`, calls `syncfs` and retries: the space that the previous brickd process freed on
 /// exit may be reusable only after a sync.
@@ -324,9 +325,9 @@ fn read(database: &Database) -> Result<Stored, String> {
     Ok(stored)
 }
 
-/// Runs the writer thread: commits queued writes, one transaction per batch, and reports the
-/// results. Rejects writes from handles that predate the last database reset, which increments
-/// `instance`.
+/// Runs the writer thread until the queue closes: commits queued writes, one transaction per batch,
+/// and reports the results. After one failed commit, all later writes fail. `instance` is
+/// incremented by each database reset; writes from handles with an older value are rejected.
 fn run_writer(database: Database, writes: Receiver<Write>, instance: &AtomicU64) {
     // After a failed write the file lags behind Raft's state, so all later writes must fail too.
     let mut failed: Option<io::Error> = None;

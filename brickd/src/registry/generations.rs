@@ -80,9 +80,12 @@ struct GenerationReport {
     is_active: bool,
 }
 
-/// Decides from the other peers' `reports` whether the pool was recovered without this peer, which
-/// makes its registry obsolete. `now` is the previous status and `mine` is this peer's pool
+/// Decides from the other peers' `reports` whether `registry recover` has restarted the pool
+/// without this peer (`Superseded`). `now` is the previous status and `mine` is this peer's pool
 /// metadata. Assumes that this peer has no quorum.
+///
+/// A starting peer stays `Current` if its own Raft cluster is still active. A superseded peer
+/// becomes `Current` again only when the peer that reported the recovery joins its cluster.
 fn next_status(
     now: &GenerationStatus,
     mine: &PoolMeta,
@@ -135,8 +138,9 @@ pub async fn run(inner: Weak<Inner>) {
 
 impl Inner {
     /// Polls other peers to detect that the pool was recovered without this peer, then updates and
-    /// returns that status. The first poll queries all peers; later polls query at most
-    /// `QUERIES_MAX`, starting at offset `from`.
+    /// returns that status. A `Current` peer that still has quorum stays `Current`. While the
+    /// status is `Unknown`, all peers are queried; otherwise at most `QUERIES_MAX`, from list
+    /// offset `from`.
     pub(super) async fn poll_generations(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -167,8 +171,9 @@ impl Inner {
         next
     }
 
-    /// Returns whether the peer that reported the pool recovery `newer` is reachable and still has
-    /// a higher generation (recovery count) than this peer.
+    /// Returns whether the recovered pool described by `newer` is still running. That is the case
+    /// if the peer that reported the recovery replies, belongs to this pool, and has a higher
+    /// generation (recovery count) than this peer.
     pub(super) async fn is_generation_reachable(&self, newer: &NewerGeneration) -> bool {
         let (Some(node), Some(peer)) = (self.node(), self.peer(newer.peer)) else {
             return false;
@@ -221,8 +226,9 @@ impl Inner {
             .ok()?
     }
 
-    /// Records whether the pool was recovered without this peer: persists the status `next`, then
-    /// wakes the registry's subscribers. Does nothing if `node` is no longer the current Raft node.
+    /// Sets whether the pool was recovered without this peer to `next`, and wakes the registry's
+    /// subscribers. Persists the status first, except for a change from `Unknown` to `Current`; a
+    /// write error is only logged. Does nothing if `node` is no longer the current Raft node.
     async fn set_generation_status(&self, node: &Arc<Node>, next: GenerationStatus) {
         let instance = self.instance();
         if !instance
@@ -266,9 +272,9 @@ pub struct GenerationTracker {
 }
 
 impl GenerationTracker {
-    /// Creates the tracker for a restarted peer. `superseded_by` is the persisted record, if any,
-    /// that the pool was recovered without this peer. The status is `Superseded` if there is one,
-    /// otherwise `Unknown` until the first poll.
+    /// Creates, for a restarted peer, the tracker of whether `registry recover` has restarted the
+    /// pool without it. `superseded_by` is such a recovery as saved in the registry database. If it
+    /// is `Some`, the status starts as `Superseded`; otherwise as `Unknown`.
     pub fn for_restart(superseded_by: Option<NewerGeneration>) -> Self {
         let status = superseded_by.map_or(GenerationStatus::Unknown, GenerationStatus::Superseded);
         GenerationTracker {
@@ -277,14 +283,15 @@ impl GenerationTracker {
         }
     }
 
-    /// Returns whether this peer's registry is current or was superseded by a `registry recover` on
-    /// another peer.
+    /// Returns whether this peer's registry is current, was superseded by a `registry recover` on
+    /// another peer, or has not been checked yet since the restart.
     pub fn get(&self) -> GenerationStatus {
         lock(&self.now).clone()
     }
 
-    /// Returns the peers that a `registry recover` has left in a separate Raft cluster, and that
-    /// must be probed again. Returns none unless this peer's own registry is known to be current.
+    /// Returns the ids of peers that are in a separate Raft cluster since a `registry recover`, and
+    /// must be probed again. The set is empty unless this peer's own registry is known to be
+    /// current.
     pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         match self.get() {
             GenerationStatus::Current => lock(&self.peers_in_other_generations).clone(),

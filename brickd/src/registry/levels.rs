@@ -92,8 +92,8 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Loads the feature levels (op-versions) that other peers last reported, moving them out of
-    /// `stored`.
+    /// Creates the table of feature levels (op-versions) that other peers last reported. Moves the
+    /// saved levels out of `stored`, and persists later updates through `disk`.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         Levels {
             disk,
@@ -140,7 +140,8 @@ impl Registry {
     }
 
     /// Checks that every pool member, including offline ones, supports at least feature level
-    /// (op-version) `level`.
+    /// (op-version) `level`. Succeeds at once if the pool already uses that level, or this peer is
+    /// in no pool. Otherwise queries the members; an offline one counts with its last known level.
     ///
     /// # Errors
     /// [`RegistryError::Refused`], naming the hosts whose level is too low or unknown.
@@ -193,7 +194,8 @@ impl Inner {
     }
 
     /// Returns `peer` with its feature level (op-version) set to the latest known value, or 0 if
-    /// unknown. Used for the member list sent to a joining host.
+    /// unknown. The local peer gets this release's level. Used for the member list sent to a
+    /// joining host.
     pub(super) fn with_level(&self, peer: Peer) -> Peer {
         let level = match self.node() {
             Some(node) if node.pool.peer != peer.id => node.levels.of(&peer).unwrap_or(0),
@@ -203,7 +205,7 @@ impl Inner {
     }
 
     /// Records the feature level (op-version) of each peer in `members`, the list that this peer
-    /// received on joining a pool.
+    /// received on joining a pool. Skips peers whose level is 0 (unknown).
     pub(super) fn record_levels(&self, members: &[Peer]) {
         let Some(node) = self.node() else { return };
         let reported = members.iter().filter(|peer| peer.level > 0);

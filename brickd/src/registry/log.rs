@@ -30,7 +30,8 @@ struct InMemoryLog {
 }
 
 impl Log {
-    /// Restores the Raft log and vote from `stored`, moving the entries out of it.
+    /// Restores the Raft log and vote from `stored`, the database contents read at startup. Moves
+    /// the entries out of `stored`. Later changes are persisted through `disk`.
     pub fn new(disk: Disk, stored: &mut Stored) -> Self {
         let memory = InMemoryLog {
             vote: stored.vote,
@@ -44,7 +45,8 @@ impl Log {
         }
     }
 
-    /// Returns all log entries after `index`, committed or not.
+    /// Returns the Raft log entries after `index`, committed or not. Entries already purged by
+    /// compaction are omitted.
     pub fn entries_after(&self, index: u64) -> Vec<Entry> {
         let memory = self.memory();
         let entries = memory.entries.range(index + 1..);

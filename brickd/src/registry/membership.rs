@@ -60,9 +60,11 @@ enum MembershipStep {
 }
 
 /// Returns the next change that brings the Raft membership `now` in line with the pool's `members`,
-/// or `None` if none is needed or possible. `local` is this peer, and `ready` holds the learners
-/// that have caught up. If there are too many voters, the unresponsive ones (`silent`) are demoted
-/// first, to preserve quorum.
+/// or `None` if none is needed or possible. In order: finish a joint-consensus change, add new
+/// members as learners, adjust the voters, remove former members.
+///
+/// Only `ready` (caught-up) learners are promoted. Surplus voters are demoted, `silent`
+/// (unresponsive) ones first, but never the leader `local`.
 fn next_step(
     local: u64,
     members: &BTreeSet<u64>,
@@ -183,8 +185,8 @@ pub async fn run(inner: Weak<Inner>) {
     }
 }
 
-/// Logs the leader and returns true if the current (term, leader) differs from `last`, which is
-/// updated.
+/// Logs the Raft leader and returns true if the current (term, leader) differs from `last`, which
+/// is updated. Returns false and leaves `last` unchanged while there is no leader.
 fn log_leader_change(inner: &Inner, metrics: &Metrics, last: &mut Option<(u64, u64)>) -> bool {
     let Some(leader) = metrics.current_leader else {
         return false;
@@ -208,7 +210,8 @@ fn host_of(inner: &Inner, id: u64) -> String {
         .map_or_else(|| format!("{id:016x}"), |peer| peer.host)
 }
 
-/// Logs a fatal Raft error once, because openraft's own logging is disabled.
+/// Logs an error if Raft has stopped on a storage error or a panic, because openraft's own logging
+/// is disabled. The flag `logged` ensures that this happens only once.
 fn log_fatal_error(metrics: &Metrics, logged: &mut bool) {
     if let Err(error @ (Fatal::StorageError(_) | Fatal::Panicked)) = &metrics.running_state
         && !std::mem::replace(logged, true)
@@ -249,9 +252,9 @@ fn ready_learners(metrics: &Metrics) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Returns the voters that have not acknowledged a recent heartbeat. A new leader has no heartbeat
-/// history, so this first waits for replies, until at most `SILENCE_MS` after `leads_since`. The
-/// wait is short because a dead voter reduces fault tolerance until it is replaced.
+/// Returns the other voters that have not acknowledged a heartbeat within `SILENCE_MS`.
+/// `leads_since` is when this peer became leader. A new leader has no heartbeat history, so this
+/// waits for missing replies until `SILENCE_MS` after that time.
 async fn unresponsive_voters(node: &Node, leads_since: tokio::time::Instant) -> BTreeSet<u64> {
     let deadline = leads_since + Duration::from_millis(SILENCE_MS);
     loop {
@@ -263,7 +266,8 @@ async fn unresponsive_voters(node: &Node, leads_since: tokio::time::Instant) -> 
     }
 }
 
-/// Returns the other voters that have not acknowledged a heartbeat within `silence`.
+/// Returns the other voters that have not acknowledged a heartbeat within `silence`. Returns an
+/// empty set if this peer is not the leader.
 fn voters_silent_for(metrics: &Metrics, silence: Duration) -> BTreeSet<u64> {
     let Some(heartbeat) = &metrics.heartbeat else {
         return BTreeSet::new();
@@ -326,7 +330,8 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
 impl Inner {
     /// Removes peer `id` from the Raft membership. Runs on the leader before `change` detaches the
     /// peer from the pool, so that a detached peer may safely discard its log. If `id` is the
-    /// leader itself, transfers leadership instead.
+    /// leader itself, transfers leadership instead. Refuses if `change` would be rejected, `id` is
+    /// the last peer, or the remaining voters would lack quorum.
     ///
     /// Returns `None` if the caller may now commit `change`, or else the result to report for it.
     pub(super) async fn remove_from_raft(

@@ -79,8 +79,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a Raft node from the persisted state `stored`. The node exchanges Raft messages only
-    /// once `rollback_gate` has confirmed that this state was not rolled back.
+    /// Starts a Raft node from `stored`, the database contents read at startup. `rollback_gate`
+    /// holds back the node's Raft messages until other peers confirm that this data is not an old
+    /// copy, such as a restored backup.
     pub async fn start(
         pool: PoolMeta,
         timing: &Timing,
@@ -201,9 +202,9 @@ impl Node {
         }
     }
 
-    /// Returns a copy of the applied state with all remaining local log entries applied, committed
-    /// or not. An entry may have committed without this follower's knowledge, if the leader failed
-    /// before announcing the commit.
+    /// Returns a copy of the registry state `applied` with all later entries of the local Raft log
+    /// applied to it, committed or not. Such an entry may have committed without this follower's
+    /// knowledge, if the leader failed before announcing the commit.
     pub fn state_with_uncommitted(&self, applied: &AppliedState) -> State {
         let mut state = applied.state().clone();
         let last = self.metrics().last_applied.map_or(0, |log_id| log_id.index);
@@ -217,8 +218,9 @@ impl Node {
         state
     }
 
-    /// Returns whether the commands that initialize a new or recovered pool have been applied. No
-    /// other change is accepted before then, because the initial state would overwrite it.
+    /// Returns whether this node has no initial commands of a new or recovered pool left to commit.
+    /// Always true on a peer that joined an existing pool. No other change is accepted before then,
+    /// because the initial state would overwrite it.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.load(Ordering::SeqCst)
     }

@@ -38,8 +38,9 @@ const BOOTSTRAP_TIMEOUT_MS: u64 = 5000;
 const BOOTSTRAP_RETRY_MS: u64 = 500;
 
 impl Registry {
-    /// Handles another peer's request that this peer join its pool. A rejection is reported in the
-    /// reply.
+    /// Handles another peer's request that this peer join its pool. Joining discards this peer's
+    /// own registry state. If `request.asks_only` is set, only checks whether the join would be
+    /// accepted. A rejection is reported in the reply.
     pub async fn join(&self, request: JoinRequest) -> JoinReply {
         let judged = request.asks_only;
         let joined = self
@@ -133,8 +134,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Initializes Raft and commits the initial commands of a new or recovered pool. Idempotent, so
-    /// it can be repeated after a crash.
+    /// Initializes Raft and commits the initial commands of a new or recovered pool, then records
+    /// the completion in the registry database. Does nothing if there is no Raft node or no such
+    /// commands are pending. Can be repeated after a crash.
     async fn finish_bootstrap(self: &Arc<Self>) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Ok(());
@@ -252,7 +254,8 @@ impl Inner {
     }
 
     /// Returns a warning for the administrator about the bricks and volumes that this host (named
-    /// `me`) stops serving when it joins the pool. Returns an empty string if there are none.
+    /// `me`) stops serving when it joins the inviting pool. These are bricks that the pool does not
+    /// have, and volumes that it has stopped. Returns an empty string if there are none.
     fn join_notice(&self, request: &JoinRequest, me: &str) -> String {
         let mut notes = Vec::new();
         let left = self.bricks_unknown_to_inviter(request);
@@ -279,8 +282,8 @@ impl Inner {
     }
 
     /// Lists the local bricks that the inviting pool does not have, each as "PATH of volume NAME".
-    /// Such bricks exist if the pool was recovered without this host and has since replaced them,
-    /// or never knew them.
+    /// Such bricks can exist if the pool was recovered without this host. The list is empty if this
+    /// peer is in no pool or `request` carries no brick list.
     fn bricks_unknown_to_inviter(&self, request: &JoinRequest) -> Vec<String> {
         let (Some(node), Some(known)) = (self.node(), &request.bricks) else {
             return Vec::new();
@@ -319,8 +322,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Decides whether this peer may discard its registry state to join the inviting pool, and
-    /// whether it needs a new peer id to do so. `host` names this peer in error messages.
+    /// Decides how this peer joins the inviting pool: with its current id, with a new id, or not at
+    /// all because it has already accepted an invitation. Fails if it is already a member, or if
+    /// joining would discard peers or volumes that must be kept. `host` names this peer in errors.
     fn check_join(&self, request: &JoinRequest, host: &str) -> Result<JoinMode, RegistryError> {
         let Some(node) = self.node() else {
             return Ok(JoinMode::KeepIdentity);
@@ -384,9 +388,9 @@ impl Inner {
         Ok(renewed)
     }
 
-    /// Leaves the pool: takes a new peer id and wipes the registry state. Does nothing and reports
-    /// failure if `request` is stale: it predates this peer's join, or comes from a different Raft
-    /// cluster.
+    /// Leaves the pool: takes a new peer id and wipes the registry state. Ignores `request` and
+    /// sets `failed` in the reply if it predates this peer's join, comes from a different Raft
+    /// cluster, or this peer is in no pool.
     pub(super) async fn leave(
         self: &Arc<Self>,
         request: &LeaveRequest,
@@ -412,8 +416,9 @@ impl Inner {
         Ok(Done::default())
     }
 
-    /// Leaves `pool` in the background, after a member reported that this peer was detached at log
-    /// index `at`.
+    /// Spawns a task that leaves `pool`, after a member reported that this peer was detached at log
+    /// index `at`. The task takes a new peer id and wipes the registry state, unless the report is
+    /// stale.
     pub(super) fn handle_detachment(self: &Arc<Self>, pool: &PoolMeta, at: u64) {
         let request = LeaveRequest {
             pool: pool.pool,
@@ -470,9 +475,9 @@ impl Inner {
         ))
     }
 
-    /// Starts a new Raft cluster (a new pool generation) with this peer as the only member. The
-    /// initial state includes this peer's uncommitted log entries. The generation number exceeds
-    /// `after` and every number known locally.
+    /// Replaces this peer's Raft cluster with a new one that has this peer as its only member. The
+    /// registry contents carry over, including uncommitted log entries. The new generation
+    /// (recovery count) exceeds `after` and every generation known locally.
     pub(super) async fn start_generation(
         self: &Arc<Self>,
         after: u64,
@@ -491,9 +496,9 @@ impl Inner {
             .await
     }
 
-    /// Starts a new Raft cluster for `pool`, numbered `generation`, with `view` as the initial
-    /// registry contents and `me` as the only member. `me` takes over the bricks of the peer with
-    /// id `replaces`, unless that is 0.
+    /// Wipes the registry database and starts a new Raft cluster for `pool`, with `view` as its
+    /// contents and `me` as the only member. `generation` is the pool's new recovery count. `me`
+    /// takes over the bricks of the peer with id `replaces`, unless that is 0.
     async fn bootstrap_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),

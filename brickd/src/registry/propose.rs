@@ -71,8 +71,9 @@ impl Inner {
         self.submit_while(change, &wanted).await
     }
 
-    /// Submits `change` to the Raft leader, retrying until it is applied, is rejected or times out.
-    /// The change id makes retries idempotent.
+    /// Submits `change` to the Raft leader, retrying until it is applied, is rejected or times out;
+    /// its id makes retries idempotent. Then waits, with a timeout, for the local copy of the
+    /// registry to include it. Fails first if some peer's release does not support the change.
     pub(super) async fn submit(self: &Arc<Self>, change: Change) -> Result<Outcome, RegistryError> {
         self.submit_while(change, &always()).await
     }
@@ -140,8 +141,9 @@ impl Inner {
         }
     }
 
-    /// Commits `change` as the Raft leader. Returns `Attempt::NotAccepted` while a new or recovered
-    /// pool is still being initialized.
+    /// Commits `change` as the Raft leader, waiting at most until `until`. Returns
+    /// `Attempt::NotAccepted` while a new or recovered pool is still being initialized, or if no
+    /// quorum confirms the leadership.
     pub(super) async fn commit_as_leader(
         &self,
         node: &Node,
@@ -154,8 +156,10 @@ impl Inner {
         }
     }
 
-    /// Confirms leadership and commits `change`, even while the pool is still being initialized. If
-    /// `change` detaches a peer, first removes that peer from the Raft membership.
+    /// Confirms leadership with a quorum and commits `change`, even while the pool is still being
+    /// initialized. If `change` detaches a peer, first removes that peer from the Raft membership.
+    /// The result says whether the change was decided, had no effect, or is still uncertain at
+    /// `until`.
     pub(super) async fn commit(
         &self,
         node: &Node,
@@ -273,7 +277,8 @@ impl Inner {
         self.instance().applied.state().view.peers.get(&id).cloned()
     }
 
-    /// Contacts every voter and returns `(reachable, total)`. This peer counts as reachable.
+    /// Contacts every Raft voter and returns `(reachable, total)`. This peer counts as reachable if
+    /// it is a voter. Returns `(0, 0)` if this peer is in no pool.
     pub(super) async fn count_voters(&self) -> (usize, usize) {
         let Some(node) = self.node() else {
             return (0, 0);

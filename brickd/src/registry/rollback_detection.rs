@@ -107,8 +107,9 @@ impl PeerPositions {
         }
     }
 
-    /// Records that `peer` has acknowledged the Raft log entry and vote term in `position`.
-    /// Recorded values never decrease.
+    /// Records that `peer` has acknowledged the Raft log entry and vote term in `position`, and
+    /// queues a lazy write to the registry database. Recorded values never decrease. A new peer is
+    /// ignored once `POSITIONS_MAX` peers are recorded.
     pub fn record(&self, peer: u64, position: Position) {
         let mut peers = self.peers();
         let known = peers.get(&peer).copied();
@@ -243,10 +244,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns the highest Raft log entry and vote that the requesting peer has acknowledged, so
-    /// that it can detect a rollback of its data directory. The reply is empty if the requester is
-    /// in another Raft cluster. If it was detached, returns `Err` with the log index of its
-    /// removal.
+    /// Tells the requesting peer the highest Raft log entry and vote that this peer has seen it
+    /// acknowledge. The requester uses them to detect a rollback of its data directory. The reply
+    /// also carries the committed Raft membership, and is empty if the two are not in the same Raft
+    /// cluster. If the requester was detached, returns `Err` with the log index of its removal.
     pub(super) fn handle_recall(&self, request: &RecallRequest) -> Result<RecallReply, u64> {
         let instance = self.instance();
         let Some(node) = instance.node else {

@@ -88,8 +88,9 @@ impl RollbackGate {
         RollbackGate(Arc::default())
     }
 
-    /// Creates a gate that blocks Raft traffic of peer `me` until other peers confirm that its
-    /// persisted state `past` was not rolled back.
+    /// Creates the gate that blocks the Raft traffic of the restarted peer `me`. It opens once a
+    /// quorum confirms that `past`, the state read from disk, is not older than what the peer had
+    /// acknowledged. It is open at once if `past` lists no other Raft member.
     pub fn for_restart(me: u64, past: StartupState) -> Self {
         RollbackGate(Arc::new(Mutex::new(GateState {
             me,
@@ -105,7 +106,9 @@ impl RollbackGate {
         self.lock().past.is_none()
     }
 
-    /// Returns whether the rollback check has passed, so that this peer may take part in Raft.
+    /// Returns whether this peer may take part in Raft. True if it started with an empty log, or if
+    /// a quorum has replied to the startup check and no reply showed that its data directory was
+    /// rolled back.
     pub fn is_open(&self) -> bool {
         self.lock().is_open()
     }
@@ -118,11 +121,12 @@ impl RollbackGate {
     }
 
     /// Records another peer's `report` of the Raft log entry and vote that this peer has
-    /// acknowledged. A report ahead of this peer's startup state reveals a rollback. `own` is the
-    /// newest membership in the local log.
+    /// acknowledged. A report ahead of this peer's startup state reveals a rollback of its data
+    /// directory. Only each peer's first report is compared, because later ones include progress
+    /// made since startup.
     ///
-    /// Only the first report of each peer is compared, because later ones include progress made
-    /// since startup.
+    /// `own` is the newest Raft membership in the local log. A newer one in the report is used to
+    /// count the quorum of replies, and also reveals a rollback if this peer was the only voter.
     pub fn record_reply(&self, report: PeerReport, own: &StoredMembership) {
         self.lock().record_reply(report, own);
     }
@@ -150,22 +154,24 @@ impl RollbackGate {
         self.lock().failure.clone()
     }
 
-    /// Returns the ids and addresses of the other Raft members, which the rollback check must
-    /// query.
+    /// Returns the ids and addresses of the other Raft members. A restarted peer queries them to
+    /// check that its data directory was not rolled back.
     pub fn others(&self) -> Vec<(u64, String)> {
         let state = self.lock();
         let others = state.membership.nodes().filter(|(id, _)| **id != state.me);
         others.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Records that the rollback check has finished one round of queries to all other Raft members.
+    /// Records that one round of queries to the other Raft members has finished. After a restart,
+    /// Raft traffic stays blocked for at least one round, while they check this peer's state for a
+    /// rollback.
     pub fn end_round(&self) {
         self.lock().rounds += 1;
     }
 
-    /// Marks the rollback check as running and returns true, unless it has passed or is already
-    /// running. On true, the caller must poll the other peers until [`RollbackGate::end_polling`]
-    /// returns true.
+    /// Returns whether the caller must start polling other peers to check for a rollback of the
+    /// data directory, and if so marks the polling as running. False if the check has passed or
+    /// polling is already running. Poll until [`RollbackGate::end_polling`] returns true.
     pub fn begin_polling(&self) -> bool {
         let mut state = self.lock();
         let begins = !state.is_open() && state.polling == Polling::Idle;
@@ -175,8 +181,8 @@ impl RollbackGate {
         begins
     }
 
-    /// Returns whether the rollback check has passed, and if so marks the task that polls the other
-    /// peers as finished.
+    /// Returns whether the check for a rollback of the data directory has passed. If so, marks the
+    /// task that polls the other peers as finished.
     pub fn end_polling(&self) -> bool {
         let mut state = self.lock();
         let ends = state.is_open();

@@ -62,8 +62,9 @@ impl State {
         }
     }
 
-    /// Applies the change at `log_index`. A retried change, recognized by its id, returns its
-    /// cached outcome.
+    /// Applies the command in `change`, the Raft log entry at `log_index`, and returns its outcome.
+    /// A rejected command leaves the registry contents unchanged. A retry of a recent change,
+    /// recognized by its non-zero id, returns the cached outcome instead.
     pub fn apply(&mut self, log_index: u64, change: &Change) -> Outcome {
         if change.id != 0
             && let Some((_, outcome)) = self.answers.iter().find(|(id, _)| *id == change.id)
@@ -89,7 +90,8 @@ impl State {
         outcome
     }
 
-    /// Returns the log index at which `peer` was detached, or `None` if no detach is on record.
+    /// Returns the Raft log index at which `peer` was detached from the pool, or `None` if no
+    /// detach is on record. Only the last `DETACHED_MAX` detaches are remembered.
     pub fn detached_at(&self, peer: u64) -> Option<u64> {
         self.detached
             .iter()
@@ -154,9 +156,9 @@ impl State {
     }
 }
 
-/// Applies `command` to the registry contents `view` and returns the outcome, including the
-/// resulting version. A rejected command leaves `view` unchanged. Some commands detect that they
-/// were already applied and succeed again.
+/// Applies `command` to the registry contents `view` and returns the outcome. Success increments
+/// the version and raises the pool's feature level (op-version) to the one that the command needs.
+/// A rejected command leaves `view` unchanged.
 pub fn apply(view: &mut View, command: &Command) -> Outcome {
     match apply_command(view, command) {
         Ok(()) => {
@@ -469,9 +471,10 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
     Ok(())
 }
 
-/// Replaces a replica set's epoch if its current number and id are the expected ones
-/// (compare-and-set). Appends the old epoch to the history, followed by any epochs that the
-/// proposer created without quorum.
+/// Replaces a replica set's epoch (its primary and in-sync replicas) if the current epoch is the
+/// expected one and the new one is valid. Appends the old epoch to the bounded history, followed by
+/// any epochs that the proposer created without quorum. Succeeds without a change if the new epoch
+/// is already current or in the history.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();

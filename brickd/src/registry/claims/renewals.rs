@@ -15,8 +15,9 @@ pub struct RenewalTracker {
 }
 
 impl RenewalTracker {
-    /// Records that the lease of claim `id` (a lock or group membership) was renewed at `now`, in
-    /// Raft term `term`. Returns false if the leader has already decided to expire it.
+    /// Records that the lease of claim `id` (a lock or group membership) was renewed at `now`.
+    /// Returns false, without renewing, if the leader has already decided to expire the claim. A
+    /// change of the Raft `term` first discards all earlier records.
     pub fn renew(&mut self, term: u64, id: u64, now: Instant) -> bool {
         self.enter_term(term);
         if self.expiring.contains(&id) {
@@ -27,9 +28,9 @@ impl RenewalTracker {
         true
     }
 
-    /// Returns the ids of the claims (leased locks and group memberships) whose TTL has run out,
-    /// and blocks their renewal. If a claim has not been seen yet in Raft term `term`, its TTL
-    /// starts at `now` plus the grace period.
+    /// Returns the ids of the `claims` (leased locks and group memberships) whose TTL has run out,
+    /// and blocks their renewal. A claim with no record in Raft term `term` starts its TTL at `now`
+    /// plus `grace`. Records of claims that are not in `claims` are dropped.
     pub fn expire(
         &mut self,
         term: u64,

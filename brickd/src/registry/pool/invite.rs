@@ -74,8 +74,9 @@ impl fmt::Display for ProbeOutcome {
 }
 
 impl Registry {
-    /// Implements `peer probe`: contacts the host, asks it to join, adds it to the pool, and waits
-    /// a bounded time for it to enter the Raft membership.
+    /// Implements `peer probe`: asks the host to join, adds it to the pool, and waits a bounded
+    /// time for it to enter the Raft membership. Creates a pool first if this peer is in none. For
+    /// an existing member, only records `host` as one of its names.
     ///
     /// # Errors
     /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
@@ -270,9 +271,9 @@ impl Inner {
     }
 
     /// Returns whether this peer must raise its pool generation (recovery count) before admitting
-    /// the probed host, because clients follow the highest generation they have seen. True if this
-    /// peer is the only Raft member and the host was recovered separately to an equal or higher
-    /// generation.
+    /// the probed host, which sent `greeting`. Clients follow the highest generation they have
+    /// seen. True if this peer is the only Raft member, and the host recovered the same pool
+    /// separately to an equal or higher generation.
     fn needs_new_generation(&self, node: &Node, greeting: &Greeting) -> bool {
         let is_other = greeting.pool == node.pool.pool
             && greeting.generation_id != node.pool.generation_id
@@ -281,9 +282,9 @@ impl Inner {
         is_other && metrics.membership_config.membership().nodes().count() == 1
     }
 
-    /// Returns the peer registered at `host` and `port`, if its id differs from `responder`, the id
-    /// of the brickd that now replies there. This happens when a host has lost its data directory.
-    /// Primary host names take precedence over aliases.
+    /// Returns the old peer record of a host that has lost its data directory: a peer registered at
+    /// `host` and `port` whose id is not `responder`. `responder` is the id of the brickd that now
+    /// replies there. Primary host names take precedence over aliases.
     fn former_peer(&self, responder: u64, host: &str, port: u16) -> Option<Peer> {
         let instance = self.instance();
         let state = instance.applied.state();
@@ -295,9 +296,9 @@ impl Inner {
             .cloned()
     }
 
-    /// Checks that the registered peer `old` is gone, before the peer `responder`, probed at
-    /// `host`, replaces it. Fails if `old` still replies under any of its names, or if its primary
-    /// host name does not reach `responder`.
+    /// Checks that the registered peer `old` is gone, before a new peer replaces it. `responder` is
+    /// the id of the new peer, which was probed at `host`. Fails if `old` still replies under any
+    /// of its other names, or if its primary host name does not reach the new peer.
     async fn check_gone(
         &self,
         old: &Peer,
@@ -335,8 +336,9 @@ impl Inner {
     }
 
     /// Records `host` as an alias of the existing member that replied to a probe. If the member no
-    /// longer responds at its primary name, its address has changed and `host` becomes the primary
-    /// name.
+    /// longer responds at its primary name, `host` becomes the primary name and the old one an
+    /// alias. Fails if the two names reach different processes with the same identity (a cloned
+    /// host).
     async fn add_name(
         self: &Arc<Self>,
         probed: &Greeting,

@@ -128,7 +128,9 @@ pub struct StepInfo<'a> {
     effects: [Option<Effect<'a>>; EFFECTS_MAX],
 }
 
-/// Returns the category, effects, client-visible result and space requirement of `step`.
+/// Describes `step`, one replicated modification such as a create or a write. Returns its category,
+/// its effects on objects and directory entries, the result reported to the client, and the disk
+/// space that it may need.
 pub fn step_info(step: &Step) -> StepInfo<'_> {
     let of = StepInfo::new;
     match step {
@@ -432,7 +434,8 @@ fn span(offset: u64, len: u64) -> Range<u64> {
     offset..offset.saturating_add(len)
 }
 
-/// Returns the category of `step`.
+/// Returns the category of the replicated modification `step`, such as namespace change, write or
+/// heal.
 pub fn kind_of(step: &Step) -> StepKind {
     step_info(step).kind
 }
@@ -453,8 +456,8 @@ pub fn is_memory_only(step: &Step) -> bool {
     }
 }
 
-/// Returns whether `change` is part of a heal. Such a change goes to a single replica and is not
-/// recorded in any heal log.
+/// Returns whether `change` is a heal step or the sync of a whole replica. Such a change goes to a
+/// single replica and is not recorded in any heal log.
 pub fn is_heal(change: &Change) -> bool {
     match change.step.as_ref().map(kind_of) {
         Some(StepKind::Heal | StepKind::Sync) => true,
@@ -475,11 +478,12 @@ pub fn is_heal(change: &Change) -> bool {
 /// The block size at which unreadable data is detected and rewritten.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// Returns the file that `step` modifies and the blocks that it overwrites only partially, which
-/// the file system must read first. The ranges are clipped to the end of the file.
+/// Returns the file that `step` modifies and the byte ranges of the 4 KiB blocks that it overwrites
+/// only partially. The file system must read those blocks first. The ranges are clipped to the end
+/// of the file, and the list may be empty.
 ///
-/// `size_of` returns a file's size before the step. Returns `None` if the step changes no file data
-/// or the size is unknown.
+/// `size_of` returns a file's size before the step. Returns `None` if the size is unknown, or if
+/// the step is of a kind that changes neither file data nor size.
 pub fn partial_blocks(
     step: &Step,
     size_of: impl FnOnce(Gfid) -> Option<u64>,

@@ -25,8 +25,10 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns the name of this conflict version in `/.split-brain`: the surviving file's gfid, the
-    /// source brick ID and the gfid on that brick, joined by dots.
+    /// Returns the file name under which this conflicting version of a file is kept in
+    /// `/.split-brain`. The name has three parts joined by dots: the file's gfid on the replica
+    /// that survived the split-brain, the ID of the brick that the version came from, and the
+    /// file's gfid on that brick.
     pub fn name(&self) -> Vec<u8> {
         format!("{}.{}.{}", self.survivor, self.brick, self.other).into_bytes()
     }

@@ -56,8 +56,9 @@ pub fn brick_histograms(bricks: &[BrickMetrics]) -> impl Collector {
     }
 }
 
-/// Returns a collector of the operation latency histograms that mounts report. To avoid duplicates,
-/// only the host with the primary of a volume's first replica set exports them.
+/// Returns a Prometheus collector of the operation latency histograms that mounts have reported. To
+/// avoid duplicates across hosts, it uses only those of `bricks` that are the primary of their
+/// volume's first replica set.
 pub fn client_histograms(bricks: &[BrickMetrics]) -> impl Collector {
     let exports_clients =
         |brick: &&BrickMetrics| brick.set == 0 && brick.state.role() == CopyRole::CopyPrimary;

@@ -68,8 +68,9 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
     }))
 }
 
-/// Returns the (total, free) bytes of a volume. Each replica set contributes its smallest disk, and
-/// sets that share the same disks count once. Free bytes exclude reserved space.
+/// Returns the (total, free) bytes of a volume, summed over its replica sets. Each set contributes
+/// the smallest total and the smallest free space among its bricks; bricks that report no size are
+/// skipped. Sets on the same disks count once. Free bytes exclude reserved space.
 fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
     let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
     let mut sum = (0, 0);
@@ -128,8 +129,9 @@ fn rebalance_progress(relocations: &Relocations) -> Value {
     })
 }
 
-/// Returns one entry per mount of `volume`, with its byte counts summed over all replica sets.
-/// Removes the duplicates that arise because every replica of every set lists each mount.
+/// Returns one entry per mount of `volume`, with its byte counts summed over all replica sets. Each
+/// set's client list is taken from one brick, preferably the primary. Internal sessions between
+/// replica sets are left out.
 fn clients<'a>(
     volume: &'a Volume,
     bricks: &'a [BrickState],

@@ -75,8 +75,9 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Returns whether connecting failed for a reason other than `ECONNREFUSED`, so that relaying
-    /// through another host might succeed.
+    /// Returns whether the brick could not be reached, so that relaying through another host might
+    /// succeed. True for a failed TCP connect or an I/O failure in the handshake, except
+    /// `ECONNREFUSED`.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, ConnectionError::Connect { source, .. }
             if source.kind() != io::ErrorKind::ConnectionRefused)
@@ -153,11 +154,13 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sends one request and blocks until the reply arrives or `should_cancel` returns `true`. Returns
-    /// the reply and its payload.
+    /// Sends one request and blocks until its reply arrives. Returns the reply and its payload. A
+    /// brick that is shutting down may send a farewell reply instead.
     ///
     /// # Errors
-    /// The connection must be dropped after any error.
+    /// Fails if the connection breaks, the reply does not match the request, `should_cancel`
+    /// returns `true`, or a relayed connection exceeds `RELAY_TIMEOUT`. The connection must then be
+    /// dropped.
     pub fn exchange(
         &mut self,
         request: &Request,

@@ -54,8 +54,9 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
     }
 }
 
-/// Returns the file that `op` opens or accesses through a dentry cached by the kernel, which may be
-/// stale. Returns `None` if `op` does not rely on a cached dentry.
+/// Returns the file that `op` targets, if the kernel may have found that file through a cached and
+/// possibly stale dentry. This applies to an open, getattr, setattr, setxattr, removexattr or link
+/// that was made by path. Returns `None` for all other operations.
 pub fn cached_dentry_target(op: &Op) -> Option<Gfid> {
     match op {
         Op::Open(open) if !open.unnamed => open.gfid,

@@ -50,7 +50,8 @@ impl fmt::Debug for OnSession {
 }
 
 impl Router {
-    /// Creates a router without sessions. Each session is opened on first use.
+    /// Creates a router, which directs a mount's operations to the volume's replica sets. It has no
+    /// sessions yet; the session with each set is opened on first use.
     pub fn new(view: Arc<ViewWatch>, mount: MountInfo) -> Router {
         Router {
             view,
@@ -121,7 +122,8 @@ impl Router {
     }
 
     /// Caches which replica set stores the object `gfid`, as reported in a reply. `home` is the set
-    /// index plus 1, or 0 if the object is in the set that the volume's layout assigns to it.
+    /// index plus 1; 0 means the set that the volume's layout assigns, and removes the cache entry.
+    /// Objects that exist in every set are ignored. A full cache is cleared first.
     pub fn cache_home(&self, gfid: Gfid, home: u32) {
         let home = SetIndex::from_home(home);
         if gfid.is_in_every_set() || self.migrated_to(gfid) == home {
@@ -152,6 +154,7 @@ impl Router {
     }
 
     /// Returns the replica set that the volume's layout assigns to `gfid`, ignoring migrations.
+    /// Returns the first set if the volume no longer exists.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
         match self.view.current().0 {
             Volume::Present(volume) => volume.layout.home_of(gfid),
@@ -207,8 +210,9 @@ impl Router {
         Ok(session)
     }
 
-    /// Invokes `callback` for every existing session and registers it for all future sessions. Only the
-    /// first registered callback is ever used.
+    /// Invokes `callback` for every existing session and registers it for all future sessions. If a
+    /// callback is already registered, `callback` is dropped and the earlier one is invoked
+    /// instead.
     ///
     /// # Errors
     /// Returns the first error of the callback.
@@ -240,8 +244,9 @@ impl Router {
         }
     }
 
-    /// Fetches the root directory's entries from the copies that the servers cache, for use while
-    /// the root's replica set is down. See [`ViewWatch::root_entries`].
+    /// Fetches a cached listing of the volume's root directory from the servers, for use while the
+    /// replica set that holds the root is down. Returns `None` if no listing is available. See
+    /// [`ViewWatch::root_entries`].
     pub fn root_entries(&self) -> Option<RootNames> {
         self.view.root_entries()
     }
@@ -254,7 +259,8 @@ impl Router {
         }
     }
 
-    /// Closes all sessions in parallel, because each may block waiting for its primary.
+    /// Closes all sessions and prevents new ones from being created. Blocks until all are closed.
+    /// They are closed in parallel, because each may wait for its primary.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         std::thread::scope(|scope| {

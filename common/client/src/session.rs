@@ -117,7 +117,9 @@ struct IdleConnection {
 }
 
 impl Session {
-    /// Opens a session with the primary of `set`, waiting up to [`INITIAL_OPEN_TIMEOUT`].
+    /// Opens a session with the primary of `set`, waiting up to [`INITIAL_OPEN_TIMEOUT`]. If a
+    /// brick is reachable but none is serving by then, returns a session that opens in the
+    /// background.
     ///
     /// # Errors
     /// Same as [`Session::open_within`].
@@ -130,10 +132,12 @@ impl Session {
     }
 
     /// Opens a session with the primary of `set`, waiting up to `wait`. If a brick is reachable but
-    /// none is serving yet, the session opens in the background and calls block until it is open.
+    /// none is serving by then, returns a session that opens in the background. Calls on it block
+    /// until it is open.
     ///
     /// # Errors
-    /// Returns a message if no brick accepts this client within `wait`.
+    /// Returns a message if no brick accepts this client within `wait`, or if a thread cannot be
+    /// spawned.
     pub fn open_within(
         wait: Duration,
         view: Arc<ViewWatch>,
@@ -216,7 +220,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether the session has been opened at the primary.
+    /// Returns whether the session's initial open at the primary has completed. Stays `true` after
+    /// the session is lost or closed.
     pub fn is_open(&self) -> bool {
         self.opened.load(Ordering::Acquire)
     }
@@ -278,8 +283,9 @@ impl Session {
         self.incarnation().number()
     }
 
-    /// Closes the session, which releases its locks and open files. Pending and later calls fail
-    /// with ENOTCONN. Concurrent callers all block until the session is closed.
+    /// Closes the session, which releases its locks and open files. Waits up to `CLOSE_TIMEOUT` for
+    /// the primary to confirm; otherwise the session is left to expire. Pending and later calls
+    /// then fail with ENOTCONN. Concurrent callers all block until the close has finished.
     pub fn close(&self) {
         let mut closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
         if std::mem::replace(&mut *closed, true) {
@@ -316,7 +322,8 @@ impl Session {
     }
 
     /// Returns this session's replica set as last reported by the registry (the cluster
-    /// configuration), and updates the cached primary from that report.
+    /// configuration). Adopts the reported primary if its epoch is newer or no primary is known.
+    /// Fails with [`FsError::NotConnected`] if the set or the volume no longer exists.
     fn refresh_set_view(&self) -> Result<Arc<SetView>, FsError> {
         let set = self.set_view().ok_or(FsError::NotConnected)?;
         self.route.update_primary(set.primary, &set.epoch);

@@ -114,8 +114,9 @@ pub struct CallReply {
 }
 
 impl CallReply {
-    /// Builds a reply locally from `results` that were read from the servers' cached root directory
-    /// listing instead of from the replica set's primary.
+    /// Wraps `results` in a reply that did not come from a primary. Used for results taken from the
+    /// servers' cached listing of the root directory. All other fields are empty or have default
+    /// values.
     pub fn from_peer_cache(results: Vec<OpResult>) -> CallReply {
         CallReply {
             results,
@@ -162,8 +163,9 @@ impl Session {
         self.call_with_policy(call, &waiting)
     }
 
-    /// Returns the wait policy for a request of `caller`: the mount's I/O timeout, or else the
-    /// volume's.
+    /// Returns the policy that limits how long a request of `caller` may block. The wait ends when
+    /// the calling process is killed or the I/O timeout expires. The mount's timeout overrides the
+    /// volume's; if neither is set, there is no deadline.
     pub fn wait_policy(&self, caller: &Caller) -> WaitPolicy {
         let io_timeout = self
             .mount
@@ -175,8 +177,8 @@ impl Session {
         WaitPolicy::of(caller, io_timeout)
     }
 
-    /// Sends a read-only call like [`Session::call`], but returns `None` instead of blocking if the
-    /// replica set is down.
+    /// Sends a read-only call and blocks for the reply like [`Session::call`]. Stops waiting and
+    /// returns `None` if the replica set is considered down, or becomes so during the wait.
     ///
     /// # Errors
     /// Same as [`Session::call`].
@@ -192,7 +194,8 @@ impl Session {
     /// cancellation given by `waiting`.
     ///
     /// # Errors
-    /// Same as [`Session::call`].
+    /// Same as [`Session::call`], and [`FsError::SetDown`] if `waiting` gives up on a replica set
+    /// that is down.
     pub fn call_with_policy(
         &self,
         call: Call<'_>,
@@ -267,6 +270,10 @@ impl Session {
 
     /// Sends `request` to the bricks of the replica set in turn, until one executes it or reports
     /// that the session is expired or unknown. A `SessionOpen` that gets no reply is not resent.
+    ///
+    /// Fails if `waiting` ends the wait, the volume is gone, access stays denied, or the request is
+    /// rejected as malformed. Also fails if a retry during a split-brain merge could apply it
+    /// twice.
     pub(super) fn send_until_processed(
         &self,
         incarnation: &SessionIncarnation,
@@ -366,9 +373,10 @@ impl Session {
         }
     }
 
-    /// Sends `request` to `brick` and returns the reply. Uses an idle connection if there is one,
-    /// and falls back to a new one if that is dead. After the first send the request is flagged as
-    /// a retransmission, because data on an abandoned connection may still arrive.
+    /// Sends `request` to `brick` and returns the reply. Uses an idle connection if there is one.
+    /// If that is dead, resends on a new one (except for a `SessionOpen`) and records in `attempts`
+    /// that the first outcome is unknown. After the first send, `request` is flagged as a
+    /// retransmission.
     fn exchange(
         &self,
         set: &SetView,

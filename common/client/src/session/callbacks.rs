@@ -125,8 +125,11 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
 }
 
 /// Long-polls the primary for a callback (a request from the primary to this client) and returns
-/// the latest one. `answered` is the response to the previous callback. Returns `Some(None)` if the
-/// primary runs an older release without callbacks, and `None` if the poll failed.
+/// the latest one, which may have been handled already. The poll carries `answered`, the response
+/// to the previous callback. Reconnects `channel` if needed.
+///
+/// Returns `None` if no primary is known or the poll failed, and `Some(None)` if the primary runs
+/// an older release without callbacks.
 fn poll_callback(
     session: &Session,
     channel: &mut Option<CallbackConnection>,

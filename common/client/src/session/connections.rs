@@ -11,7 +11,8 @@ const IDLE_CONNECTIONS_MAX: usize = 32;
 
 impl Session {
     /// Connects to the brick `to`. If its host is unreachable, connects through the host of another
-    /// brick of the replica set, which acts as a relay.
+    /// brick of the replica set, which acts as a relay. Later calls then skip the direct attempt,
+    /// until relaying fails or is stopped.
     pub(super) fn connect(
         &self,
         set: &SetView,
@@ -44,9 +45,9 @@ impl Session {
         }))
     }
 
-    /// Tries a direct connection to a brick that is currently reached through a relay, and stops
-    /// relaying on success. Returns `None` if the brick is not relayed, no retry is due yet, or the
-    /// attempt fails.
+    /// Tries a direct connection to a brick that is currently reached through a relay host. On
+    /// success, stops relaying and drops the idle connections to that brick. Returns `None` if the
+    /// brick is not relayed, no retry is due yet, or the attempt fails.
     pub(super) fn try_connect_direct(
         &self,
         volume: &[u8],

@@ -17,8 +17,9 @@ use super::{MountInfo, OPEN_ATTEMPT_TIMEOUT, Session, WaitPolicy};
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Session {
-    /// Opens the session at the primary under a new id (a new incarnation), and re-registers the
-    /// files that were open under the previous id.
+    /// Opens the session at the primary under a new id, and re-registers the files that were open
+    /// under the previous id. Returns the state for the new id (an incarnation), which the caller
+    /// must install.
     ///
     /// A `SessionOpen` is sent only once per session id. If it gets no reply, a new id is used. A
     /// delayed duplicate could otherwise arrive after all bricks have restarted, and revive a
@@ -67,8 +68,10 @@ impl Session {
         Ok(())
     }
 
-    /// Sends `ops` under a new session id (`incarnation`) that other calls do not use yet, and
-    /// returns their results. Returns `None` if a `SessionOpen` was sent but got no reply.
+    /// Sends `ops`, which open a session or re-register its open files, and returns their results.
+    /// They use the new session id in `incarnation`, which other calls do not use yet. Returns
+    /// `None` if a `SessionOpen` got no reply. Fails if the wait ends or the primary rejects the
+    /// session id.
     fn send_setup_ops(
         &self,
         incarnation: &Arc<SessionIncarnation>,
@@ -105,9 +108,12 @@ impl Session {
         }
     }
 
-    /// Reopens the session under a new id after the primary reported `old` as expired or unknown,
-    /// and marks the locks held under `old` as lost. Only the first of several concurrent callers
-    /// does the work.
+    /// Reopens the session under a new id after the primary reported the `old` id as expired or
+    /// unknown (`end` says which). First marks the locks held under `old` as lost and runs the
+    /// lost-locks callback. For an unknown id, also checks whether unsynced writes may have been
+    /// lost.
+    ///
+    /// Concurrent callers wait their turn, and do nothing if `old` has already been replaced.
     pub(super) fn renew(
         &self,
         old: &Arc<SessionIncarnation>,
@@ -156,8 +162,9 @@ impl Session {
         Ok(())
     }
 
-    /// Logs that the session was renewed. Lost locks make it a warning, because the data that they
-    /// protected may have changed.
+    /// Logs that the session `old` was lost and replaced by `new`. Logs a warning instead of an
+    /// info message if `lost_locks` is not 0, because the data that the locks protected may have
+    /// changed.
     fn log_renewal(&self, old: &SessionIncarnation, new: &SessionIncarnation, lost_locks: usize) {
         let (old, new) = (old.id(), new.id());
         if lost_locks == 0 {
@@ -187,8 +194,8 @@ fn session_open(mount: &MountInfo) -> Op {
     }
 }
 
-/// Retries opening the session until a brick is serving or the session is closed. Runs on a
-/// background thread.
+/// Retries opening the session until it succeeds or the session is closed or dropped. On success,
+/// starts the keepalives and wakes blocked calls. Runs on a background thread.
 pub(super) fn open_when_serving(weak: &Weak<Session>) {
     loop {
         let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) else {

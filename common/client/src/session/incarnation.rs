@@ -85,7 +85,8 @@ impl SessionIncarnation {
         slots.to_cancel.clone()
     }
 
-    /// Records that the primary has cancelled `requests`.
+    /// Removes `requests` from the list of abandoned requests that still need cancelling, after the
+    /// primary has cancelled them.
     pub fn confirm_cancelled(&self, requests: &[SlotSeq]) {
         if !requests.is_empty() {
             let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);

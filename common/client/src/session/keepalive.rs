@@ -59,7 +59,9 @@ fn spawn_brick_threads(weak: &Weak<Session>) {
     }
 }
 
-/// Sends periodic keepalives to `brick` until it leaves the replica set or the session closes.
+/// Sends periodic keepalives to `brick` until it leaves the replica set or the session closes. They
+/// are sent more often while no primary replies. In the volume's first replica set, they also
+/// report the mount's latency histograms every few seconds.
 fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     let mut connection: Option<(u64, Connection)> = None;
     let mut last_report: Option<Instant> = None;
@@ -100,9 +102,11 @@ fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     }
 }
 
-/// Sends one keepalive to the brick at `address` and handles the reply, reopening the session if it
-/// is expired or unknown. `times` holds the latency histograms to report. Returns the session id
-/// and the connection for reuse, or `None` if the connection failed.
+/// Sends one keepalive, with the latency histograms `times`, to the brick at `address`. Updates the
+/// presumed primary from the reply, and reopens the session if it is expired or unknown.
+///
+/// Returns the connection and its session id, to pass as `connection` next time. Returns `None` if
+/// connecting failed or no reply came in time.
 fn send_keepalive(
     session: &Arc<Session>,
     set: &SetView,

@@ -135,10 +135,10 @@ impl OpenState {
         OpenState { set, table }
     }
 
-    /// Records the primary's notice that an open file may migrate to the replica set `to`, and
-    /// returns whether the migration is accepted. It is declined if too many files are migrating. A
-    /// notice that names this session's own set cancels a pending migration and also returns
-    /// `false`.
+    /// Records the primary's notice that the open file `gfid` is in this session's replica set and
+    /// may migrate to the set `to`. Returns whether the migration is accepted. If too many files
+    /// are migrating, or `to` is this session's own set, forgets any pending migration of the file
+    /// and returns `false`.
     pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid) {
@@ -202,9 +202,9 @@ impl OpenState {
         held.stage = Stage::Registered;
     }
 
-    /// Closes a temporary handle of `gfid`, but keeps the open registered at the primary until
-    /// `until`, because an application is expected to open the file. An unlink by another client
-    /// cannot free the object in the meantime.
+    /// Closes a temporary handle of `gfid` that was opened ahead of an application's expected open.
+    /// The open stays registered at the primary at least until `until`, so an unlink by another
+    /// client cannot free the file in the meantime.
     pub fn close_expecting_open(&self, gfid: Gfid, until: Instant) {
         if let Some(held) = self.lock().held.get_mut(&gfid) {
             held.open_expected_until = Some(until);
@@ -212,8 +212,9 @@ impl OpenState {
         self.close(gfid);
     }
 
-    /// Decrements the handle count of `gfid` after a close or a failed open. A registered object
-    /// without handles becomes idle and is released later.
+    /// Decrements the handle count of `gfid` after a close or a failed open. At zero, a file whose
+    /// open is registered at the primary becomes idle, and its release is sent later. An
+    /// unregistered file is removed from the table at once.
     pub fn close(&self, gfid: Gfid) {
         let mut state = self.lock();
         let Some(held) = state.held.get_mut(&gfid) else {
@@ -230,8 +231,10 @@ impl OpenState {
         }
     }
 
-    /// Selects up to `max` objects that have had no open handle for at least `age`, marks them as
-    /// being released, and returns them. The caller sends the releases to the primary.
+    /// Selects up to `max` files of this replica set that are still registered as open at the
+    /// primary but have had no handle for at least `age`. Skips files for which another open is
+    /// expected. Marks the selected files as being released and returns them; the caller sends the
+    /// releases.
     pub fn take_idle(&self, max: usize, age: Duration) -> Vec<Gfid> {
         let mut taken = Vec::new();
         let mut state = self.lock();
@@ -250,8 +253,9 @@ impl OpenState {
         taken
     }
 
-    /// Marks `gfid` as being released if its open is still registered at the primary but no handle
-    /// remains. Returns whether it did so.
+    /// Marks `gfid` as being released if its open is still registered at the primary, no handle
+    /// remains, and no further open is expected. Returns whether it did so; the caller then sends
+    /// the release.
     ///
     /// First waits for any release of `gfid` that is in flight. Otherwise an unlink could overtake
     /// that release, and the primary would keep the file and its space as an open orphan.
@@ -276,8 +280,9 @@ impl OpenState {
         }
     }
 
-    /// Removes objects from the table after their release has completed or been abandoned, and
-    /// wakes waiting threads.
+    /// Removes `gfids` from the table of open files after their release at the primary has
+    /// completed or been abandoned, and wakes waiting threads. Skips files that are not marked as
+    /// being released.
     pub fn finish_release(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         for gfid in gfids {
@@ -308,8 +313,9 @@ impl OpenState {
         self.table.changed.notify_all();
     }
 
-    /// Waits up to `timeout` for an object of this replica set to become idle (no open handles),
-    /// and returns whether any is idle.
+    /// Returns whether any file of this replica set is idle: still in the table of open files, but
+    /// without handles. If none is, first waits until the table signals a change or `timeout`
+    /// elapses, so it may return `false` early.
     pub fn wait_idle(&self, timeout: Duration) -> bool {
         let is_idle = |held: &OpenObject| held.set == self.set && held.idle_since.is_some();
         let any = |state: &State| state.held.values().any(is_idle);
@@ -328,11 +334,13 @@ impl OpenState {
             .is_some_and(|held| held.handles > 0)
     }
 
-    /// Records a lock on `gfid` that the primary has granted. `incarnation` identifies the instance
-    /// of the session in which it was granted.
+    /// Records a lock on `gfid` that the primary has granted, unless the same owner already has one
+    /// of that kind through the same handle. `incarnation` identifies the instance of the session
+    /// in which it was granted.
     ///
     /// # Errors
-    /// [`FsError::Io`] if that instance has been lost since, and the lock with it.
+    /// [`FsError::Io`] if that instance has been lost since. The lock is then flagged as lost, and
+    /// its holder is recorded as a [`Suspect`].
     pub fn lock_granted(
         &self,
         gfid: Gfid,
@@ -385,10 +393,12 @@ impl OpenState {
         }
     }
 
-    /// Marks all locks in this replica set as lost because the session instance `incarnation` was
-    /// lost, and returns the lock count and the affected files. Late grants from that instance also
-    /// count as lost. The holders of the mount's locks in all sets are recorded as [`Suspect`]s,
-    /// since their other sessions may have expired too.
+    /// Handles the loss of the session instance `incarnation`. Removes the locks on files that are
+    /// in this replica set or may have migrated to it, and flags them as lost. Returns their count
+    /// and the affected files. Late grants from that instance will also count as lost.
+    ///
+    /// Lock holders in all sets are recorded as [`Suspect`]s, since other sessions may have expired
+    /// too.
     pub fn lose_locks(&self, incarnation: IncarnationNumber) -> LostLockSummary {
         let mut state = self.lock();
         state.lost.insert(self.set, incarnation);
@@ -414,8 +424,8 @@ impl OpenState {
         lost
     }
 
-    /// Returns batches of `Open` operations that re-register this replica set's open files in a new
-    /// session.
+    /// Returns batches of `Open` operations that re-register this mount's open files in a new
+    /// session. Covers the files that are in this replica set or may have migrated to it.
     pub fn reopen_batches(&self) -> Vec<Vec<Op>> {
         let state = self.lock();
         let may_be_here = |gfid: &Gfid, held: &OpenObject| {
@@ -478,8 +488,9 @@ impl OpenTable {
         held.migrated.then_some(held.set)
     }
 
-    /// Forgets that `gfid` is located in `set`, after the file migrated away without a notice to
-    /// this mount. The missing notice means that the mount held no open or lock on the file there.
+    /// Clears the recorded location and any pending migration of `gfid`, if the file is recorded as
+    /// being in `set`. Called when the file has left `set` without a notice to this mount, which
+    /// means that the mount held no open or lock on it there.
     pub fn forget_location(&self, gfid: Gfid, set: SetIndex) {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid).filter(|held| held.set == set) {

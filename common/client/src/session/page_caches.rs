@@ -42,10 +42,10 @@ impl PageCaches {
         state.seen.extend(named);
     }
 
-    /// Records the page cache ids (which change when a host or disk goes down) of newly in-sync
-    /// replicas, so that a failover to one of them is not taken for a loss of unsynced writes.
-    /// `caches` lists the primary first. Does nothing unless the primary's id matches the one
-    /// recorded for it.
+    /// Records the page cache ids of the primary's in-sync replicas, so that a failover to one of
+    /// them is not taken for a loss of unsynced writes. An id changes when the host or disk goes
+    /// down. `caches` lists the primary first; the call does nothing unless its id matches the
+    /// recorded one.
     pub fn record_joined(&self, caches: &[PageCache]) {
         let mut state = self.lock();
         let [primary, others @ ..] = caches else {
@@ -65,9 +65,10 @@ impl PageCaches {
         self.lock().saw_new_cache = false;
     }
 
-    /// Returns whether unsynced writes may have been lost, because a brick has served requests from
-    /// a page cache that this session had not seen before. Increments the loss count if so. Call it
-    /// after the new primary has served a request.
+    /// Returns whether unsynced writes may have been lost, and increments the loss count if so.
+    /// That is the case if, since the last [`PageCaches::reset_loss_check`], a serving brick has
+    /// reported an unknown page cache id, as after a reboot. Call it after the new primary has
+    /// served a request.
     pub fn check_for_loss(&self) -> bool {
         let saw_new_cache = self.lock().saw_new_cache;
         if saw_new_cache {

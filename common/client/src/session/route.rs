@@ -104,8 +104,9 @@ impl Default for Route {
 }
 
 impl Route {
-    /// Returns the next brick to try, preferring the presumed primary. Returns `None` if all bricks
-    /// have failed in this round and the caller should back off.
+    /// Returns the next brick to send a request to, preferring the presumed primary and skipping
+    /// those that `search` lists as failed. Returns `None` if all have failed; the caller should
+    /// then back off. Also logs a change of primary.
     pub fn choose(&self, set: &SetView, search: &mut BrickSearch) -> Option<BrickAddress> {
         let (primary, epoch, logged_primary) = {
             let mut state = self.lock();
@@ -126,8 +127,9 @@ impl Route {
             .cloned()
     }
 
-    /// Sleeps for the current backoff or until the routing state changes, then starts a new round
-    /// in which all bricks are tried again.
+    /// Sleeps for the backoff delay of `search` or until the routing state changes. Then clears its
+    /// list of failed bricks, so that all are tried again, and increases the delay for the next
+    /// round.
     pub fn back_off(&self, search: &mut BrickSearch) {
         let state = self.lock();
         let _unlocked = self
@@ -138,8 +140,9 @@ impl Route {
         search.backoff = (search.backoff * 3 / 2).min(BACKOFF_MAX);
     }
 
-    /// Makes `primary` the presumed primary, as reported by the registry or by a redirect. Does
-    /// nothing unless `epoch` is newer than the known epoch or no primary is known.
+    /// Makes `primary` the presumed primary, as reported by the registry or by a redirect. The
+    /// report is accepted only if `epoch` is newer than the known epoch, or if no primary is known
+    /// yet. Does nothing if `primary` is `None`.
     pub fn update_primary(&self, primary: Option<BrickId>, epoch: &EpochRef) {
         let Some(primary) = primary else { return };
         let mut state = self.lock();
@@ -149,16 +152,19 @@ impl Route {
         }
     }
 
-    /// Updates the presumed primary from the redirect of a brick that is not serving. `primary` is
-    /// 0 if that brick does not know the primary.
+    /// Handles a redirect from a brick that is not serving: makes the brick with id `primary` the
+    /// presumed primary, if `epoch` is newer than the known epoch or no primary is known. Does
+    /// nothing if `primary` is 0 (unknown).
     pub fn record_redirect(&self, primary: u64, epoch: Option<&EpochRef>) {
         let epoch = epoch.copied().unwrap_or_default();
         self.update_primary((primary != 0).then_some(BrickId(primary)), &epoch);
     }
 
-    /// Handles a keepalive reply in which `brick` acts as primary. Ignores it while a different
-    /// presumed primary is still responsive: in a split-brain both replicas act as primary, and the
-    /// client must stay with the one that has served its reads and writes.
+    /// Handles a keepalive reply in which `brick` acts as primary: records the reply and, unless
+    /// `epoch` is outdated, makes `brick` the presumed primary.
+    ///
+    /// Ignores the reply while a different presumed primary is still responsive. In a split-brain
+    /// both replicas act as primary, and the client must stay with the one that has served it.
     pub fn record_primary_claim(&self, brick: BrickId, epoch: Option<&EpochRef>) {
         let (presumed, silent_ms) = self.primary_and_silence();
         let other_answers = presumed.is_some_and(|primary| primary != brick);
@@ -199,11 +205,10 @@ impl Route {
     }
 
     /// Returns whether to stop waiting for the reply to a request sent to `brick` at `sent_at`.
-    /// `version` is the value of [`Route::version`] at that time. The wait ends in any of these
-    /// cases:
-    /// - Another brick has become primary.
-    /// - `brick` is now reached through a relay host instead of directly.
-    /// - `brick` is not the presumed primary and has not replied within [`PROBE_TIMEOUT`].
+    /// `version` is the value of [`Route::version`] at that time. The wait ends in either case:
+    /// - `brick` is not the presumed primary, and the route has changed or [`PROBE_TIMEOUT`] has
+    ///   passed.
+    /// - The client has switched to a relay host for `brick` since `sent_at`.
     pub fn should_abandon(&self, brick: BrickId, version: u64, sent_at: Instant) -> bool {
         if self.version() == version && sent_at.elapsed() < PROBE_TIMEOUT {
             return false;
@@ -260,7 +265,8 @@ impl Route {
         })
     }
 
-    /// Returns the presumed primary and the time in ms since any primary last replied.
+    /// Returns the presumed primary and the time in ms since any primary last replied. If none has
+    /// replied yet, the time counts from the creation of this route.
     pub fn primary_and_silence(&self) -> (Option<BrickId>, u64) {
         let last_reply_ms = self.last_reply_ms.load(Ordering::Relaxed);
         (

@@ -29,8 +29,8 @@ struct CallerCheck {
 }
 
 impl CallerCheck {
-    /// Returns whether the calling process is being killed. Refreshes the cached result with `check`
-    /// at most once per [`CALLER_CHECK_INTERVAL`].
+    /// Returns whether the calling process is being killed. Refreshes the cached result with
+    /// `check` at most once per [`CALLER_CHECK_INTERVAL`]. Once `true`, the result stays `true`.
     fn is_dying(&mut self, now: Instant, check: impl FnOnce() -> bool) -> bool {
         if !self.is_dying && now.duration_since(self.at) >= CALLER_CHECK_INTERVAL {
             *self = CallerCheck {
@@ -147,8 +147,9 @@ struct SignalMasks {
     blocked: u64,
 }
 
-/// Reads the pending and blocked signal masks of thread `pid` from `/proc`. Returns `None` if the
-/// thread has exited or is in another PID namespace.
+/// Reads the pending and blocked signal masks of thread `pid` from `/proc`. Returns `None` if they
+/// cannot be read, or if `pid` is 0, which FUSE reports for a caller outside the mount's PID
+/// namespace.
 fn pending_signals(pid: u32) -> Option<SignalMasks> {
     if pid == 0 {
         return None;

@@ -74,8 +74,8 @@ impl Suspects {
         });
     }
 
-    /// Removes the possibly-lost-lock entry for `handle` and `owner` after that lock owner has
-    /// closed its descriptor.
+    /// Removes the lock owner `owner` of file handle `handle` from the table of holders of possibly
+    /// lost locks. Called after that owner has closed its descriptor.
     pub fn closed(&self, handle: u64, owner: u64) {
         if !self.is_empty() {
             self.update(|state| state.by_handle_and_owner.remove(&(handle, owner)));

@@ -127,8 +127,9 @@ pub trait Registry: Send + Sync + 'static {
     /// Returns the registry state, including every change committed before this call (a
     /// linearizable read). Fails with the reason if there is no quorum.
     fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>>;
-    /// Returns the ids of the peers whose registry has been separate from this peer's since a
-    /// forced `registry recover`. They must be probed again to rejoin.
+    /// Returns the ids of the peers whose registry has diverged from this peer's because of a
+    /// forced `registry recover`. Each recovery starts a new registry generation. These peers must
+    /// be probed again to rejoin.
     fn peers_in_other_generation(&self) -> BTreeSet<u64>;
     /// Returns this host's peer record, or the record it would have if it is not in a pool yet.
     fn local(&self) -> Peer;
@@ -198,8 +199,9 @@ impl AdminService {
             .ok_or_else(|| Refusal(format!("Volume {name} does not exist")))
     }
 
-    /// Proposes one registry change with a timeout. Returns `NotApplied` if the state machine rejects
-    /// the change, and `Unknown` on timeout.
+    /// Proposes the registry change `what` and waits for the result, for at most
+    /// `REGISTRY_TIMEOUT`. Fails with `NotApplied` if the change was rejected or there is no
+    /// quorum. Fails with `Unknown` on a timeout or a lost reply: the change may still be applied.
     async fn propose(
         &self,
         what: mortar_proto::registry::command::What,

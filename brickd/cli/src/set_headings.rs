@@ -10,8 +10,9 @@ pub struct SetHeadings {
 }
 
 impl SetHeadings {
-    /// Creates the heading writer for a report; `sets` yields each listed brick's replica set
-    /// index. Headings are omitted if there is only one set, or if every set has a single brick.
+    /// Creates a writer for the "Replica set N:" headings in a list of bricks. `sets` yields each
+    /// brick's replica set index, in list order. Headings are disabled if there is only one set, or
+    /// if every set has a single brick.
     pub fn new(sets: impl Iterator<Item = u32>) -> Self {
         let sets: Vec<u32> = sets.collect();
         let is_replicated = sets.windows(2).any(|pair| pair[0] == pair[1]);

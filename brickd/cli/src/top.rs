@@ -25,8 +25,9 @@ struct VolumeActivity {
     clients: Vec<ClientState>,
 }
 
-/// Runs `mortar top`: samples volume `name` (all volumes if `None`) for one second and reports
-/// throughput and latency. The report repeats unless `once` is set.
+/// Runs one round of `mortar top`: samples volume `name` (all started volumes if `None`) for one
+/// second, and reports the throughput and latency of its primary bricks. Unless `once` is set, the
+/// returned report tells the caller to run another round.
 pub async fn run(name: Option<&str>, once: bool, session: &Session<'_>) -> Result<Report, Failure> {
     let (before, _) = query_status(name, session).await?;
     let began = Instant::now();
@@ -93,8 +94,9 @@ fn activity_since(now: &VolumeStatusReply, before: &[VolumeStatusReply]) -> Opti
     })
 }
 
-/// Adds one session's byte counters to the entry for the same mount in `clients`, or appends a new
-/// entry. A mount has a session with each replica set, but is shown once.
+/// Adds the byte counters of the client session `one` to the entry for the same mount (host, PID
+/// and mount point) in `clients`, or appends a new entry. A mount has a session with each replica
+/// set, but is shown once.
 fn merge_client(clients: &mut Vec<ClientState>, one: ClientState) {
     let mount = |it: &ClientState| (it.host.clone(), it.pid, it.mount_point.clone());
     match clients.iter_mut().find(|it| mount(it) == mount(&one)) {

@@ -121,8 +121,8 @@ fn self_heal_pids(bricks: &[BrickState]) -> BTreeMap<&str, u32> {
     hosts
 }
 
-/// Appends one row of the `volume status` table to `text`, wrapping a long `label`. A `port` of 0
-/// prints as N/A.
+/// Appends one row of the `volume status` table to `text`, wrapping a long `label`. The ports print
+/// as N/A if `port` is 0. Ports and PID print as N/A if the process is not `online`.
 fn row(text: &mut String, label: &str, online: bool, port: u32, pid: u32) {
     let mut rest: Vec<char> = label.chars().collect();
     while rest.len() > NAME_WIDTH {

@@ -118,8 +118,9 @@ pub fn parse(bricks: &[String]) -> Result<Vec<BrickSpec>, Refusal> {
     Ok(specs)
 }
 
-/// Returns the split-brain warning for a replicated volume that has several replica sets in a
-/// two-peer pool, or "" for any other volume. Such a volume cannot merge diverged replicas.
+/// Returns a split-brain warning if a volume is replicated, has several replica `sets`, and its
+/// pool has exactly two `peers`. Such a volume cannot merge diverged replicas. Returns ""
+/// otherwise.
 pub(super) fn two_peer_warning(sets: u32, replica: u32, peers: usize) -> &'static str {
     match sets > 1 && replica > 1 && peers == 2 {
         true => {

@@ -16,9 +16,10 @@ use super::{AdminService, Refusal};
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AdminService {
-    /// Checks that a new brick's disk can hold the data of its replica set. `new` describes the
-    /// brick and `peer` is its host. Passes if the sizes are unknown. `error_prefix` builds the
-    /// start of the error message.
+    /// Checks that a new brick's disk can hold the data of its replica set, as measured on an
+    /// online in-sync replica. `new` describes the brick and `peer` is its host. Passes if either
+    /// size is unknown, but fails if `peer` is unreachable. `error_prefix` builds the start of the
+    /// "too small" error.
     pub(super) async fn check_capacity(
         &self,
         volume: &Volume,

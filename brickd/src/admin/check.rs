@@ -161,8 +161,9 @@ struct BrickScan {
     nesting: NestingGraph,
 }
 
-/// Returns the initial check state for brick `id`, or a finding if the brick is unknown, offline or
-/// out of sync.
+/// Returns the initial `volume check` state for brick `id`, without scanning anything yet. If
+/// `states` does not show the brick as an online primary or backup, or the registry does not know
+/// it, returns a finding that says so.
 fn start_brick_scan(
     view: &View,
     volume: &Volume,
@@ -240,8 +241,9 @@ impl Check<'_> {
         self.check_leftovers(all_in_sync).await
     }
 
-    /// Scans all objects on all bricks of the replica set and compares the replicas. Returns the
-    /// gfids of the objects that appear inconsistent.
+    /// Scans all objects on the in-sync bricks of the replica set, compares the replicas, and
+    /// accumulates each brick's totals. Returns the gfids that appear inconsistent, for a recheck.
+    /// Mismatches beyond `SUSPECTS_MAX` are added directly to the report instead.
     async fn scan_replicas(&mut self) -> Result<BTreeSet<Gfid>, Refusal> {
         let mut merge = PageMerger::new(self.scans.len(), self.order);
         let mut cursors: Vec<Option<CheckCursor>> = vec![None; self.scans.len()];
@@ -298,7 +300,8 @@ impl Check<'_> {
 
     /// Rechecks the objects that appeared inconsistent, since they may have been changing. Reports
     /// a mismatch that stays identical over several rechecks. Objects that keep changing are only
-    /// counted as unverified.
+    /// counted as unverified. Also waits for open-unlinked files (orphans) that the primary is
+    /// freeing.
     async fn recheck(&mut self, mut suspects: BTreeSet<Gfid>) -> Result<(), Refusal> {
         let mut before: BTreeMap<Gfid, (Row, u32)> = BTreeMap::new();
         let mut wrong: BTreeMap<Gfid, Row> = BTreeMap::new();
@@ -362,7 +365,7 @@ impl Check<'_> {
     }
 
     /// Reports the objects on one brick whose link count differs from their number of directory
-    /// entries. `side` is the brick's index in `self.scans`.
+    /// entries in two consecutive passes. `side` is the brick's index in `self.scans`.
     async fn check_link_counts(&mut self, side: usize) -> Result<(), Refusal> {
         let Some(mut counted) = self.scans[side].links.suspects() else {
             return Ok(());
@@ -414,7 +417,8 @@ impl Check<'_> {
     }
 
     /// Reports stale files in each brick's `.mortar` metadata directory: records of unfinished
-    /// operations and, if all replicas are in sync (`all_in_sync`), heal log entries.
+    /// operations and, if all replicas are in sync (`all_in_sync`), heal log entries. A file counts
+    /// as stale only if it persists over several queries.
     async fn check_leftovers(&mut self, all_in_sync: bool) -> Result<(), Refusal> {
         for side in 0..self.scans.len() {
             let mut left: Option<BTreeSet<String>> = None;
@@ -451,7 +455,7 @@ impl Check<'_> {
 
     /// Pauses briefly, then waits until all replicas have applied every change that was in flight
     /// at the time of the call. A mismatch seen both before and after this wait is therefore real.
-    /// Returns the replica set's replication progress.
+    /// Returns the replica set's replication progress. Fails after `IN_FLIGHT_WAIT_MAX`.
     async fn wait_for_in_flight_changes(&mut self) -> Result<Progress, Refusal> {
         let ordered = self.progress().await?.ordered;
         tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -486,8 +490,8 @@ impl Check<'_> {
         })
     }
 
-    /// Queries every brick of the replica set for the objects `gfids`. Returns one row of per-brick
-    /// states for each gfid, in the order of `gfids`.
+    /// Queries every in-sync brick of the replica set for the objects `gfids`; `ask` selects the
+    /// level of detail. Returns one row of per-brick states for each gfid, in the order of `gfids`.
     async fn fetch_rows(&self, ask: CheckAsk, gfids: &[Gfid]) -> Result<Vec<Row>, Refusal> {
         let sides = (0..self.scans.len()).map(|side| self.fetch_objects(side, ask, gfids));
         let sides = try_join_all(sides).await?;
@@ -574,9 +578,9 @@ fn path_of(row: &Row) -> String {
         .unwrap_or_default()
 }
 
-/// Copies each brick's list of directory entries from `explained` into `row`, so that a mismatch
-/// can name the entries. `explained` is the same object fetched with `CheckExplain`, the only query
-/// that returns these lists.
+/// Copies each brick's list of a directory's entries from `explained` into `row`, so that a
+/// mismatch can name the entries. Both rows describe the same object. `explained` comes from a
+/// `CheckExplain` query, the only one that returns these lists.
 fn copy_entry_lists(row: &mut Row, explained: Row) {
     for (side, explained) in row.sides.iter_mut().zip(explained.sides) {
         if let (Some(side), Some(explained)) = (side, explained) {

@@ -28,9 +28,13 @@ pub(super) struct CutOver {
 }
 
 impl AdminService {
-    /// Chooses the cut-over time for expanding `volume`: objects created from then on are placed by
-    /// the new layout. The time must be later than the creation timestamp in every existing gfid.
-    /// Creates may be blocked (fenced) to ensure this, and then stay blocked on success.
+    /// Chooses the cut-over time for adding replica sets to `volume`. Objects created from then on
+    /// are placed by the new layout, so the time must be later than the timestamp in every existing
+    /// gfid.
+    ///
+    /// Blocks creates while it queries the bricks for their newest gfid, and leaves them blocked on
+    /// success. With a single replica set or a peer of an older release, only picks a time slightly
+    /// in the future.
     pub(super) async fn choose_cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
         let former = volume.former_layouts.iter().map(|former| former.until_us);
         let now_us = GfidGenerator::clock_us();
@@ -91,8 +95,9 @@ impl AdminService {
     }
 
     /// Queries every in-sync brick of `volume` for the latest creation timestamp among its gfids,
-    /// in microseconds. `version` is the layout version that blocks creates. Out-of-sync bricks are
-    /// skipped: one that becomes primary later already knows that creates are blocked.
+    /// in microseconds. Fails if any of them does not reply. `version` is the layout version that
+    /// blocks creates. Out-of-sync bricks are skipped: one that becomes primary later already knows
+    /// that creates are blocked.
     async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
         let volume = &self.volume(&volume.name)?;
         let is_in_sync = |brick: &&Brick| {
@@ -119,7 +124,8 @@ impl AdminService {
     }
 
     /// Queries `brick` for the latest creation timestamp among its gfids, in microseconds; `None`
-    /// if it has none. Fails if the brick's host is unreachable or cannot read the brick directory.
+    /// if it has none. The brick first waits until it has seen `layout_version` of the volume's
+    /// layout. Fails if the brick's host is unreachable or cannot read the brick directory.
     pub(super) async fn newest_gfid_us(
         &self,
         volume: &Volume,

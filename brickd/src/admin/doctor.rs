@@ -76,8 +76,8 @@ impl AdminService {
 }
 
 /// Estimates the offset of a peer's clock from the local clock, in milliseconds (positive: the peer
-/// is ahead). The peer read its clock at some point in the `round_trip` that ended at `now`, so the
-/// result is the offset closest to zero that fits.
+/// is ahead). The peer read its clock during the `round_trip` that ended at local time `now`.
+/// Returns 0 if its reading lies within that interval, otherwise the distance to the nearer end.
 fn clock_offset_ms(examined: &Examined, now: Duration, round_trip: Duration) -> i64 {
     let theirs_ms = (examined.now_us / 1000) as i64;
     let (latest_ms, earliest_ms) = (
@@ -91,7 +91,8 @@ fn clock_offset_ms(examined: &Examined, now: Duration, round_trip: Duration) -> 
     }
 }
 
-/// Returns the pool-wide faults: a lost registry quorum, and peers that refuse connections.
+/// Returns the pool-wide faults: a lost registry quorum, and peers that recently refused
+/// connections because they reached a resource limit.
 fn pool_findings(overview: &PoolOverview) -> Vec<Finding> {
     let no_quorum = overview.no_quorum.iter().map(|why| {
         let cure = "bring the offline peers back ('mortar registry status' lists the voters); if they \
@@ -117,9 +118,10 @@ fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the `mortar doctor` findings for one volume. Skips bricks on `unreachable` hosts, which
-/// are reported separately. With `has_network_fault`, omits the advice for permanently lost hosts,
-/// which is unsafe during a partition.
+/// Returns the `mortar doctor` findings for one volume, or only a hint if it is not started. Skips
+/// the state of bricks on `unreachable` hosts, which are reported separately. With
+/// `has_network_fault`, omits the advice for permanently lost hosts, which is unsafe during a
+/// partition.
 fn volume_findings(
     volume: &VolumeOverview,
     unreachable: &[&str],
@@ -173,8 +175,8 @@ fn volume_findings(
     findings
 }
 
-/// Returns the suggested fix for the brick problem described by `issue`, or "" if the description
-/// already contains a command.
+/// Returns the suggested fix for the brick problem described by `issue`. A full disk always gets
+/// advice. For other problems, returns "" if `issue` already contains a `mortar` command.
 fn suggested_fix(volume: &str, brick: &BrickState, issue: &str) -> String {
     let is_of_disk = issue.starts_with("the disk of");
     let place = brick_name(&brick.host, &brick.path);
@@ -206,8 +208,9 @@ fn suggested_fix(volume: &str, brick: &BrickState, issue: &str) -> String {
     }
 }
 
-/// Returns a fault for each `auth.allow` or `auth.reject` entry that can match no host: an
-/// unresolvable host name or an impossible address pattern.
+/// Returns a fault for each `auth.allow` or `auth.reject` entry, in any volume, that can match no
+/// host. That is an impossible address pattern, or a host name that this host cannot resolve within
+/// `LOOKUP_MAX`.
 async fn unresolvable_auth_entries(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for volume in view.volumes.values() {

@@ -47,6 +47,8 @@ fn set_display_name(set: &ReplicaSet, volume: &Volume) -> String {
 
 /// Appends recovery commands to the status text (`detail`) of the bricks whose replica set has no
 /// primary. Applies to bricks that are in split-brain or are waiting for another brick or peer.
+/// Without a registry `quorum`, the advice begins with `registry recover`. Does nothing unless the
+/// volume is started.
 pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quorum) {
     if volume.status() != VolumeStatus::VolumeStarted {
         return;
@@ -144,8 +146,9 @@ fn explain_no_primary(set: &ReplicaSet, volume: &Volume, bricks: &[BrickState]) 
 }
 
 impl AdminService {
-    /// Waits briefly until every replica set of the started volume `name` has a primary. Fails with
-    /// each brick's reason if a set still has none.
+    /// Waits up to 10 s until every replica set of the started volume `name` has a primary. Waits
+    /// only 3 s if all bricks of the sets without one are down. Fails with each brick's reason if a
+    /// set still has no primary.
     pub(super) async fn wait_for_primaries(&self, name: &str) -> Result<(), Refusal> {
         let began = tokio::time::Instant::now();
         loop {
@@ -188,7 +191,8 @@ impl AdminService {
     }
 
     /// Forces `brick` to become the primary and only in-sync replica of its set, by committing a
-    /// new epoch on the administrator's command. Fails if the set already has a primary.
+    /// new epoch on the administrator's command. Fails if the set already has a primary, if the
+    /// registry has no quorum, or if the brick is not running or is in split-brain.
     pub(super) async fn force_primary(&self, volume: &Volume, brick: u64) -> Result<(), Refusal> {
         let name = &volume.name;
         let view = self.registry.view();

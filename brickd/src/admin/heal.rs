@@ -80,8 +80,9 @@ impl AdminService {
     }
 
     /// Runs `volume heal V split-brain …`, which picks the winning version of one file or of all
-    /// conflicting files. If the replicas cannot be merged file by file, `source-brick` instead
-    /// picks the winning brick for its whole replica set.
+    /// conflicting files. If the replicas cannot be merged file by file, only `source-brick`
+    /// without a file is accepted; it picks the winning brick for its whole replica set.
+    /// `source-brick` without a file is refused while a merge is running.
     async fn resolve_split_brain(
         &self,
         volume: &Volume,
@@ -198,8 +199,9 @@ impl AdminService {
     }
 }
 
-/// Returns whether a split-brain merge is in progress: a fenced replica is transferring its changes
-/// to a serving one. Choosing a source brick now would discard the changes not yet transferred.
+/// Returns whether the replicas in `states` are being merged after a split-brain: the volume is
+/// merged file by file, one replica is fenced, and another is primary. Choosing a source brick now
+/// would discard the fenced replica's changes that are not yet transferred.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
     let fenced = |state: &BrickState| reason_of(state) == CopyReason::ReasonSplit;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
@@ -264,9 +266,10 @@ fn combine_reports(view: &View, volume: &Volume, replies: PeerHealReplies<'_>) -
     reports
 }
 
-/// Marks the pending heal entries of the in-sync replicas as split-brain if another replica of the
-/// set is fenced by a split-brain. Used for volumes that are not merged file by file, where
-/// choosing the fenced brick would discard all those changes, even ones made after the partition.
+/// Marks the in-sync replicas' pending heal entries as split-brain, if a split-brain has fenced
+/// another replica. `reports` are the heal reports of one replica set. Used for volumes that are
+/// not merged file by file: choosing the fenced brick would discard all those changes, even ones
+/// made after the partition.
 fn flag_serving_side_as_split_brain(reports: &mut [BrickHeal]) {
     if !reports.iter().any(|report| report.closed) {
         return;

@@ -123,8 +123,9 @@ pub fn brick_problems(brick: &BrickState) -> Vec<String> {
     problems
 }
 
-/// Returns the problem messages in a brick's heal report: split-brain files, mismatches found by
-/// `heal full`, and files with bad blocks or checksums.
+/// Returns one summary message for each kind of problem in a brick's heal report: split-brain
+/// files, mismatches found by `heal full`, and files with bad blocks or checksums. Pending heals
+/// are not a problem.
 pub fn heal_problems(heal: &BrickHeal) -> Vec<String> {
     let name = brick_name(&heal.host, &heal.path);
     let conflicts = format!(

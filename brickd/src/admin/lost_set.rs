@@ -42,9 +42,9 @@ pub(super) fn recovery_advice(volume: &str) -> String {
 }
 
 impl AdminService {
-    /// Runs `remove-brick V BRICK… force` for a lost replica set: recreates the set empty, on the
-    /// disks of other sets' bricks. `brick_args` must list all bricks of the set, and none may be
-    /// running or readable.
+    /// Runs `remove-brick V BRICK… force` for a lost replica set: abandons its files and recreates
+    /// the set empty, on the disks of other sets' bricks. `brick_args` must list all bricks of the
+    /// set, and none may be running or readable. Fails if it is the volume's only set.
     pub(super) async fn remove_lost_set(
         &self,
         volume: &Volume,
@@ -107,8 +107,8 @@ impl AdminService {
         ))
     }
 
-    /// Waits, for at most `PRIMARY_WAIT_MAX`, until the registry lists a running brick as the
-    /// primary of replica set `set`.
+    /// Waits until the registry lists a running brick as the primary of replica set `set`. Gives up
+    /// silently after `PRIMARY_WAIT_MAX`.
     async fn wait_for_primary(&self, volume: &str, set: u32) {
         let serves = |volume: Volume| {
             let set = volume.sets.get(set as usize)?;
@@ -125,8 +125,8 @@ impl AdminService {
         }
     }
 
-    /// Returns whether all bricks in the replica set of `leaving` are offline. Always `false` for a
-    /// volume with a single replica set.
+    /// Returns whether the replica set that contains the brick `leaving` is down: all its bricks
+    /// are offline or unreachable. Always `false` for a volume with a single replica set.
     pub(super) async fn is_set_down(&self, leaving: &OutgoingBrick) -> bool {
         let volume = &leaving.volume;
         if volume.sets.len() < 2 {
@@ -137,8 +137,9 @@ impl AdminService {
         !bricks_of_set(leaving).any(runs)
     }
 
-    /// Checks that the data of the replica set of `leaving` may be abandoned: none of the set's
-    /// bricks is readable, and the administrator has stopped all of them.
+    /// Checks that the data of the replica set that contains the brick `leaving` may be abandoned.
+    /// Fails if any brick of the set is still readable, or has not been stopped by the
+    /// administrator.
     pub(super) async fn check_set_is_lost(&self, leaving: &OutgoingBrick) -> Result<(), Refusal> {
         self.check_set_is_unreadable(leaving).await?;
         let volume = &leaving.volume;

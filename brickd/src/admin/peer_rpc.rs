@@ -126,7 +126,8 @@ impl AdminService {
     }
 
     /// Runs one brick provisioning step on `peer` and returns the reply, even if it is a rejection:
-    /// a rejected directory check still reports the disk's free space.
+    /// a rejected directory check still reports the disk's free space. Fails if the request itself
+    /// fails or times out.
     pub(super) async fn send_prepare(
         &self,
         peer: &Peer,
@@ -201,8 +202,8 @@ impl AdminService {
         }
     }
 
-    /// Requests a test of the connectivity from `peer` to all other peers. Returns `None` if `peer`
-    /// does not reply.
+    /// Has `peer` test its connectivity to all other peers, and returns its report. Returns `None`
+    /// if `peer` does not reply.
     pub(super) async fn test_connectivity_from(&self, peer: &Peer) -> Option<Examined> {
         if self.is_local(peer) {
             return Some(self.registry.test_connectivity().await);

@@ -38,9 +38,9 @@ impl PlannedBrick {
 }
 
 impl AdminService {
-    /// Runs one provisioning step on all planned bricks concurrently. Fails with the error of the
-    /// first brick that failed. For the check step, returns the strictest of the bricks' file
-    /// system limits.
+    /// Runs one provisioning step on all planned bricks concurrently, and waits for all of them. If
+    /// any fail, returns the error of the first in list order. For the check step, returns the
+    /// strictest of the bricks' file system limits.
     pub(super) async fn run_prepare_step(
         &self,
         provisioning: &Provisioning,
@@ -72,9 +72,9 @@ impl AdminService {
             .await
     }
 
-    /// Initializes the planned brick directories, then awaits `command` and proposes the result,
-    /// which adds the bricks to the registry. On failure, undoes the initialization unless the
-    /// command may have been applied.
+    /// Initializes the planned brick directories, then adds the bricks to the registry. The future
+    /// `command` builds that registry change, and is awaited only after the initialization. On
+    /// failure, undoes the initialization unless the change may have been applied.
     pub(super) async fn provision_bricks_with(
         &self,
         provisioning: &Provisioning,
@@ -150,7 +150,8 @@ pub(super) struct Provisioning {
 }
 
 impl Provisioning {
-    /// Creates a provisioning batch that adds the `planned` bricks to an existing volume.
+    /// Creates a provisioning batch that adds the `planned` bricks to an existing volume. `force`
+    /// relaxes the checks of the brick directories. Fails if the volume has no valid id.
     pub fn for_volume(
         volume: &Volume,
         planned: Vec<PlannedBrick>,
@@ -196,7 +197,8 @@ impl Provisioning {
         }
     }
 
-    /// Returns the number of replica sets that the planned bricks form.
+    /// Returns the number of replica sets of a new volume made of the planned bricks: the highest
+    /// set index plus one, or 1 if there are no bricks.
     pub fn set_count(&self) -> u32 {
         let count = self.planned.iter().map(|planned| planned.set + 1).max();
         count.unwrap_or(1)
@@ -227,8 +229,8 @@ impl Provisioning {
     }
 }
 
-/// Groups the planned bricks into replica sets, in index order. Each set gets an initial epoch with
-/// no primary.
+/// Groups the planned bricks into replica sets. `planned` must be ordered by set index. Each set
+/// gets an initial epoch with no primary.
 pub(super) fn new_sets(planned: &[PlannedBrick]) -> Vec<ReplicaSet> {
     let mut sets: Vec<ReplicaSet> = Vec::new();
     for one in planned {

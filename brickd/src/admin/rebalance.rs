@@ -69,8 +69,8 @@ impl AdminService {
     }
 }
 
-/// Returns whether a rebalance is unfinished: some replica set still has files to migrate, or no
-/// set has reported progress yet.
+/// Returns whether a rebalance is unfinished according to the brick `states`: a replica set reports
+/// that it is not done, or no set has reported progress yet.
 fn has_work(states: &HashMap<u64, BrickState>) -> bool {
     let sources = states.values().filter_map(|it| it.relocations.as_ref());
     let mut done = sources.map(|relocations| relocations.is_done).peekable();

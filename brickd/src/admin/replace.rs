@@ -200,8 +200,9 @@ impl AdminService {
         }
     }
 
-    /// Abandons the data of a lost replica set: replaces `outgoing` with the empty brick `incoming`,
-    /// which becomes the set's only in-sync replica. Returns the message for the administrator.
+    /// Abandons the data of a lost replica set: replaces the brick `outgoing` with the empty brick
+    /// `incoming`, which becomes the set's primary and only in-sync replica. Fails unless all
+    /// bricks of the set are stopped and unreadable. Returns the message for the administrator.
     async fn recreate_set_empty(
         &self,
         outgoing: &OutgoingBrick,
@@ -303,8 +304,8 @@ impl AdminService {
         }
     }
 
-    /// Restarts a brick whose removal failed, if it was running before
-    /// [`AdminService::stop_and_evict`]. A failed restart is only logged, because the caller
+    /// Restarts the brick `outgoing` after its removal failed. Does nothing if the brick was
+    /// already stopped when the command began. A failed restart is only logged, because the caller
     /// already returns an error and `brick start` can be run later.
     pub(super) async fn restart_outgoing_brick(&self, outgoing: &OutgoingBrick) {
         if outgoing.brick.status() != BrickStatus::BrickUp {
@@ -391,8 +392,9 @@ impl AdminService {
     }
 
     /// Detaches the outgoing brick's directory from the volume by removing its `.mortar` metadata;
-    /// user files are kept. Retries while the brick is still shutting down. With `force`, also
-    /// removes metadata that belongs to another brick of the volume, as in a copied directory.
+    /// user files are kept. Does nothing if the brick's host has left the pool. Retries errors for
+    /// up to 20 s, since the brick may still be shutting down. With `force`, also removes metadata
+    /// that belongs to another brick of the volume, as in a copied directory.
     pub(super) async fn release_outgoing_dir(
         &self,
         outgoing: &OutgoingBrick,
@@ -426,8 +428,8 @@ impl AdminService {
 }
 
 impl OutgoingBrick {
-    /// Returns whether moving this brick to a different `host` would put two replicas of its set on
-    /// that host.
+    /// Returns whether moving this brick to `host` would put two replicas of its set on that host.
+    /// Returns `false` if the brick is already on `host`.
     fn would_share_host(&self, host: &Peer) -> bool {
         let set = self.volume.set_of(self.brick.id);
         let mut others = self.volume.bricks.iter();

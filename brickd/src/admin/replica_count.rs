@@ -146,8 +146,9 @@ impl AdminService {
     }
 
     /// Stops the `leaving` bricks, proposes `command` to remove them from the registry, and deletes
-    /// their `.mortar` metadata. Restarts the bricks if the removal is rejected. Returns a message
-    /// about metadata that could not be deleted, or "".
+    /// their `.mortar` metadata. If stopping fails or the removal is rejected, restarts the bricks;
+    /// if the outcome is unknown, they stay stopped. Returns a message about metadata that could
+    /// not be deleted, or "".
     pub(super) async fn stop_and_remove_bricks(
         &self,
         leaving: &[OutgoingBrick],
@@ -198,8 +199,8 @@ pub(super) fn check_no_set_moving(volume: &Volume) -> Result<(), Refusal> {
     }
 }
 
-/// Returns a warning if a replica set has only one in-sync replica while the others are still being
-/// healed, or "" otherwise.
+/// Returns a warning if any replica set of `volume` has several bricks but only one in sync, or ""
+/// otherwise.
 fn single_replica_warning(volume: &Volume) -> String {
     let in_sync = |set: &ReplicaSet| set.epoch.as_ref().map_or(0, |epoch| epoch.in_sync.len());
     let mut sets = volume.sets.iter();

@@ -11,8 +11,9 @@ use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal};
 
 impl AdminService {
-    /// Restarts the bricks of `volume` that shut themselves down after a disk failure. If `only` is
-    /// set, considers only the brick with that id. Returns the number of bricks restarted.
+    /// Restarts the bricks of `volume` that shut themselves down after a disk failure, and returns
+    /// their number. If `only` is set, considers only the brick with that id. Skips bricks that the
+    /// administrator has stopped, and does nothing unless the volume is started.
     pub(super) async fn restart_failed_bricks(
         &self,
         volume: &Volume,

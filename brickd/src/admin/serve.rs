@@ -40,7 +40,8 @@ pub enum ServeError {
 }
 
 /// Serves `services` on a Unix socket (mode 0600) at `path` until `shutdown` resolves. In-flight
-/// requests then get 2 s to finish, and the socket file is removed.
+/// requests then get 2 s to finish, and the socket file is removed. A stale socket file at `path`
+/// is replaced.
 ///
 /// # Errors
 /// Fails if the socket cannot be created, or another brickd is listening on it.

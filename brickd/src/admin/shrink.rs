@@ -56,8 +56,9 @@ impl AdminService {
         }
     }
 
-    /// Returns the replica set whose bricks are exactly the `named` ones, and fails if there is
-    /// none. If `remove-brick` is moving a set, its destination bricks are not counted.
+    /// Returns the replica set that consists of exactly the bricks given on the command line
+    /// (`named`), and fails if there is none. If `remove-brick` is moving a set, only its old
+    /// bricks count, not the destination bricks.
     pub(super) fn set_with_exactly<'a>(
         &self,
         volume: &'a Volume,
@@ -222,8 +223,9 @@ impl AdminService {
         ))
     }
 
-    /// Checks that a replica set move can be cancelled: all its old bricks must be in sync. First
-    /// restarts any old brick that an interrupted `remove-brick commit` left stopped.
+    /// Checks that the `remove-brick` move of replica set `set` can be cancelled: all its old
+    /// bricks must be in sync. First starts any old brick that is stopped, as after an interrupted
+    /// `remove-brick commit`.
     async fn check_old_replicas_in_sync(
         &self,
         volume: &Volume,
@@ -284,8 +286,9 @@ impl AdminService {
         })
     }
 
-    /// Fails if the replica set has files with unreadable blocks or bad checksums. Such a set must
-    /// not drop its old bricks, which may hold data that could not be copied to the new ones.
+    /// Fails if the replica set's bricks report files with unreadable blocks or bad checksums.
+    /// `remove-brick` must then keep the old bricks, which may hold the only intact version. Bricks
+    /// that do not reply count as undamaged.
     async fn check_undamaged(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
         let request = VolumeHealRequest {
             volume: volume.name.clone(),
@@ -355,7 +358,9 @@ impl AdminService {
 }
 
 /// Chooses where `remove-brick` moves the replicas of `set`. Each goes into a new directory next to
-/// an online brick of another set, preferring distinct hosts and the most free space.
+/// an online brick of another set. Prefers disks that `set` does not use, distinct hosts, and the
+/// most free space. Fails if too few such bricks are online, or if offline hosts would leave the
+/// set on fewer hosts than now.
 pub(super) fn choose_move_targets<'a>(
     view: &View,
     volume: &'a Volume,
@@ -413,8 +418,9 @@ pub(super) fn choose_move_targets<'a>(
     }
 }
 
-/// Fails if offline hosts would cause the moved replica set to span fewer hosts than it does now.
-/// `online_peers` holds the ids of the peers with an online brick of another set.
+/// Checks that enough hosts are online to move replica set `set` next to the bricks of other sets.
+/// `online_peers` holds the ids of the peers with an online brick of another set. Fails if they are
+/// fewer than the set's current hosts, unless all hosts of the other sets are online.
 fn check_host_spread(
     view: &View,
     volume: &Volume,

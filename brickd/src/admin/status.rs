@@ -17,8 +17,10 @@ use super::peers::other_generation_message;
 const CURRENT_VIEW_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl AdminService {
-    /// Returns the status of volume `name`. If `name` is empty, returns the status of all volumes,
-    /// sorted by name, in the reply's `others` field.
+    /// Queries the brick hosts and returns the status of volume `name`. If `name` is empty, returns
+    /// the status of all volumes, sorted by name, in the reply's `others` field. `problem` is set
+    /// for a volume that does not exist or is not started. Without a registry quorum, `note` warns
+    /// that the status may be stale.
     pub(super) async fn volume_status(&self, name: &str) -> VolumeStatusReply {
         let other_generation = self.registry.peers_in_other_generation();
         let (view, stale_warning) = self.newest_view().await;

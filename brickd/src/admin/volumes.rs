@@ -249,8 +249,9 @@ impl AdminService {
         Ok("reset volume successful".to_owned())
     }
 
-    /// Runs `brick stop` or `brick start`: sets the status of the brick given as `HOST:/PATH` in
-    /// `text`. Starting also restarts a brick that shut down after a disk failure.
+    /// Runs `brick stop` or `brick start`: sets the `status` of the brick given as `HOST:/PATH` in
+    /// `text`. Stopping waits briefly for the brick to shut down. Starting also restarts a brick
+    /// that shut down after a disk failure. Otherwise fails if the brick already has that status.
     pub(super) async fn start_or_stop_brick(
         &self,
         text: &str,
@@ -419,7 +420,7 @@ pub(super) fn shares_a_host_in_its_set(placed: &[(Peer, BrickSpec)], replica: u3
 }
 
 /// Pairs each brick specification with the peer that hosts it, matching by host name first and then
-/// by resolved address. Fails if a host is not a peer.
+/// by resolved address. Fails if a host matches no peer, or if its address matches several.
 pub(super) async fn resolve_brick_hosts(
     peers: &[Peer],
     specs: Vec<BrickSpec>,

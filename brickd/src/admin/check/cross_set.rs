@@ -49,8 +49,8 @@ impl<'a> CrossSetCheck<'a> {
         }
     }
 
-    /// Adds a replica set to the cross-set check. `scan` is the finished scan of the set's primary
-    /// brick.
+    /// Adds a replica set to the check of references between replica sets. `scan` is the finished
+    /// scan of the set's primary brick, which also serves all later queries about that set.
     pub fn add(&mut self, scan: &BrickScan) {
         self.sums.join(&scan.pointers);
         self.nesting.join(&scan.nesting);
@@ -67,9 +67,10 @@ impl<'a> CrossSetCheck<'a> {
         self.sets.len()
     }
 
-    /// Checks the directory entries that point from one replica set to another, and adds to
-    /// `report` any dangling entries, unreferenced objects, directory cycles and stray root
-    /// entries. Call after all replica sets have been added.
+    /// Checks the directory entries whose object is stored in a different replica set than the
+    /// entry. Adds findings to `report`: entries without an object, objects without an entry,
+    /// directory cycles, and root entries that no mount can see. Call after all replica sets have
+    /// been added.
     pub async fn run(&self, report: &mut VolumeCheckReply) -> Result<(), Refusal> {
         self.report_stray_root_entries(report).await?;
         self.report_cycles(report).await?;
@@ -115,8 +116,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Rechecks a suspected directory cycle and returns one finding per directory in it. Returns no
-    /// findings if a directory was merely renamed during the scan.
+    /// Rechecks a suspected directory cycle (a directory that is its own ancestor), and returns one
+    /// finding per element of `cycle`. Returns no findings if any of these directories was moved or
+    /// removed since the scan.
     async fn confirm_cycle(&self, cycle: &[NestedPointer]) -> Result<Vec<CheckFinding>, Refusal> {
         let mut findings = Vec::new();
         for nested in cycle {
@@ -147,8 +149,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(findings)
     }
 
-    /// Reports objects whose directory entry should be in another replica set but is missing. Empty
-    /// objects are ignored, because an interrupted create leaves them behind.
+    /// Reports objects that have lost their directory entry. Each object is stored in one replica
+    /// set, and its entry should be in another. Empty objects are ignored, because an interrupted
+    /// create leaves them behind.
     async fn report_unreferenced_objects(
         &self,
         unmatched: &PointerMatcher,
@@ -201,9 +204,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Reports directory entries that point to an object in another replica set that does not
-    /// exist. Each entry is re-read before it is reported, because a concurrent migration may have
-    /// updated it.
+    /// Reports dangling pointers. A pointer is a directory entry in one replica set for an object
+    /// stored in another; it dangles if the object does not exist. Each entry is re-read before it
+    /// is reported, because a concurrent migration may have updated it.
     async fn report_dangling_pointers(
         &self,
         unmatched: &PointerMatcher,
@@ -235,9 +238,10 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether the target of a cross-set directory entry exists. Looks in the replica set
-    /// that the entry names, then follows the redirect that a migration may have left there. One
-    /// hop suffices: an object does not migrate again until its entry is updated.
+    /// Returns whether the object that the directory entry `name` refers to exists. The entry is in
+    /// one replica set and names another set as the object's location. If the object has migrated
+    /// from there, follows the redirect that it left. One hop suffices: an object does not migrate
+    /// again until its entry is updated.
     async fn target_exists(&self, name: &PointerKey) -> Result<bool, Refusal> {
         let Ok(home) = self.member(name.home) else {
             return Ok(false);

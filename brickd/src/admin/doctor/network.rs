@@ -67,8 +67,9 @@ pub fn findings(hosts: &[PeerReport]) -> (Vec<Finding>, Vec<Finding>) {
     (dead, findings)
 }
 
-/// Returns a fault for each host whose clock is skewed from the median. With only two hosts the
-/// correct clock is unknown, so one fault names both.
+/// Returns a fault for each host whose clock is more than one second off the median. Hosts that did
+/// not reply are ignored. With only two hosts the correct clock is unknown, so one fault names
+/// both.
 pub fn clock_skew_findings(hosts: &[PeerReport]) -> Vec<Finding> {
     let known = hosts
         .iter()

@@ -46,9 +46,9 @@ fn eviction_state(view: &View, outgoing: &OutgoingBrick) -> EvictionState {
 }
 
 impl AdminService {
-    /// Checks that `outgoing` can be removed without data loss: another in-sync replica is online,
-    /// and `outgoing` is not in split-brain. `removed_ids` lists the ids of all bricks being removed,
-    /// including this one.
+    /// Checks that the brick `outgoing` can be removed without data loss. It must not be in
+    /// split-brain, and an in-sync replica that stays in the set must be online. `removed_ids`
+    /// lists the ids of all bricks being removed, including this one.
     pub(in crate::admin) async fn check_safe_to_remove(
         &self,
         outgoing: &OutgoingBrick,
@@ -97,8 +97,9 @@ impl AdminService {
         Ok(())
     }
 
-    /// Stops the outgoing brick and waits until its replica set has evicted it from the in-sync
-    /// replicas. If the eviction does not happen, restarts the brick and fails.
+    /// Stops the outgoing brick and waits until its replica set no longer lists it as in sync.
+    /// Refuses to stop the last running in-sync replica. If the eviction times out or no replica
+    /// can take over, restarts the brick (if it was running) and fails.
     pub(in crate::admin) async fn stop_and_evict(
         &self,
         outgoing: &OutgoingBrick,
@@ -136,8 +137,9 @@ impl AdminService {
         )))
     }
 
-    /// Polls until the outgoing replica is no longer listed as in sync (`Evicted`), or no other
-    /// replica is left to take over (`LastRunning`).
+    /// Polls until the outgoing replica is no longer listed as in sync (`Evicted`), or all other
+    /// in-sync replicas have been stopped or restarted and so cannot take over (`LastRunning`). Has
+    /// no timeout.
     async fn wait_for_eviction(&self, outgoing: &OutgoingBrick) -> EvictionState {
         loop {
             match eviction_state(&self.registry.view(), outgoing) {
@@ -155,9 +157,9 @@ impl AdminService {
         }
     }
 
-    /// Returns whether every other in-sync replica has restarted since the current epoch was
-    /// recorded. If so, a concurrent command has stopped them, and they cannot take over because
-    /// they are waiting for `outgoing`.
+    /// Returns whether every in-sync replica other than `outgoing` has restarted since the current
+    /// epoch was recorded. Such replicas wait for `outgoing`, so they cannot take over from it. An
+    /// unreachable replica counts as not restarted.
     async fn others_have_restarted(&self, outgoing: &OutgoingBrick) -> bool {
         let view = self.registry.view();
         let epoch = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());

@@ -240,11 +240,11 @@ impl Replica {
         (core.role().clone(), core.epoch().clone())
     }
 
-    /// Returns why this replica is waiting for `awaited` instead of serving, as a reason code for
-    /// admin commands and a text for `volume status`.
+    /// Returns a reason code for admin commands and a text for `volume status` that explain why
+    /// this replica is not serving. `awaited` is the condition that it waits for.
     ///
-    /// If the registry does not know the awaited brick, which can happen after `registry recover`,
-    /// the text includes the command to continue without that brick.
+    /// After `registry recover`, the awaited brick may be unknown to the registry. The text then
+    /// includes the command to continue without that brick.
     pub fn describe_wait(&self, awaited: Awaited) -> (CopyReason, String) {
         let name_of = |brick| self.ports.name_of(brick);
         let known = |brick: &BrickId| self.ports.bricks().contains(brick);
@@ -278,8 +278,9 @@ impl Replica {
         self.lock_session_state().is_open(gfid)
     }
 
-    /// Returns whether this replica is primary and has orphans (unlinked files) that it expects to
-    /// free soon, without any client closing them first.
+    /// Returns whether this replica is primary and expects to free an unlinked object soon, because
+    /// no client has it open. While clients are still reclaiming their opens after a failover,
+    /// every unlinked object counts.
     pub fn frees_soon(&self) -> bool {
         self.role().0 == Role::Primary && self.lock_session_state().frees_soon()
     }
@@ -297,8 +298,8 @@ impl Replica {
         self.event(|core, now| core.view(view, now));
     }
 
-    /// Sets the volume's file system limits, which are the largest values that all of its bricks
-    /// support.
+    /// Replaces this replica's in-memory copy of the volume's file system limits. These are the
+    /// largest values that all bricks of the volume support.
     pub fn set_limits(&self, limits: Limits) {
         *lock(&self.limits) = limits;
     }
@@ -335,8 +336,9 @@ impl Replica {
         self.streams.disconnect(brick);
     }
 
-    /// Notifies the replication state machine that `incarnation` (one run, from start to stop) of
-    /// replica `brick` is proven dead. `gone` is the cause.
+    /// Notifies the replication state machine that replica `brick` is proven dead, and executes the
+    /// resulting commands. `incarnation` identifies the run of that replica that has ended, and
+    /// `gone` is the cause.
     pub fn on_replica_gone(
         self: &Arc<Self>,
         brick: BrickId,
@@ -346,8 +348,8 @@ impl Replica {
         self.event(|core, now| core.on_replica_gone(brick, incarnation, gone, now));
     }
 
-    /// Notifies the core state machine that the brickd `process` that hosted the partner replica
-    /// `brick` is proven dead; `gone` is the cause.
+    /// Notifies the replication state machine that the brickd `process` that hosted replica `brick`
+    /// is proven dead, and executes the resulting commands. `gone` is the cause.
     pub fn on_process_gone(
         self: &Arc<Self>,
         brick: BrickId,
@@ -357,8 +359,9 @@ impl Replica {
         self.event(|core, now| core.on_process_gone(brick, process, gone, now));
     }
 
-    /// Makes this replica's data authoritative, for example to resolve a split-brain. Called for
-    /// the administrator's `volume start V force BRICK`.
+    /// Asks the replication state machine to make this replica's data authoritative, for example to
+    /// resolve a split-brain. Does not wait for the outcome. Called for the administrator's `volume
+    /// start V force BRICK`.
     pub fn choose_as_survivor(self: &Arc<Self>) {
         self.event(|core, now| core.choose_as_survivor(now));
     }
@@ -378,9 +381,9 @@ impl Replica {
         self.connections.close_all();
     }
 
-    /// Completes a clean shutdown after [`Replica::halt`]: stops the apply threads, syncs the
-    /// brick, and stores the change number up to which each other replica has synced its disk.
-    /// Failures are only logged.
+    /// Completes a clean shutdown after [`Replica::halt`]: tells the apply threads to exit and
+    /// syncs the brick. If the sync succeeds, also stores the change number up to which each other
+    /// replica has synced its disk. Failures are only logged.
     pub fn finish_stop(&self) {
         self.apply_pool.stop();
         if let Err(error) = self.store.sync_all() {
@@ -400,15 +403,16 @@ impl Replica {
         self.stop.is_stopped()
     }
 
-    /// Returns this replica's replication state, such as in sync with another replica, serving
-    /// without quorum, or fenced. The volume's other replicas on this host use it to pick the same
-    /// side of a network partition.
+    /// Returns this replica's replication state: for example in sync with another replica, serving
+    /// without quorum, or fenced. This host's replicas of the volume's other replica sets use it to
+    /// pick the same side of a network partition.
     pub fn pairing(&self) -> Pairing {
         self.lock_core().pairing()
     }
 
-    /// Passes the replication state of the volume's other replicas on this host to the state
-    /// machine, so that all replica sets pick the same side of a network partition.
+    /// Reads the replication state of this host's replicas of the volume's other replica sets,
+    /// passes it to the state machine and executes the resulting commands. This makes all replica
+    /// sets pick the same side of a network partition.
     pub fn refresh_siblings(self: &Arc<Self>) {
         let siblings = self.ports.siblings();
         self.event(|core, now| core.siblings(siblings, now));
@@ -452,7 +456,8 @@ impl Replica {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until the core's state changes or `time` elapses.
+    /// Blocks until the replication state machine or the volume layout changes, or `time` elapses.
+    /// The caller must recheck its condition.
     fn wait_for_core_change(&self, time: Duration) {
         let core = self.lock_core();
         drop(self.core_changed.wait_timeout(core, time));

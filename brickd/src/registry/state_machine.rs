@@ -37,7 +37,8 @@ impl Default for AppliedState {
 }
 
 impl AppliedState {
-    /// Locks the applied state. Hold the guard only briefly.
+    /// Locks and returns the registry state that results from the Raft entries applied so far. Hold
+    /// the guard only briefly.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -58,8 +59,9 @@ impl AppliedState {
         self.views.send_modify(|_same| {});
     }
 
-    /// Creates the applied state for a new Raft node, initialized to `state`. Existing subscribers
-    /// then receive updates from the new state and no longer from `self`.
+    /// Creates the in-memory registry state for a new Raft node, initialized to `state`, and
+    /// publishes it if the contents differ. Existing subscribers then receive updates from the new
+    /// state and no longer from `self`.
     pub fn successor(&self, state: State) -> Self {
         let next = AppliedState {
             state: Arc::new(Mutex::new(state)),
@@ -109,8 +111,9 @@ pub struct StateMachine {
 type CurrentSnapshot = Arc<Mutex<Option<(SnapshotMeta, Vec<u8>)>>>;
 
 impl StateMachine {
-    /// Restores the state machine from the stored snapshot, if any. Raft then replays the later
-    /// entries.
+    /// Creates the Raft state machine and loads the snapshot in `stored`, if any, into the shared
+    /// registry state `applied`. Raft then replays the later entries. Fails if the snapshot cannot
+    /// be decoded.
     pub fn new(disk: Disk, applied: AppliedState, stored: &mut Stored) -> io::Result<Self> {
         let mut machine = StateMachine {
             disk,
@@ -233,8 +236,9 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     }
 }
 
-/// Persists a snapshot and makes it current, unless a newer one already is. The write is queued
-/// under the lock, so an older snapshot never overwrites a newer one on disk.
+/// Makes a Raft snapshot the `current` one and waits until it is durable in the registry database.
+/// Does nothing if the current snapshot is newer. The write is queued under the lock, so an older
+/// snapshot never overwrites a newer one on disk.
 async fn save(
     disk: &Disk,
     current: &CurrentSnapshot,

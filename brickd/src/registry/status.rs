@@ -60,8 +60,9 @@ impl Inner {
         status
     }
 
-    /// Returns the Raft status without contacting other peers. Each member's reachability, last log
-    /// index (`matched`) and lag are left unset.
+    /// Returns this peer's Raft status without contacting other peers. Each member's reachability,
+    /// last log index (`matched`) and lag are left unset. Outside a pool, only the peer id and the
+    /// state "in no pool" are set.
     pub(super) fn local_status(&self) -> RegistryStatusReply {
         let local = self.identity().peer;
         let Some(node) = self.node() else {

@@ -8,8 +8,9 @@ use super::core::Role;
 use crate::brick::{BrickError, DeletionCheck};
 
 impl Replica {
-    /// Runs the periodic brick health check, and takes the replica offline if it fails. Detects a
-    /// lost brick even when no change is being applied.
+    /// Checks that the brick is still usable and that no files were deleted directly from it, and
+    /// takes the replica offline otherwise. Runs periodically, to detect a lost brick even when it
+    /// is idle. Does nothing if the replica has already stopped.
     pub(super) fn check_brick_health(self: &Arc<Self>) {
         if matches!(self.role().0, Role::Stopped(_)) {
             return;
@@ -23,8 +24,9 @@ impl Replica {
     }
 
     /// Checks that no files were deleted directly from the brick directory, bypassing Mortar.
-    /// Skipped unless another in-sync replica could restore them. A periodic check (`look`) reports
-    /// an error only when it fails twice; an immediate check reports it at once.
+    /// Succeeds without checking unless this replica is a primary or backup, and another in-sync
+    /// replica could restore the files. `look` selects whether to fail at once (`Immediate`) or
+    /// only on the second detection (`Periodic`).
     pub(in crate::replica) fn check_entries_if_healable(
         &self,
         look: DeletionCheck,
@@ -47,8 +49,9 @@ impl Replica {
     }
 
     /// Returns the root cause of `failure`, the error with which the brick rejected a change. If
-    /// files turn out to have been deleted directly from the brick directory, returns that error;
-    /// otherwise returns `failure`.
+    /// files were deleted directly from the brick directory, returns that error; otherwise
+    /// `failure`. The check needs another in-sync replica, and is skipped for disk failures and
+    /// lack of resources.
     pub(in crate::replica) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
         let is_difference =
             matches!(failure, BrickError::Refused { .. }) && !failure.is_out_of_resources();

@@ -17,8 +17,8 @@ impl Replica {
         self.run_commands(commands);
     }
 
-    /// Executes the core's `commands` in order, then wakes the threads that wait for a core state
-    /// change.
+    /// Executes the `commands` of the replication state machine in order, then wakes the threads
+    /// that wait for its state to change. Wakes none if `commands` is empty.
     pub(super) fn run_commands(self: &Arc<Self>, commands: Vec<Command>) {
         if commands.is_empty() {
             return;

@@ -273,7 +273,8 @@ impl Core {
         &self.role
     }
 
-    /// Returns the current epoch. Its number is 0 until the replica enters its first epoch.
+    /// Returns the current epoch: the replica set's numbered configuration of primary and in-sync
+    /// replicas. Its number is 0 until this replica enters its first epoch.
     pub fn epoch(&self) -> &Epoch {
         &self.epoch
     }
@@ -288,8 +289,8 @@ impl Core {
         &self.history
     }
 
-    /// Returns whether this replica is fenced after a split-brain and is the only member of its
-    /// epoch.
+    /// Returns whether this replica is fenced after a split-brain, and its current epoch lists only
+    /// one in-sync replica.
     pub fn is_fenced_sole_member(&self) -> bool {
         self.role == Role::Split && self.epoch.in_sync.len() == 1
     }
@@ -297,8 +298,8 @@ impl Core {
     /// Returns whether this replica is primary and `epoch` is neither its current epoch nor an
     /// ancestor of it.
     ///
-    /// If a client was last served in such an epoch, it was served by the other side of a
-    /// split-brain, whose changes are not merged here yet.
+    /// A client that was last served in such an epoch was on the other side of a split-brain. That
+    /// side's changes are not merged here yet.
     pub fn is_primary_without_epoch(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
         epoch != here && self.is_primary() && !history::descends_from(here, &self.history, epoch)
@@ -331,7 +332,8 @@ impl Core {
         self.last_number
     }
 
-    /// Returns when the oldest change in flight was ordered, or `None` if none is in flight.
+    /// Returns the time at which this primary assigned a number to its oldest change in flight, or
+    /// `None` if no change is in flight.
     pub fn oldest_pending_ms(&self) -> Option<u64> {
         self.pending
             .values()
@@ -373,8 +375,9 @@ impl Core {
         self.states.get(&brick).map(|seen| &seen.state)
     }
 
-    /// Returns whether the registry has two voters, which lets a replica continue without quorum,
-    /// or always requires a majority. Assumes the latter until the registry has been read.
+    /// Returns the registry's voting mode. With two voters, a replica may continue without quorum;
+    /// otherwise a majority is always required. Returns `VotingMode::Quorum` until the registry has
+    /// been read.
     pub fn votes(&self) -> VotingMode {
         self.view
             .as_ref()

@@ -7,8 +7,9 @@ use super::CLAIMS_MAX;
 /// Maximum length of a lock, group or holder name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Validates a claim (a leased lock or group membership) and adds it to the registry. Fails if it
-/// is a lock that is already held. Repeating a claim with the same id succeeds.
+/// Adds a claim (a leased lock or group membership) to the registry. Fails if the claim is
+/// malformed, is a lock that is already held, or would exceed `CLAIMS_MAX`. Repeating a claim with
+/// the same id succeeds and changes nothing.
 pub(super) fn take(view: &mut View, command: &TakeClaim) -> Result<(), String> {
     let claim = command
         .claim

@@ -24,8 +24,9 @@ pub fn of(view: &View, volume: &Volume) -> View {
     }
 }
 
-/// Returns whether two volume definitions are equal, ignoring the registry version, the pool's
-/// feature level (op-version) and the replica sets' epochs, which bricks store separately.
+/// Returns whether two volume definitions are equal. Ignores the registry version and the pool's
+/// feature level (op-version). Also ignores each replica set's epoch, epoch history and record of
+/// the last flushed change.
 pub fn is_same(one: &View, other: &View) -> bool {
     let lasting = |view: &View| {
         let mut view = View {
@@ -41,7 +42,9 @@ pub fn is_same(one: &View, other: &View) -> bool {
     lasting(one) == lasting(other)
 }
 
-/// Marks every volume in `backup` as restored, recording the restore `id` and the backup's version.
+/// Marks every volume in the registry backup `backup` as restored. The mark holds the restore's
+/// `id` and the volume's version, bricks and options, so that a newer definition found on a brick
+/// can be detected later.
 pub fn mark_restored(backup: &mut View, id: u64) {
     let mut volumes = std::mem::take(&mut backup.volumes);
     for volume in volumes.values_mut() {
@@ -51,8 +54,9 @@ pub fn mark_restored(backup: &mut View, id: u64) {
 }
 
 /// Returns whether the volume definition `stored` on a brick is newer than the registry backup that
-/// `volume` was restored from. Returns false if the brick wrote the definition after that restore,
-/// or if `volume` was never restored.
+/// `volume` was restored from. It also counts as newer if it records a rebalance and `volume` does
+/// not. Returns false if `volume` was never restored, or if `stored` was written after that restore
+/// or describes another volume.
 pub fn is_later(stored: &View, volume: &Volume) -> bool {
     let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
     else {
@@ -64,9 +68,9 @@ pub fn is_later(stored: &View, volume: &Volume) -> bool {
             || theirs.rebalance.is_some() && volume.rebalance.is_none())
 }
 
-/// Returns the version of a volume definition as (pool recovery count, registry version). A
-/// restored volume keeps the backup's version until its bricks change, so that a newer definition
-/// on a host that missed the restore still takes precedence.
+/// Returns the version of `volume` in the registry copy `stored`, as (pool recovery count, registry
+/// version). A volume restored from a backup keeps the backup's version until its bricks change. A
+/// newer definition on a host that missed the restore thus still takes precedence.
 fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     match &volume.restored {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
@@ -74,8 +78,10 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     }
 }
 
-/// Updates a volume that was restored from a registry backup to the definition `stored` on a brick,
-/// if that is newer than the backup. Options changed since the restore are kept.
+/// Updates a volume that was restored from a registry backup to the newer definition `stored` on a
+/// brick, adding any missing peers. Does nothing if `stored` is not newer than the backup. Options
+/// changed since the restore are kept. Fails if the bricks changed both after the backup and after
+/// the restore.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     let mut volumes = stored.volumes.values();
     let (Some(theirs), None) = (volumes.next(), volumes.next()) else {
@@ -118,9 +124,9 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     Ok(())
 }
 
-/// Maps the peer id of each brick in the `stored` volume definition to that host's current peer
-/// record, because hosts get new ids after a registry restore. A host that is not in `view` maps to
-/// its stored record.
+/// Maps the peer id of each brick of `volume`, as listed in the definition `stored`, to that host's
+/// current peer record in `view`. Matches by id or by host and port, because hosts get new ids
+/// after a registry restore. A host that is not in `view` maps to its stored record.
 fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, Peer>, String> {
     let mut peers = HashMap::new();
     for brick in &volume.bricks {

@@ -120,8 +120,9 @@ fn check_version(volume: &Volume, expected: u64) -> Result<(), String> {
     }
 }
 
-/// Sets the rebalance state of a volume with at least two replica sets. The first rebalance bumps
-/// the layout version, because files may then live outside the set that the layout assigns.
+/// Sets the rebalance state of a volume; fails if the volume has only one replica set. The volume's
+/// first rebalance also increments its layout version, because files may then live outside the
+/// replica set that the layout assigns.
 pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     if volume.sets.len() < 2 {

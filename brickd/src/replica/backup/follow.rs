@@ -74,13 +74,14 @@ impl Follower {
         state.unapplied.is_empty()
     }
 
-    /// Returns the highest change number received.
+    /// Returns the highest number of any change received, from the primary or from another backup
+    /// during failover. The change may not be applied yet.
     pub(in crate::replica) fn received_max(&self) -> u64 {
         self.lock().received_max
     }
 
-    /// Records that change `number` was fetched from another backup during failover, not received
-    /// from the primary. Returns whether it is newer than all changes received so far.
+    /// Raises the highest received change number to `number`, for a change fetched from another
+    /// backup during failover. Returns whether `number` was above the previous maximum.
     pub(in crate::replica) fn note_fetched(&self, number: u64) -> bool {
         let mut state = self.lock();
         let new = number > state.received_max;
@@ -154,8 +155,9 @@ impl Replica {
         ended
     }
 
-    /// Makes `connection` the current replication stream, shuts down the previous one, and returns
-    /// the new stream's number.
+    /// Makes `connection` the current replication stream from the primary. Shuts down the previous
+    /// stream and discards its unsent acks. Returns the new stream's sequence number, which lets a
+    /// reader detect that it was replaced.
     fn adopt_stream(&self, connection: &TcpStream) -> Result<u64, FrameError> {
         let answers = connection.try_clone()?;
         let mut state = self.follower.lock();
@@ -235,8 +237,9 @@ impl Replica {
         }
     }
 
-    /// Applies a received change inline, or queues it if it is slow or conflicts with an unfinished
-    /// change. A duplicate is only acknowledged again.
+    /// Applies and acknowledges a change received from the primary. A slow change, or one that
+    /// conflicts with an unfinished change, is acknowledged as received and applied later by a
+    /// worker thread. A duplicate is only acknowledged again.
     fn dispatch_received(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
         let number = numbered.change.number;
         let slow = is_slow(&numbered);
@@ -337,9 +340,9 @@ impl Replica {
         }
     }
 
-    /// Applies a change received from the primary and returns 0. If the change is a sync request,
-    /// instead waits for all earlier changes, flushes the brick to disk, and returns the request's
-    /// change number.
+    /// Applies a change received from the primary and returns 0. A replica that is being healed
+    /// first checks its free space. For a sync request, instead waits for all earlier changes,
+    /// flushes the brick to disk, and returns the request's change number.
     fn apply_received(self: &Arc<Self>, numbered: &OrderedChange) -> Result<u64, BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {

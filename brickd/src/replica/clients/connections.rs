@@ -61,8 +61,8 @@ impl Connections {
         }
     }
 
-    /// Stops accepting requests, and waits at most `limit` for all connections to reply to the
-    /// requests already received and end.
+    /// Stops accepting requests by shutting down the read side of every connection. Then waits at
+    /// most `limit` for the connections to reply to the requests already received and end.
     pub fn shut(&self, limit: Duration) {
         self.shut.store(true, Ordering::SeqCst);
         let open = self.lock();

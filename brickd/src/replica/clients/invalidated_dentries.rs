@@ -45,7 +45,8 @@ struct Invalidation {
 
 impl InvalidatedDentries {
     /// Records each file that loses a directory entry through `change`, which is about to be
-    /// applied.
+    /// applied, so that stale client dentries can be detected. Skips a local file whose entry is in
+    /// another replica set: that set has already reported the removal.
     pub fn record_change(&self, change: &Change, now_ms: u64) {
         let Some(step) = &change.step else { return };
         for effect in step_info(step).effects() {
@@ -65,7 +66,9 @@ impl InvalidatedDentries {
         }
     }
 
-    /// Records that session `by` removed a directory entry of `file` at `now_ms`.
+    /// Records that session `by` removed a directory entry of `file` at `now_ms`, so that other
+    /// clients' cached dentries count as stale. If another session did so recently too, they count
+    /// as stale for every session. Also drops expired records.
     pub fn invalidated(&self, file: Gfid, by: SessionId, now_ms: u64) {
         let mut lost = lock(&self.invalidated);
         lost.expire(now_ms);
@@ -76,8 +79,9 @@ impl InvalidatedDentries {
         lost.order.push_back((now_ms, file));
     }
 
-    /// Returns whether `op` from `session` may have reached its file through a stale dentry,
-    /// because another session removed an entry of that file within the dentry TTL.
+    /// Returns whether `op` from `session` may have reached its file through a stale dentry. True
+    /// if `op` relies on a cached dentry, and another session removed an entry of that file within
+    /// the dentry TTL.
     pub fn may_be_stale(&self, op: &Op, session: SessionId, now_ms: u64) -> bool {
         let file = op.op.as_ref().and_then(cached_dentry_target);
         let Some(file) = file else { return false };

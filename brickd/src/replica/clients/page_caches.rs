@@ -5,10 +5,9 @@ use mortar_proto::data::PageCache;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Returns the boot id of the host of this replica and of each in-sync backup. The id
-    /// identifies that host's page cache: if it changes, unsynced writes may have been lost.
-    ///
-    /// A disk that is removed without a reboot fails instead.
+    /// Returns the brick id and host boot id of this replica and of each in-sync backup that has
+    /// reported one. The boot id identifies the host's page cache: if it changes, unsynced writes
+    /// may have been lost. A disk removed without a reboot causes a brick failure instead.
     pub fn page_caches(&self) -> Vec<PageCache> {
         let mut caches = vec![self.own_page_cache()];
         let streams = self.streams.lock();

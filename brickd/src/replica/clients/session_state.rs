@@ -65,9 +65,9 @@ impl SessionTable {
         Self::default()
     }
 
-    /// Updates the sessions, opens, locks and orphans (unlinked but open files) from a replicated
-    /// change, and caches its result for retried requests. Called for every change, after it is
-    /// applied to the disk.
+    /// Updates the sessions, opens, locks, orphans (unlinked but open files) and records of
+    /// cross-set directory entries from a replicated change. Also caches the change's result for
+    /// retried requests. Called for every change, after it is applied to the disk.
     ///
     /// Opens, locks and results for an unknown or ended session are ignored.
     pub fn apply(&mut self, change: &Change) {
@@ -178,7 +178,8 @@ impl SessionTable {
 
     /// Registers the arrival of request `seq` on a session's request `slot` (as in NFSv4.1).
     /// Returns whether to execute the request, replay its earlier failure or drop it as stale. A
-    /// higher `seq` discards the slot's cached results.
+    /// higher `seq` discards the slot's cached results. An unknown session or out-of-range slot
+    /// yields `Proceed`.
     pub fn begin_request(&mut self, session: SessionId, slot: u32, seq: u64) -> RequestDisposition {
         match self.sessions.get_mut(session) {
             Some(session) => session.reply_cache.begin(slot, seq),
@@ -186,8 +187,9 @@ impl SessionTable {
         }
     }
 
-    /// Looks up operation `index` of request `seq` in the reply cache of a session's request
-    /// `slot`, to detect whether it was already executed.
+    /// Looks up operation `index` of request `seq` in the reply cache of a session's request `slot`
+    /// (as in NFSv4.1). Returns the cached result, `Stale` if the slot has seen a later request, or
+    /// else `New`, also for an unknown session.
     pub fn cached_result(
         &self,
         session: SessionId,
@@ -203,7 +205,8 @@ impl SessionTable {
 
     // ------------------------------------------------------------ sessions
 
-    /// Returns whether `session` is open, fenced or unknown.
+    /// Returns whether `session` is open (`Known`), has expired or was closed (`Fenced`), or is not
+    /// on record (`Unknown`).
     pub fn session_status(&self, session: SessionId) -> SessionStatus {
         self.sessions.status(session)
     }
@@ -218,10 +221,10 @@ impl SessionTable {
         self.sessions.ids()
     }
 
-    /// Returns whether exactly one client has a session.
+    /// Returns whether exactly one client has a session with this replica set.
     ///
-    /// Sessions opened by other replica sets are not counted. They either act for a client that
-    /// also has a session here, or need longer for a change than a directory listing takes.
+    /// Sessions opened by other replica sets are not counted. Such a set either acts for a client
+    /// that also has a session here, or takes longer for a change than a directory listing takes.
     pub fn has_single_client(&self) -> bool {
         let clients = self.sessions.iter();
         let clients = clients.filter(|(_, session)| session.mount_point != INTER_SET_MOUNT_POINT);
@@ -234,14 +237,16 @@ impl SessionTable {
         known.is_some_and(|known| known.mount_point == INTER_SET_MOUNT_POINT)
     }
 
-    /// Returns a snapshot of `session` (host, pid, mount point, opens, locks and request sequence
-    /// numbers), or `None` if it is not open.
+    /// Returns a snapshot of `session`, or `None` if it is not open. It holds the host, pid, mount
+    /// point, opens and locks, and the sequence numbers of the request slots that have no cached
+    /// result.
     pub fn session_state(&self, session: SessionId) -> Option<SessionState> {
         let known = self.sessions.get(session)?;
         Some(self.state_of(session, known))
     }
 
-    /// Records activity of `session` at `now_ms`, which postpones its expiry.
+    /// Records activity of `session` at `now_ms`, which postpones its expiry. Does nothing if the
+    /// session is not open.
     pub fn record_activity(&mut self, session: SessionId, now_ms: u64) {
         if let Some(session) = self.sessions.get_mut(session) {
             session.last_activity_ms = Some(session.last_activity_ms.unwrap_or(0).max(now_ms));
@@ -265,8 +270,9 @@ impl SessionTable {
         self.sessions.last_activity_ms()
     }
 
-    /// Returns the sessions that have been idle for longer than `limit_ms`. A session without
-    /// recorded activity cannot expire until [`SessionTable::start_expiry_timers`] starts its timer.
+    /// Returns the sessions that have been idle for longer than `limit_ms`. Time before the last
+    /// [`SessionTable::reset_idle_time`] does not count. A session without recorded activity is
+    /// omitted until [`SessionTable::start_expiry_timers`] starts its timer.
     pub fn idle_sessions(&self, now_ms: u64, limit_ms: u64) -> Vec<SessionId> {
         self.sessions.idle(now_ms, limit_ms)
     }
@@ -327,8 +333,9 @@ impl SessionTable {
         self.sessions.session_of(mount)
     }
 
-    /// Records that the local link `name` of file `gfid` is about to be unlinked, because the
-    /// directory entry that pointed to it from another replica set has been removed.
+    /// Records that the link `name` of file `gfid` will soon be unlinked, so that clients no longer
+    /// see it in the link count. The file is in this replica set. The link stands for a directory
+    /// entry in another set, which has already been removed.
     pub fn add_pending_unlink(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
         self.pointers.add_pending_unlink(gfid, name, now_ms);
     }
@@ -339,46 +346,51 @@ impl SessionTable {
         self.pointers.migrated_to(file)
     }
 
-    /// Returns how many links of `object` await a deferred unlink, because their directory entries
-    /// in other replica sets are already removed. Clients see the link count minus this number.
+    /// Returns how many links of `object` await a deferred unlink; clients see the link count minus
+    /// this number. The object is in this replica set. The links' directory entries were in other
+    /// sets and are already removed. Unlinks pending for two minutes or more are not counted.
     pub fn pending_unlink_count(&self, object: Gfid, now_ms: u64) -> u32 {
         self.pointers.pending_unlinks(object, now_ms)
     }
 
-    /// Returns the total number of completed deferred unlinks (removals of links whose directory
-    /// entry was in another replica set). Pass it to [`Self::unlink_completed_since`] later.
+    /// Returns how many deferred unlinks have completed here. Each removes a link of a local object
+    /// after its directory entry in another replica set was removed. Pass the count to
+    /// [`Self::unlink_completed_since`] later.
     pub fn completed_unlink_count(&self) -> u64 {
         self.pointers.completed_count()
     }
 
-    /// Returns whether `object` may have lost a link through a deferred unlink from another replica
-    /// set since [`Self::completed_unlink_count`] returned `count`.
+    /// Returns whether a deferred unlink of `object` may have completed since
+    /// [`Self::completed_unlink_count`] returned `count`. Such an unlink follows the removal of the
+    /// object's directory entry in another replica set. Also `true` if the history does not reach
+    /// back that far.
     pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
         self.pointers.completed_since(object, count)
     }
 
-    /// Returns the recently created remote dentries of file `gfid` (entries in other replica sets
-    /// that point to it) that may not be durable yet. Each is returned as its own gfid and its
-    /// replica set.
+    /// Returns the recently created directory entries of file `gfid` that may not be durable yet.
+    /// The file is in this replica set; the entries are in other sets. Each is returned as the
+    /// entry's own gfid and its replica set.
     pub fn unsynced_pointers(&self, gfid: Gfid) -> Vec<(Gfid, SetIndex)> {
         self.pointers.unsynced_of(gfid)
     }
 
-    /// Records that all directory entries that point to file `gfid` from other replica sets are
-    /// durable, so that an fsync of the file need not sync them.
+    /// Marks the directory entries of file `gfid` as durable, so that a later fsync of the file
+    /// need not sync them. The file is in this replica set; the entries are in other sets.
     pub fn mark_pointers_synced(&mut self, gfid: Gfid) {
         self.pointers.mark_synced(gfid);
     }
 
-    /// Returns the gfids of removed remote dentries (entries that point to another replica set)
-    /// whose targets still have to be unlinked in that set.
+    /// Returns the gfids of removed directory entries whose objects still have to be unlinked. Each
+    /// entry was in this replica set and has a gfid of its own; its object is in another set.
     pub fn deferred_unlinks(&self) -> Vec<Gfid> {
         let orphans = self.orphans.iter().copied();
         orphans.filter(|gfid| gfid.is_pointer()).collect()
     }
 
-    /// Returns the unlinked objects that no session has open, excluding remote dentries (pointers
-    /// to other replica sets). The primary must lock each one and recheck
+    /// Returns the unlinked objects that no session has open; none while sessions are still
+    /// reclaiming their opens after a failover. Omits removed directory entries whose object is in
+    /// another replica set. The primary must lock each object and recheck
     /// [`SessionTable::may_free`] before freeing it.
     pub fn freeable(&self) -> Vec<Gfid> {
         self.orphans
@@ -441,7 +453,7 @@ impl SessionTable {
     }
 
     /// Registers the owner of `lock` as waiting for it on object `gfid`, for POSIX deadlock
-    /// detection.
+    /// detection. Does nothing for a flock lock.
     ///
     /// # Errors
     /// [`Deadlock`] if waiting would create a cycle; the waiter is not registered then.
@@ -457,8 +469,9 @@ impl SessionTable {
 
     // ------------------------------------------------------------ state transfer
 
-    /// Exports the reply caches and all open and ended sessions for a joining replica. Orphans are
-    /// left out because they are on-disk objects.
+    /// Exports the cached replies and the sessions for a joining replica. Open sessions come with
+    /// their opens and locks; ended ones are included so that they stay fenced. Orphans (unlinked
+    /// objects) are left out because they are on disk.
     pub fn export(&self) -> (Vec<Recorded>, Vec<SessionState>) {
         let mut table = Vec::new();
         let mut states = Vec::new();
@@ -502,9 +515,9 @@ impl SessionTable {
         }
     }
 
-    /// Discards all sessions, opens, locks and cached replies, in preparation for
-    /// [`SessionTable::import`]. Keeps the list of orphans (unlinked objects) and the grace period
-    /// state.
+    /// Discards all sessions, opens, locks, cached replies and records of cross-set directory
+    /// entries, in preparation for [`SessionTable::import`]. Keeps the list of orphans (unlinked
+    /// objects) and whether the failover grace period is running.
     pub fn clear(&mut self) {
         let orphans = std::mem::take(&mut self.orphans);
         *self = SessionTable {

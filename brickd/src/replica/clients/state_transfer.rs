@@ -15,8 +15,9 @@ const CHUNK_ITEMS_MAX: usize = 4_096;
 /// Upper bound for the protobuf tag and length prefix of one element.
 const ELEMENT_BYTES: usize = 8;
 
-/// Splits exported session state into one or more frame-sized stream messages, in the order that
-/// [`super::session_state::SessionTable::import`] requires: sessions first, then cached results.
+/// Splits exported `sessions` and cached `results` into one or more frame-sized messages for a
+/// joining replica. Sessions come first, as [`super::session_state::SessionTable::import`]
+/// requires. The first and last messages are flagged as the start and end of the transfer.
 pub fn split_into_parts(results: Vec<Recorded>, sessions: Vec<SessionState>) -> Vec<Ordered> {
     let mut parts = Parts::default();
     for piece in sessions.into_iter().flat_map(split_session) {
@@ -58,7 +59,7 @@ impl Parts {
 }
 
 /// Splits one session's opens, locks and request slots into bounded chunks, each of which repeats
-/// the session's identity.
+/// the session's identity. A session that has none of these yields one chunk.
 fn split_session(state: SessionState) -> Vec<SessionState> {
     let identity = SessionState {
         opens: Vec::new(),

@@ -47,8 +47,9 @@ pub struct ClientStats {
 }
 
 impl Usage {
-    /// Returns the statistics entry of `session` for a new connection, creating it if needed.
-    /// `speaks` is the client's release and supported protocol versions, from the handshake.
+    /// Returns the I/O statistics entry of `session` for a new connection, creating it if needed. A
+    /// new entry stores `speaks`, the client's release and supported protocol versions. If the
+    /// table is full, all other entries are dropped first.
     pub fn connect(&self, session: SessionId, speaks: VersionSupport) -> Arc<ClientStats> {
         let mut clients = self.clients();
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&session) {
@@ -92,8 +93,9 @@ impl Usage {
         (of(&self.bytes_read), of(&self.bytes_written))
     }
 
-    /// Records a completed request of `client`: its latency `took`, and its (read, written)
-    /// `bytes`. Ignores internal requests and blocking lock requests.
+    /// Records a completed request: adds its latency `took` to the replica's statistics and its
+    /// (read, written) `bytes` to those of `client`, and marks applications as active. Bytes read
+    /// count only for read requests. Ignores internal requests and blocking lock requests.
     pub fn record_request(
         &self,
         client: &ClientStats,
@@ -112,7 +114,8 @@ impl Usage {
     }
 
     /// Stores the operation latencies that the client of `session` reported for its applications,
-    /// replacing its previous report.
+    /// replacing its previous report. Keeps at most `REPORTED_KINDS_MAX` entries. Ignores an empty
+    /// report or an unknown session.
     pub fn store_client_latencies(&self, session: SessionId, times: &[OperationTimes]) {
         if times.is_empty() {
             return;

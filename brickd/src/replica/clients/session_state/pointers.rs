@@ -106,9 +106,11 @@ pub(super) struct Pointers {
 }
 
 impl Pointers {
-    /// Updates the cross-set bookkeeping from an applied `change`: which entries that point here
-    /// from other replica sets are not durable yet, which deferred unlinks have completed, and
-    /// where files have migrated.
+    /// Updates three records from an applied `change`, and drops the oldest entries:
+    /// - new directory entries in other replica sets that point to local files and may not be
+    ///   durable;
+    /// - local links that were unlinked after their entry in another set was removed;
+    /// - files that migrated to another set while their entry stays here.
     pub fn apply(&mut self, change: &Change) {
         let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
@@ -169,24 +171,26 @@ impl Pointers {
         pending.insert(name.to_vec(), now_ms);
     }
 
-    /// Returns how many links of `object` await a deferred unlink, because their directory entries
-    /// in other replica sets are already removed. Unlinks pending for longer than
-    /// `PENDING_UNLINK_TTL_MS` are not counted.
+    /// Returns how many links of `object` await a deferred unlink. The object is in this replica
+    /// set. The links' directory entries were in other sets and are already removed. Unlinks
+    /// pending for `PENDING_UNLINK_TTL_MS` or longer are not counted.
     pub fn pending_unlinks(&self, object: Gfid, now_ms: u64) -> u32 {
         let pending = self.pending_unlinks.get(&object);
         let leaves = |since_ms: &&u64| now_ms < *since_ms + PENDING_UNLINK_TTL_MS;
         pending.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
-    /// Returns the total number of completed deferred unlinks (removals of links whose directory
-    /// entry was in another replica set). Pass it to [`Self::completed_since`] later.
+    /// Returns how many deferred unlinks have completed here. Each removes a link of a local object
+    /// after its directory entry in another replica set was removed. Pass the count to
+    /// [`Self::completed_since`] later.
     pub fn completed_count(&self) -> u64 {
         self.completed_count
     }
 
-    /// Returns whether `object` may have lost a link through a deferred unlink from another replica
-    /// set since [`Self::completed_count`] returned `count`. Also `true` if the bounded history
-    /// does not reach back that far.
+    /// Returns whether a deferred unlink of `object` may have completed since
+    /// [`Self::completed_count`] returned `count`. Such an unlink follows the removal of the
+    /// object's directory entry in another replica set. Also `true` if the bounded history does not
+    /// reach back that far.
     pub fn completed_since(&self, object: Gfid, count: u64) -> bool {
         // A replica that has rejoined counts from 0 again; the difference then wraps and the result
         // is `true`.

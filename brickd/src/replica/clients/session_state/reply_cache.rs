@@ -27,7 +27,7 @@ pub enum CacheLookup {
 /// How to handle an arriving request, according to the reply cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RequestDisposition {
-    /// Execute each operation, unless [`super::Memory::find`] has its cached result.
+    /// Execute each operation, unless [`super::SessionTable::cached_result`] has its result.
     Proceed,
     /// An earlier transmission of the request failed at one operation; the retry stops there with
     /// the same errno.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 /// the proposal.
 pub type StillWanted = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Returns a "still wanted" callback that always returns `true`, for a Raft proposal that is never
-/// cancelled.
+/// Returns a cancellation callback that never cancels. It always returns `true`, which means that
+/// the Raft proposal is still wanted.
 pub fn always() -> StillWanted {
     Arc::new(|| true)
 }

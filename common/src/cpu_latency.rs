@@ -64,8 +64,9 @@ pub fn set_policy(latency: CpuLatency) {
         .store(is_disabled, Ordering::Relaxed);
 }
 
-/// Counts a file system request, and limits CPU wakeup latency once the request rate is high.
-/// Usually costs one atomic increment.
+/// Counts a file system request. Once the request rate is high, spawns a thread that keeps the CPUs
+/// out of deep idle states until the rate drops, unless this is disabled. Usually costs one atomic
+/// increment.
 pub fn count_request() {
     PROCESS_QOS.count_request();
 }
@@ -119,8 +120,9 @@ impl QosRequest {
         }
     }
 
-    /// Holds the PM QoS latency limit, and returns when the request rate drops or the limit is
-    /// disabled.
+    /// Sets a PM QoS limit on CPU wakeup latency and blocks until the request rate drops or the
+    /// feature is disabled, then releases the limit. If the limit cannot be set, disables the
+    /// feature and returns at once.
     fn hold(&self) {
         match open_with_limit(self.device) {
             Ok(_held) => {

@@ -91,8 +91,9 @@ impl Gfid {
         self.hi != 0 && self.lo & KIND_MASK == KIND_POINTER
     }
 
-    /// Derives the gfid of a cross-set pointer to this object: a directory entry that is stored in
-    /// another replica set. `request` is mixed in, so that each request derives a different gfid.
+    /// Derives the gfid of a pointer to this object. A pointer is a directory entry that is stored
+    /// in one replica set while its object is in another. `request` identifies the creating request
+    /// and is mixed in, so that pointers to the same object get different gfids.
     pub fn pointer(self, request: u64) -> Gfid {
         let mixed = request.rotate_left(32) ^ self.lo;
         Gfid {
@@ -187,8 +188,9 @@ impl GfidGenerator {
         now.map_or(1, |since| since.as_micros() as u64 & CLOCK_MASK)
     }
 
-    /// Generates a gfid with the hash slot `slot` for a single-set volume. The gfid is flagged so
-    /// that the object stays in the first replica set, whichever set later owns the slot.
+    /// Generates a gfid with the hash slot `slot` and a strictly increasing timestamp, for an
+    /// object in a volume with a single replica set. The gfid is flagged so that the object stays
+    /// in that first set, even if a set added later owns the slot.
     pub fn generate(&self, slot: Slot) -> Gfid {
         let now_us = Self::clock_us() + self.offset_us.load(Ordering::Relaxed);
         let clock_us = self
@@ -200,9 +202,10 @@ impl GfidGenerator {
         Gfid::new(slot, clock_us, random_id() | KIND_UNPLACED)
     }
 
-    /// Generates a gfid that maps to the replica set that currently owns the hash slot `slot`. A
-    /// gfid's timestamp selects the layout that applies to it, so the timestamp is advanced if this
-    /// host's clock is behind the time at which `layout` took effect.
+    /// Generates a gfid that `layout` maps to the replica set that currently owns the hash slot
+    /// `slot`. A gfid's timestamp selects which version of the layout applies to it. If this host's
+    /// clock is behind the time at which `layout` took effect, this and all later timestamps are
+    /// advanced.
     pub fn generate_in(&self, layout: &Layout, slot: Slot) -> Gfid {
         if let Some(cut_over_us) = layout.cut_over_us() {
             let now_us = Self::clock_us();
@@ -270,8 +273,9 @@ impl Incarnation {
     /// Returns the incarnation (instance id) for the `nth` brick start, counted from 1, in the
     /// brickd process whose instance id is `process`.
     ///
-    /// The upper bits are copied from `process`. A late report that a process has died therefore
-    /// matches only the bricks that it started, never those of its successor.
+    /// The low 24 bits hold `nth`, and the rest is copied from `process`. A late report that a
+    /// process has died therefore matches only the bricks that it started, never those of its
+    /// successor.
     pub fn for_brick_start(process: Incarnation, nth: u32) -> Incarnation {
         let count = u64::from(nth) & ((1 << STARTS_BITS) - 1);
         Incarnation(process.0 >> STARTS_BITS << STARTS_BITS | count)

@@ -16,10 +16,12 @@ use tracing_subscriber::EnvFilter;
 /// Initializes logging to `file`, or to standard error if `None`, and spawns a thread that reopens
 /// the file on SIGHUP. Call it once, after the last fork.
 ///
-/// `level` is `error`, `warn`, `info`, `debug`, `trace` or a tracing-subscriber filter.
+/// `level` is `error`, `warn`, `info`, `debug`, `trace` or a tracing-subscriber filter. Unless it
+/// names them, `openraft` is silenced and `h2` logs only errors.
 ///
 /// # Errors
-/// Returns a message if the level is invalid or the file cannot be opened.
+/// Returns a message if the level is invalid, the file cannot be opened, or the SIGHUP handler
+/// cannot be installed.
 pub fn start(level: &str, file: Option<&Path>) -> Result<(), String> {
     // openraft warns about every late message, and h2 about a peer that resumes after a freeze and
     // cancels many calls at once. The registry logs the important cases itself. Naming either crate

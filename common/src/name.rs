@@ -23,8 +23,8 @@ pub const POINTERS_DIR: &str = ".mortar-pointers";
 /// lost their directory entries. The set's index follows.
 pub const QUARANTINE_DIR: &str = ".mortar-quarantine-";
 
-/// Returns whether `name` is reserved for Mortar's internal directories in the root of a multi-set
-/// volume.
+/// Returns whether `name` starts with a prefix that is reserved for Mortar's internal directories
+/// in the root of a volume with several replica sets. `.mortar` and `.split-brain` are not covered.
 pub fn is_reserved(name: &[u8]) -> bool {
     let prefixes = [REMOTE_DIR, POINTERS_DIR, QUARANTINE_DIR];
     prefixes

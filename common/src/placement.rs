@@ -46,9 +46,9 @@ pub fn name_slot(parent: Gfid, name: &[u8]) -> Slot {
     Slot((name_hash(parent, placement_name(name)) >> 50) as u16)
 }
 
-/// Returns the name to hash for placement. An rsync temporary name (`.f.Xy12Ab`) maps to its final
-/// name (`f`), so that the final rename stays within one replica set. Other names are returned
-/// unchanged.
+/// Returns the part of a file name that is hashed to choose its replica set. A name that looks like
+/// an rsync temporary name (`.f.Xy12Ab`) maps to its final name (`f`), so that the final rename
+/// stays within one set. Other names are returned unchanged.
 pub fn placement_name(name: &[u8]) -> &[u8] {
     const SUFFIX: usize = 7; // a dot and six characters
     if name.len() > SUFFIX + 1 && name[0] == b'.' {

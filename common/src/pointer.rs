@@ -24,9 +24,9 @@ pub struct Pointer {
 }
 
 impl Pointer {
-    /// Encodes this cross-set pointer (a directory entry for an object in another replica set) as
-    /// symlink text: `<gfid> <type in octal> <name>`, with `@<set>` after the type if `home` is
-    /// set.
+    /// Encodes this pointer as the text of the symlink that stores it. A pointer is a directory
+    /// entry whose object is in another replica set. The format is `<gfid> <file type in octal>
+    /// <name in that set>`, with `@<set>` after the type if `home` is set.
     pub fn to_text(&self) -> Vec<u8> {
         let home = self.home.map_or(String::new(), |set| format!("@{}", set.0));
         let mut text = format!("{} {:o}{home} ", self.object, self.file_type).into_bytes();
@@ -34,16 +34,16 @@ impl Pointer {
         text
     }
 
-    /// Encodes the value of [`HOME_XATTR`], which redirects a cross-set directory entry after its
-    /// object has migrated: the index of the new replica set, a space, and the object's name in
-    /// that set.
+    /// Encodes the value of [`HOME_XATTR`]: the index of the replica set `home`, a space, and
+    /// `remote_name`, the object's name in that set. The xattr is set on a pointer (a directory
+    /// entry whose object is in another set) after the object has migrated to `home`.
     pub fn home_xattr_value(home: SetIndex, remote_name: &[u8]) -> Vec<u8> {
         [format!("{} ", home.0).as_bytes(), remote_name].concat()
     }
 
-    /// Returns this cross-set pointer (a directory entry for an object in another replica set),
-    /// redirected to the set and name in `text`, a value of [`HOME_XATTR`]. Returns `None` if
-    /// `text` is malformed.
+    /// Returns this pointer with its object's replica set and name replaced by those in `text`, or
+    /// `None` if `text` is malformed. A pointer is a directory entry whose object is in another
+    /// set. `text` is the value of [`HOME_XATTR`], which is written when that object migrates.
     pub fn with_home_xattr(self, text: &[u8]) -> Option<Self> {
         let at = text.iter().position(|byte| *byte == b' ')?;
         let home = std::str::from_utf8(&text[..at]).ok()?.parse().ok()?;
@@ -77,9 +77,9 @@ impl Pointer {
     }
 }
 
-/// Builds the storage name of an object whose directory entry is in another replica set:
-/// `<name>~<pointer id>.<set>`. `pointer` is the gfid of that entry and `set` is the set that holds
-/// it. `name` is truncated to fit. The object is stored under this name in [`Gfid::REMOTE`].
+/// Builds the name under which a replica set stores an object whose directory entry is in another
+/// set: `<name>~<low half of pointer>.<set>`, in the hidden directory [`Gfid::REMOTE`]. `pointer`
+/// is the gfid of the entry, and `set` is the set that holds the entry. `name` is truncated to fit.
 pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     let unique = format!("~{:016x}.{set}", pointer.lo);
     let max_len = NAME_BYTES_MAX - unique.len();
@@ -88,8 +88,9 @@ pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     remote_name
 }
 
-/// Builds the next storage name of a migrating object whose directory entry is in another replica
-/// set. `remote_name` is its current storage name.
+/// Builds the name under which an object will be stored after its next migration between replica
+/// sets. `remote_name` is its current name in the hidden directory for objects whose entry is in
+/// another set.
 ///
 /// The new name has an incremented migration count, and `attempt` distinguishes it from failed
 /// attempts. A late unlink of an old name therefore cannot remove an object that has migrated back.
@@ -100,8 +101,9 @@ pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
     [&name[..name.len().min(max_len)], this.as_bytes(), number].concat()
 }
 
-/// Returns whether the storage name `remote_name` is from a later migration of an object between
-/// replica sets than `than`. Compares the migration counts in the names, allowing for wraparound.
+/// Returns whether `remote_name` is newer than `than`. Both are internal names of one object, which
+/// gets a new name each time it migrates between replica sets. Compares the migration counts in the
+/// names, allowing for wraparound.
 pub fn is_later_name(remote_name: &[u8], than: &[u8]) -> bool {
     let ahead = split_remote_name(remote_name)
         .1
@@ -109,8 +111,9 @@ pub fn is_later_name(remote_name: &[u8], than: &[u8]) -> bool {
     (1..u16::MAX / 2).contains(&ahead)
 }
 
-/// Splits the storage name of an object whose directory entry is in another replica set. Returns
-/// the user-visible name, the migration count, and the suffix that identifies that entry.
+/// Splits the internal name of an object whose directory entry is in another replica set. Returns
+/// the original file name (possibly truncated), the migration count (0 if there is none), and the
+/// suffix from the last `~` on, which identifies the entry.
 fn split_remote_name(remote_name: &[u8]) -> (&[u8], u16, &[u8]) {
     let at = remote_name.iter().rposition(|byte| *byte == b'~');
     let (name, number) = remote_name.split_at(at.unwrap_or(remote_name.len()));
@@ -125,9 +128,9 @@ fn split_remote_name(remote_name: &[u8]) -> (&[u8], u16, &[u8]) {
 /// Length of the migration tag in a name: `~`, then the count and the attempt as 4 hex digits each.
 const MIGRATION_TAG_BYTES: usize = 9;
 
-/// Locates the directory entry of `object`, which is held by another replica set, from the object's
-/// storage name (see [`build_remote_name`]). Returns the entry's gfid and the index of that set, or
-/// `None` if the name is malformed.
+/// Returns the gfid of the directory entry that points to `object`, and the index of the replica
+/// set that holds the entry. The object is stored in another set under `remote_name`, which encodes
+/// both (see [`build_remote_name`]). Returns `None` if the name is malformed.
 pub fn pointer_to(object: Gfid, remote_name: &[u8]) -> Option<(Gfid, u32)> {
     let at = remote_name.iter().rposition(|byte| *byte == b'~')?;
     let (number, set) = std::str::from_utf8(&remote_name[at + 1..])

@@ -28,8 +28,8 @@ pub fn directory(path: &Path) -> io::Result<()> {
     create(path, 0o700)
 }
 
-/// Removes group and other write permission from `path`. Devices and sticky directories such as
-/// `/tmp` are left unchanged.
+/// Removes group and other write permission from `path`, following symlinks. Changes only regular
+/// files and directories, and skips sticky directories such as `/tmp`.
 ///
 /// # Errors
 /// The errors of stat(2) and chmod(2). A missing path is not an error.

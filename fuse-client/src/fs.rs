@@ -211,7 +211,8 @@ impl Fs {
         &self.invalidations
     }
 
-    /// Returns the tracker of in-flight FUSE RELEASE requests.
+    /// Returns the tracker of FUSE RELEASE requests (last closes of open files) that are still
+    /// being processed.
     pub fn pending_releases(&self) -> &Arc<PendingReleases> {
         &self.pending_releases
     }
@@ -255,7 +256,9 @@ impl Fs {
     }
 
     /// Sends `ops` in one request to the replica set that stores the first operation's target, and
-    /// updates the inode table from the reply. All operations must belong to that set.
+    /// updates the inode table from the reply. All operations must belong to that set. `effect`
+    /// says whether a retry is safe. If it is `Overwrites` or `NonIdempotent`, the request fails
+    /// with EIO when the calling process has lost a file lock.
     fn send_ops(
         &self,
         caller: Caller,
@@ -281,9 +284,12 @@ impl Fs {
         self.send_ops_fenced(needs, caller, ops, payload, effect)
     }
 
-    /// Sends `ops` to their replica set and updates the inode table from the reply. Resends them if
-    /// the file has migrated to another set. Fails with EIO if a file lock in `needs` was lost with
-    /// its session.
+    /// Sends `ops` to the replica set that stores the first operation's target, and resends them if
+    /// the file has migrated. Fails with EIO if a file lock in `needs` was lost with its session.
+    ///
+    /// If that operation relies on a dentry cached by the kernel, revalidates the dentry first.
+    /// Updates the cached attributes and locations from the reply. Marks the set as full if a write
+    /// gets ENOSPC.
     fn send_ops_fenced(
         &self,
         needs: NeededLocks<'_>,
@@ -354,9 +360,9 @@ impl Fs {
             .is_some_and(|(root, home)| self.router.home_of(root) != home)
     }
 
-    /// Returns `object` with full attributes, and the time at which they were requested. If the
-    /// object is remote (stored in another replica set than its directory entry), fetches them from
-    /// that set.
+    /// Returns `object` with full attributes, and the time at which they were requested. A reply
+    /// lacks them if the object is in a different replica set than its directory entry; they are
+    /// then fetched from the object's set. Otherwise returns `object` and `sent_at` unchanged.
     fn with_full_attrs(
         &self,
         caller: Caller,
@@ -374,14 +380,17 @@ impl Fs {
         Ok((*target_object(&result)?, sent_at))
     }
 
-    /// Sends one read-only operation. Returns its result, the reply payload and the send time.
+    /// Sends one read-only operation to the replica set that stores its target. Returns its result,
+    /// the reply payload and the send time. Fails if the request or the operation fails.
     fn read_op(&self, caller: Caller, op: op::Op) -> FsResult<(OpResult, Bytes, Instant)> {
         let send = || self.send_ops(caller, vec![op], &[], Idempotency::Read);
         let mut reply = self.retries.while_blocked(caller.pid, send)?;
         Ok((reply.take(0)?, reply.payload, reply.sent_at))
     }
 
-    /// Sends one modifying operation. Returns its result and the send time.
+    /// Sends one modifying operation and returns its result and the send time, or the operation's
+    /// error. `effect` says whether a retry is safe. If it is `Overwrites` or `NonIdempotent`, the
+    /// request fails with EIO when the calling process has lost a file lock.
     fn change_op(
         &self,
         caller: Caller,
@@ -392,8 +401,9 @@ impl Fs {
         Ok((reply.take(0)?, reply.sent_at))
     }
 
-    /// Sends one modifying operation on behalf of the open `files`. Returns its result and the send
-    /// time. Fails with EIO if a lock of those handles or of the calling process was lost.
+    /// Sends one modifying operation on behalf of the open `files`. The operation must be
+    /// idempotent. Returns its result and the send time. Fails with EIO if a lock of those handles
+    /// or of the calling process was lost.
     fn change_op_for_files(
         &self,
         files: &[&File],
@@ -433,9 +443,10 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Builds the directory entry for `object` and increments the inode's lookup count. Does not
-    /// record that the kernel has received the attributes, because the entry may not fit into the
-    /// READDIRPLUS buffer.
+    /// Builds the directory entry for `object` and increments the inode's lookup count. The
+    /// attribute TTL is zero if the kernel's cached ACLs may be stale. Does not record that the
+    /// kernel has received the attributes, because the entry may not fit into the READDIRPLUS
+    /// buffer.
     fn tentative_entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
         let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
@@ -451,11 +462,11 @@ impl Fs {
         })
     }
 
-    /// Records a directory entry that is being returned to the kernel, and queues a file for
-    /// eviction if the inode limit is exceeded.
+    /// Caches a directory entry that is being returned to the kernel. A non-directory also becomes
+    /// a candidate for eviction from the kernel's cache, which happens above the inode limit.
     ///
-    /// If the entry is a directory that another mount has moved, returns the old location under
-    /// which the kernel still caches it.
+    /// If the entry is a directory that the kernel still caches under another parent or name,
+    /// returns that old location, unless it now refers to another object. Otherwise returns `None`.
     fn record_dentry(
         &self,
         parent: NodeId,
@@ -502,8 +513,9 @@ impl KillSetId {
     }
 }
 
-/// Returns the target object of an operation from its result. Fails with ESTALE if the object was
-/// deleted before the reply was sent, in which case it has no mode.
+/// Returns the target object of an operation, which is the first object in its result. Fails with
+/// ESTALE if the object was deleted before the reply was sent (its mode is 0), and with EIO if the
+/// result has no object.
 fn target_object(result: &OpResult) -> FsResult<&Object> {
     match result.objects.first() {
         Some(object) if object.mode == 0 => Err(FsError::Stale),
@@ -520,7 +532,8 @@ fn object_of(result: &OpResult, gfid: Gfid) -> Option<&Object> {
         .find(|object| object.gfid == Some(gfid))
 }
 
-/// Returns whether a change that failed with `error` may nevertheless have been applied.
+/// Returns whether `error` means that the client stopped waiting for the reply (interrupt or
+/// timeout), so that the change may still have been applied.
 fn may_have_been_applied(error: FsError) -> bool {
     matches!(error, FsError::Interrupted | FsError::TimedOut)
 }

@@ -149,7 +149,8 @@ struct AddressOverride {
 
 impl ViewWatch {
     /// Spawns a thread that watches the registry (the cluster configuration) for changes to the
-    /// volume `name`, contacting the `bootstrap` hosts first.
+    /// volume `name`, contacting the `bootstrap` hosts first. If one of those hosts advertises an
+    /// address that this client cannot reach, its bootstrap address is used instead.
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
@@ -215,7 +216,7 @@ impl ViewWatch {
     }
 
     /// Returns the volume's latest known state, and a version number that increases whenever that
-    /// state changes.
+    /// state changes. Returns [`Volume::Absent`] until the first cluster configuration has arrived.
     pub fn current(&self) -> (Volume, u64) {
         let state = self.shared.lock();
         (
@@ -234,7 +235,7 @@ impl ViewWatch {
     }
 
     /// Blocks until this client knows version `layout_version` or later of the volume's layout, or
-    /// until `timeout` elapses.
+    /// until `timeout` elapses. Also returns if the volume is unknown or has been deleted.
     pub fn wait_for_layout(&self, layout_version: u64, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
@@ -306,8 +307,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes `view` this client's current snapshot of the cluster configuration, substitutes the
-    /// overridden peer addresses, and wakes waiting threads.
+    /// Makes `view` this client's current snapshot of the cluster configuration, and wakes waiting
+    /// threads. Derives the volume's state, its root squash setting and the peer addresses from it,
+    /// applying any address overrides. Increments the version if the volume's state has changed.
     fn publish(&self, mut state: MutexGuard<'_, State>, view: View) {
         let hosts: HashMap<u64, Host> = view
             .peers

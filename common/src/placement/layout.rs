@@ -139,8 +139,8 @@ impl Layout {
         Ok(Layout { former, ..self })
     }
 
-    /// Sets whether files may have been migrated away from the replica set that the layout assigns.
-    /// References to such a file then carry its actual set.
+    /// Sets the flag that a rebalance may have migrated files away from the replica set that the
+    /// layout assigns. Protocol messages about such a file then name its actual set.
     pub fn with_migrated(self, migrated: bool) -> Self {
         Layout { migrated, ..self }
     }
@@ -151,8 +151,9 @@ impl Layout {
         Layout { fenced, ..self }
     }
 
-    /// Returns whether object creation is blocked because the next layout is being prepared. The
-    /// block lets the new layout take effect at a time later than every existing gfid's timestamp.
+    /// Returns whether the layout is fenced: object creation is blocked while the next layout is
+    /// being prepared. This ensures that the next layout takes effect after the creation time of
+    /// every existing object.
     pub fn is_fenced(&self) -> bool {
         self.fenced
     }
@@ -174,16 +175,19 @@ impl Layout {
         Layout { misplaced, ..self }
     }
 
-    /// Returns how many more misplaced objects (stored in a different replica set than their gfid
-    /// maps to) can be recorded before [`MISPLACED_MAX`] is reached.
+    /// Returns how many more entries fit into the list of misplaced objects, which holds at most
+    /// [`MISPLACED_MAX`]. An object is misplaced if it is stored in a different replica set than
+    /// its gfid maps to.
     pub fn misplaced_capacity_left(&self) -> usize {
         MISPLACED_MAX.saturating_sub(self.misplaced.len())
     }
 
-    /// Returns whether an object stored in `set` may be in the wrong replica set because clock skew
-    /// gave its gfid a timestamp of the wrong layout. That is the case if the gfid maps to another
-    /// set, but `set` owned its hash slot in an earlier layout. Objects already recorded as
-    /// misplaced yield `false`.
+    /// Returns whether the object `gfid`, found in replica set `set`, may have been created there
+    /// by a host with a skewed clock. True if the gfid maps to another set, but `set` owned its
+    /// hash slot in an earlier layout.
+    ///
+    /// Returns `false` if the object is already recorded as misplaced, or was created while the
+    /// volume had a single set.
     pub fn may_be_misplaced(&self, gfid: Gfid, set: SetIndex) -> bool {
         let had_its_slot = |former: &PastLayout| set_in(&former.ranges, gfid.slot()) == set;
         gfid.is_placed()
@@ -198,7 +202,8 @@ impl Layout {
         self.migrated
     }
 
-    /// Returns whether the volume has had an earlier layout.
+    /// Returns whether this layout has replaced an earlier one, as happens when replica sets are
+    /// added to the volume.
     pub fn has_changed(&self) -> bool {
         !self.former.is_empty()
     }
@@ -254,8 +259,10 @@ impl Layout {
         }
     }
 
-    /// Returns the layout after adding `more` replica sets to the existing `sets`. Each existing
-    /// set keeps its lowest hash slots and gives the same fraction of its slots to the new sets.
+    /// Returns the slot assignment after adding `more` replica sets to the existing `sets`. Each
+    /// existing set keeps its lowest hash slots and gives the same fraction of its slots to the new
+    /// sets. The result has only slot ranges: history, flags and exception lists are not carried
+    /// over.
     pub fn with_more_sets(&self, sets: u32, more: u32) -> Self {
         let mut reassigned: Vec<Slot> = Vec::new();
         for set in (0..sets).map(SetIndex) {
@@ -286,7 +293,8 @@ impl Layout {
 
     /// Returns the replica set that the layout assigns to `gfid`: the set that owned its hash slot
     /// when the object was created. An entry in the list of misplaced objects overrides this.
-    /// Migrations by a rebalance are not taken into account.
+    /// Objects created while the volume had a single set map to set 0. Migrations by a rebalance
+    /// are ignored.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
         if !gfid.is_placed() {
             return SetIndex(0);
@@ -300,8 +308,8 @@ impl Layout {
     }
 
     /// Returns a hash slot that places new objects in the same replica set as `directory`. That is
-    /// the directory's own slot if the directory's set still owns it, and otherwise another slot of
-    /// that set.
+    /// the directory's own slot, if that slot determined its set and the set still owns it.
+    /// Otherwise it is some slot of that set, or slot 0 if the set owns none.
     pub fn slot_of(&self, directory: Gfid) -> Slot {
         let home = self.home_of(directory);
         match directory.is_placed() && self.set_of(directory.slot()) == home {

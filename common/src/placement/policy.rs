@@ -104,8 +104,9 @@ const CODE_INDEPENDENT: u32 = 1;
 const CODE_SLOTS: u32 = 2;
 
 impl Placement {
-    /// Encodes the placement decision as the wire code that is sent to clients. `parent_slot`, the
-    /// parent directory's hash slot, is encoded as 0.
+    /// Encodes the placement decision for a new object as the wire code that is sent to clients: 0
+    /// for `parent_slot` (the parent directory's hash slot), 1 for placement independent of the
+    /// parent, and otherwise the slot number plus 2.
     pub fn code(self, parent_slot: Slot) -> u32 {
         match self {
             Placement::In(slot) if slot == parent_slot => CODE_HERE,
@@ -128,8 +129,13 @@ impl Placement {
     }
 }
 
-/// Decides where to place a new object in `directory`: either in a given hash slot (and so in that
-/// slot's replica set), or in a replica set chosen independently of the directory.
+/// Decides where to place a new object in `directory`: in a given hash slot (and so in that slot's
+/// replica set), or in a set chosen independently of the directory. A policy set by the user comes
+/// first.
+///
+/// By default, three cases are independent: entries of the root, files in a directory whose recent
+/// files were large, and subdirectories of a large top-level directory. All others use the
+/// directory's slot, unless that slot is full or its set is nearly full.
 pub fn place_new(directory: &ParentInfo, kind: NewKind) -> Placement {
     let with_parent = match (directory.spill_over, directory.slot_bytes < SLOT_BYTES) {
         (Some(spill_over), _) => Placement::In(spill_over),
@@ -180,8 +186,9 @@ impl SetSpace {
 }
 
 impl SetSelector {
-    /// Builds the selection weights from the space of each replica set. Nearly full sets get no
-    /// weight unless all sets are nearly full.
+    /// Creates a selector that picks replica sets for new objects, weighted by their free space.
+    /// `sets` is indexed by replica set. Nearly full sets are never picked, unless all sets are
+    /// nearly full.
     pub fn new(sets: Vec<SetSpace>) -> Self {
         let all_are_nearly_full = !sets.iter().any(SetSpace::accepts_new_objects);
         let sum = |free: &mut u128, space: &SetSpace| {

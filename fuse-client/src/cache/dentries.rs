@@ -24,7 +24,8 @@ struct Inner {
 }
 
 impl DentryCache {
-    /// Caches the entry `name` of the directory `parent` as referring to `gfid`.
+    /// Caches the entry `name` of the directory `parent` as referring to `gfid`. Evicts the oldest
+    /// entry if the cache is full.
     pub fn put(&self, parent: Gfid, name: &[u8], gfid: Gfid) {
         let key = name_hash(parent, name);
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);

@@ -201,9 +201,10 @@ impl Inodes {
         Ok((node, attrs))
     }
 
-    /// Updates the attribute cache with `object`, from the reply to a request sent at `sent_at`.
-    /// Returns the newest known attributes, which may be newer than `object`. Returns `None` if
-    /// `object` has no gfid, or reports that a cached inode was deleted.
+    /// Returns the newest known attributes of `object`, which comes from a request sent at
+    /// `sent_at`. Caches them only if the inode is in the table. Returns `None` if `object` has no
+    /// gfid. If it reports that such an inode was deleted, expires the attributes and returns
+    /// `None`.
     pub fn update_attrs(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
         let (gfid, attrs) = Attrs::from_object(object)?;
         let node = self.node(gfid);
@@ -222,7 +223,7 @@ impl Inodes {
     }
 
     /// Subtracts `lookups` from an inode's lookup count (FUSE FORGET), and removes the inode at
-    /// zero.
+    /// zero. Returns `Referenced` without any change for the root or an unknown inode.
     pub fn forget(&self, node: NodeId, lookups: u64) -> ForgetOutcome {
         if node == NodeId::ROOT {
             return ForgetOutcome::Referenced;
@@ -260,8 +261,8 @@ impl Inodes {
         moved.is_some_and(|(home, seen_at)| attrs.home != *home && sent_at <= *seen_at)
     }
 
-    /// Returns the replica set that last reported an inode's attributes, as set index + 1; 0 if
-    /// unknown.
+    /// Returns the replica set that last reported an inode's attributes, as set index + 1. Returns
+    /// 0 if the inode is not in the table or the reply named no set.
     pub fn home(&self, gfid: Gfid) -> u32 {
         let node = self.node(gfid);
         let shard = self.shard(node);
@@ -269,8 +270,8 @@ impl Inodes {
         known.map_or(0, |inode| inode.home)
     }
 
-    /// Returns an inode's cached attributes and their remaining TTL, or `None` if they have
-    /// expired.
+    /// Returns an inode's cached attributes and their remaining TTL, or `None` if they are not
+    /// cached, have expired or were invalidated.
     pub fn unexpired_attrs(&self, node: NodeId) -> Option<(Attrs, Duration)> {
         let shard = self.shard(node);
         let known = shard.get(&node)?.cached.as_ref()?;
@@ -305,7 +306,8 @@ impl Inodes {
         inode.is_some_and(|inode| inode.acl_counter != acl_counter_of(attrs))
     }
 
-    /// Records the data counter (content version) of the attributes being returned to the kernel.
+    /// Records `data_counter` as the content version whose size and times the kernel is being
+    /// given. Does nothing if the inode has no cached attributes.
     pub fn record_reported(&self, node: NodeId, data_counter: u64) {
         let mut shard = self.shard(node);
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
@@ -313,11 +315,10 @@ impl Inodes {
         }
     }
 
-    /// Returns whether the size that the kernel has cached was reported for a content version other
-    /// than `data_counter`. The kernel does not refresh attributes when it opens a file.
-    ///
-    /// The attribute TTL is not considered: it starts only when the kernel receives the reply, so
-    /// the client cannot know when it ends.
+    /// Returns whether the file size last reported to the kernel belongs to a content version other
+    /// than `data_counter`; `false` if no report is on record. The kernel does not refresh the size
+    /// on open. The attribute TTL is ignored, because the client cannot know when the kernel
+    /// started it.
     pub fn is_kernel_size_stale(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         let reported = shard
@@ -388,7 +389,7 @@ impl Inodes {
     }
 
     /// Returns whether the kernel's page cache probably still holds the file's content at version
-    /// `data_counter`.
+    /// `data_counter`. Returns `false` if this mount has written to it since the last open or lock.
     pub fn has_pages(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         shard
@@ -397,7 +398,9 @@ impl Inodes {
     }
 
     /// Checks the kernel's cached pages of a file against its current content version
-    /// `data_counter`, on open or lock grant.
+    /// `data_counter`, on open or lock grant. Clears the inode's written flag. If no pages are
+    /// cached, records that version for future pages. An unknown inode or version 0 counts as
+    /// stale.
     ///
     /// After [`PageCacheState::Stale`], invalidate the pages before replying, then call
     /// [`Inodes::record_pages_invalidated`]. Until then every call returns `Stale`, so that a
@@ -430,7 +433,7 @@ impl Inodes {
     }
 
     /// Records that the kernel has invalidated a file's pages, so pages read from now on have the
-    /// content version `data_counter` or a newer one.
+    /// content version `data_counter` or a newer one. Does nothing if `data_counter` is 0.
     pub fn record_pages_invalidated(&self, node: NodeId, data_counter: u64) {
         if let Some(inode) = self.shard(node).get_mut(&node)
             && data_counter != 0
@@ -441,7 +444,7 @@ impl Inodes {
 
     /// Records a write by this mount that raised the file's content version to `data_counter`. The
     /// kernel's cached pages stay valid only if they contain the write and no other change came in
-    /// between.
+    /// between. Except for writeback, also forgets which version's size the kernel was given.
     pub fn record_write(&self, node: NodeId, data_counter: u64, origin: WriteOrigin) {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
@@ -502,7 +505,9 @@ impl Inodes {
         attrs
     }
 
-    /// Frees expired attributes if more than `ATTRS_MAX` inodes have attributes cached.
+    /// Frees expired attributes if more than `ATTRS_MAX` inodes have attributes cached. Runs at
+    /// most once per `SWEEP_AGE` or attribute TTL, whichever is longer, and frees only older
+    /// attributes.
     fn sweep_if_due(&self) {
         if self.boxed.load(Ordering::Relaxed) <= ATTRS_MAX {
             return;

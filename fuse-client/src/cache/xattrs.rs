@@ -51,7 +51,7 @@ impl XattrCache {
 
     /// Caches an extended attribute, or its absence if `value` is `None`. The entry is valid while
     /// the inode's attribute version equals that in `attrs`, which must have been fetched before
-    /// the value. Skips values over 1 KiB.
+    /// the value. Skips values over 1 KiB. A full cache is cleared first.
     pub fn put(&self, node: NodeId, name: &[u8], attrs: &Attrs, value: Option<Bytes>) {
         if value
             .as_ref()

@@ -16,8 +16,10 @@ const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before retrying a bootstrap host that did not respond.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Identifies the peer behind each bootstrap host. If that peer's advertised address is
-/// unreachable, overrides it with the bootstrap address.
+/// Finds working addresses for the peers named in `bootstrap`, the hosts given to the mount. Waits
+/// for the first cluster configuration, then asks each host for its peer id, retrying until it
+/// replies. If that peer's advertised address is unreachable, the client uses the bootstrap address
+/// instead.
 pub(super) async fn discover_overrides(shared: &Shared, bootstrap: &[Host]) {
     while !shared.has_view() {
         tokio::time::sleep(VIEW_POLL_INTERVAL).await;

@@ -13,7 +13,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ViewWatch {
     /// Queries all peers for their cached listing of the volume's root directory and returns the
-    /// newest, or `None` if no peer has one. Blocks for up to 2 s.
+    /// newest. Returns `None` if the volume is unknown or no peer replies with a listing. Blocks
+    /// for up to 2 s.
     pub fn root_entries(&self) -> Option<RootNames> {
         let Volume::Present(volume) = self.current().0 else {
             return None;

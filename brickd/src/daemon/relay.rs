@@ -33,11 +33,11 @@ pub fn open(hello: &Hello, target: &ConnectTarget) -> Result<(TcpStream, Hello),
         .map_err(|error| format!("cannot relay the connection to {}: {error}", target.host))
 }
 
-/// Sends the brick's Hello reply to the client, then forwards bytes in both directions until either
-/// side closes.
+/// Sends the brick's Hello reply to the relayed client, then forwards bytes in both directions
+/// until either side closes. Returns right after the reply if it is a refusal.
 ///
 /// # Errors
-/// Fails if the reply cannot be sent or the forwarding thread cannot be spawned.
+/// Fails if the reply cannot be sent or the forwarding cannot be started.
 pub fn serve(
     mut client: TcpStream,
     (mut brick, reply): (TcpStream, Hello),

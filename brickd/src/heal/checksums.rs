@@ -63,9 +63,9 @@ impl Checksums {
             && (self.repaired || own.data_counter == version.data_counter)
     }
 
-    /// Returns whether the object must be scrubbed again: `interval` has passed since its last
-    /// scrub, or its checksums were stored without an mtime. A scrub time at least `interval` in
-    /// the future also counts, since a clock was wrong.
+    /// Returns whether the object must be scrubbed again. That is so if its last scrub is at least
+    /// `interval` in the past, or that far in the future (a wrong clock). Checksums that were
+    /// stored without an mtime are always due.
     pub fn is_due(&self, now_secs: u64, interval: Duration) -> bool {
         let lacks_mtime = self.version.mtime.is_none() && !self.sums.is_empty();
         lacks_mtime || now_secs.abs_diff(self.scrubbed_secs) >= interval.as_secs()

@@ -203,8 +203,9 @@ impl DirtyRecords {
         record
     }
 
-    /// Returns whether `change` modifies or depends on state that is still waiting to be healed, in
-    /// which case the heal target cannot apply it.
+    /// Returns whether the replica being healed cannot apply `change`, because the change modifies
+    /// or depends on unhealed state. While a scan for unrecorded differences is outstanding, all
+    /// state counts as unhealed.
     pub fn blocks_change(&self, change: &Change) -> bool {
         let mut marked = false;
         for_each_footprint(change, &mut |access| {
@@ -213,9 +214,9 @@ impl DirtyRecords {
         marked
     }
 
-    /// Marks the object, directory entry or byte range in `access` as waiting to be healed.
-    /// Read-only accesses are ignored. A newly created dirty record is also added to `record`, the
-    /// batch to write to disk.
+    /// Marks the object, directory entry or byte range in `access` as waiting to be healed; other
+    /// kinds of access are ignored. A new dirty record is also added to `record`, the batch for the
+    /// on-disk heal log. Above [`DIRTY_RECORDS_MAX`] records, merges them into coarser ones.
     pub fn mark(&mut self, access: Footprint<'_>, record: &mut DirtyBatch) {
         match access {
             Footprint::Object(gfid, stale) => {
@@ -266,8 +267,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Adds the dirty records of the batch `from` to this set. If the batch has a checkpoint of an
-    /// unfinished scan for differences between heal source and target, restores that too.
+    /// Adds the dirty records of `from`, a batch in the heal log's on-disk format, to this set. If
+    /// the batch stores how far an unfinished scan for differences between the replicas got,
+    /// restores that position too.
     pub fn restore(&mut self, from: &DirtyBatch) {
         self.merge_batch(from, &mut DirtyBatch::default());
         if from.compared.is_some() && self.comparison_generation.is_some() {
@@ -349,8 +351,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Returns whether the heal target cannot apply changes to the object until its attributes have
-    /// been healed.
+    /// Returns whether the object's existence, size, owner, mode or xattrs are waiting to be
+    /// healed. Until then, the heal target cannot apply client changes to it. Stale timestamps do
+    /// not count.
     pub fn is_blocked(&self, gfid: Gfid) -> bool {
         self.objects
             .get(&gfid)
@@ -424,8 +427,8 @@ impl DirtyRecords {
         self.objects.len()
     }
 
-    /// Returns the total size of all pending dirty ranges. `size_of` supplies the file size for a
-    /// range that extends to EOF.
+    /// Returns the number of file data bytes that are waiting to be healed. `size_of` supplies the
+    /// file size for a dirty range that extends to EOF.
     pub fn bytes_pending(&self, mut size_of: impl FnMut(Gfid) -> u64) -> u64 {
         let mut sum = 0u64;
         for (gfid, object) in &self.objects {
@@ -541,10 +544,11 @@ impl DirtyRecords {
         object
     }
 
-    /// Reduces memory use to three quarters of the record limit by making the dirty records less
-    /// precise. Merges each file's byte ranges first, then marks whole directories instead of
-    /// entries. As a last resort, drops all records and schedules a scan of heal source and target
-    /// for differences.
+    /// Shrinks the set to at most three quarters of [`DIRTY_RECORDS_MAX`] by making the dirty
+    /// records less precise. Merges each file's byte ranges first, then marks whole directories
+    /// instead of entries. As a last resort, drops all records and schedules a scan of both
+    /// replicas for differences. New records are added to `record`, the batch for the on-disk heal
+    /// log.
     fn coarsen(&mut self, record: &mut DirtyBatch) {
         let enough = DIRTY_RECORDS_MAX / 4 * 3;
         for object in self.objects.values_mut() {

@@ -55,8 +55,8 @@ impl Span {
         (self.0 >> HANDLE_BUCKET_BITS) as usize
     }
 
-    /// Returns whether this range of object creation times includes `bucket`, the number of a
-    /// 268-second interval whose objects share one gfid handle directory.
+    /// Returns whether this span, a range of object creation times, includes `bucket`. A bucket is
+    /// a numbered 268-second interval of creation time.
     pub fn contains(self, bucket: u32) -> bool {
         Span::of(bucket, self.width()) == self
     }
@@ -132,9 +132,9 @@ impl DirtySpans {
         }
     }
 
-    /// Durably records the objects that `change` modifies in the brick's coarse write-intent log,
-    /// by marking dirty the ranges of creation time that contain them. Must be called before the
-    /// change is applied.
+    /// Durably records the objects that `change` modifies in the brick's coarse write-intent log.
+    /// The log stores ranges of object creation time, and is written only if no stored range covers
+    /// an object yet. Must be called before the change is applied.
     ///
     /// # Errors
     /// Fails on a disk error, in which case the change must not be applied.
@@ -188,8 +188,9 @@ impl DirtySpans {
         failed
     }
 
-    /// Returns the ranges of object creation time that together contain every recently modified
-    /// object of the local brick.
+    /// Returns the local brick's dirty spans: ranges of creation time that together contain every
+    /// recently modified object. The first use loads them from the brick's span file. If that file
+    /// is missing or invalid, it is rewritten with one span that covers all objects.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -221,8 +222,10 @@ impl DirtySpans {
 }
 
 impl Spans {
-    /// Updates the last change number and time of every dirty span (range of object creation times)
-    /// that includes the interval `bucket`. Returns `false` if no span includes it.
+    /// Records that change `number` modified an object created in the time interval `bucket`.
+    /// Updates the last use of every dirty span (range of creation times) that includes the
+    /// interval; a change number that is unknown since startup stays unknown. Returns whether there
+    /// is such a span.
     fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
         let mut found = false;
         for width in 0..WIDTHS.len() {
@@ -237,8 +240,8 @@ impl Spans {
         found
     }
 
-    /// Sets `number` as the last change of the spans that were loaded from disk at startup. The
-    /// file does not store change numbers.
+    /// Sets `number` as the last change number of every dirty span (range of object creation times)
+    /// that has none. Spans loaded at startup have none, because the span file does not store it.
     fn resolve_unknown(&mut self, number: u64) {
         for state in self.spans.values_mut() {
             if state.last_number == UNKNOWN {
@@ -275,9 +278,9 @@ impl Spans {
         self.spans.insert(span, state);
     }
 
-    /// Chooses how wide a range of object creation times to mark dirty next: the narrowest width
-    /// whose rate limit is not used up. Counts this use against the limit. Each new range costs a
-    /// disk sync, so scattered changes get a few wide ranges.
+    /// Returns the width, as an index into `WIDTHS`, for a new dirty span (range of object creation
+    /// times). Each new span costs a disk sync, so each width is rate limited. Picks the narrowest
+    /// width that is below its limit and counts this use; falls back to the widest.
     fn next_width(&mut self, now_ms: u64) -> usize {
         for (width, created_ms) in self.created_ms.iter_mut().enumerate() {
             while created_ms

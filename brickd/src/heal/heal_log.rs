@@ -37,8 +37,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Appends new dirty records to the journal. After an earlier write failure, rewrites the whole
-    /// journal instead, because memory is ahead of it.
+    /// Appends new dirty records to the heal log file, without syncing. If the previous write
+    /// failed, durably rewrites the whole file from memory instead.
     fn persist(&mut self, record: &DirtyBatch) -> Result<(), BrickError> {
         let done = match self.is_behind {
             false => self.journal.append(record),
@@ -73,9 +73,9 @@ pub struct HealLog {
 }
 
 impl HealLog {
-    /// Durably creates the heal log of a partner replica that is being evicted, with `dirty` as its
-    /// initial records. `writer` identifies the local boot and mount, so that a later load can tell
-    /// whether unsynced records may be lost.
+    /// Durably creates the heal log of another replica (`partner`) that is being evicted from the
+    /// set, with `dirty` as its initial records. Replaces any existing log. `writer` identifies the
+    /// local boot and mount, so that a later load can tell whether unsynced records may be lost.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -98,9 +98,9 @@ impl HealLog {
     /// Loads the partner replica's heal log from disk and reports whether it is known to be
     /// complete. Returns `None` if there is no log.
     ///
-    /// The log may be incomplete if it was written under another boot or mount than `writer`, or
-    /// for another epoch than `last_in_sync`, in which the partner was last in sync. The heal must
-    /// then also compare the objects in `fallback_scope` between both replicas.
+    /// The log may be incomplete if it is damaged, predates the current boot or mount (`writer`),
+    /// or is not for the partner's last in-sync epoch (`last_in_sync`). A comparison of the objects
+    /// in `fallback_scope` between both replicas is then scheduled and saved in the log.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -176,9 +176,9 @@ impl HealLog {
         })
     }
 
-    /// Logs a change that was sent to the partner replica but not acknowledged. The change is
-    /// written to disk, but does not count as dirty until [`HealLog::resolve_sent`] finds that the
-    /// partner missed it.
+    /// Logs a change that was sent to the partner replica but not acknowledged. The record is
+    /// appended to the log file without syncing. It counts as dirty (in need of healing) only if
+    /// the partner turns out to have missed the change, or if the log is reloaded first.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -189,8 +189,8 @@ impl HealLog {
     }
 
     /// Logs a change that the partner replica sent just before its eviction and may not have
-    /// applied to its own brick. The change is written to disk, but does not count as dirty until
-    /// [`HealLog::resolve_received`] decides.
+    /// applied to its own brick. The record is appended to the log file without syncing.
+    /// [`HealLog::resolve_received`] decides later whether it needs healing.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -247,8 +247,8 @@ impl HealLog {
         }
     }
 
-    /// Returns whether the heal log lists nothing to heal and no change that was sent to the
-    /// partner replica but not confirmed.
+    /// Returns whether the heal log lists nothing to heal and no unconfirmed change sent to the
+    /// partner replica. Unconfirmed changes received from the partner are not considered.
     pub fn has_no_dirty_or_sent(&self) -> bool {
         let inner = self.lock();
         inner.dirty.is_empty() && inner.sent.is_empty()
@@ -275,7 +275,8 @@ impl HealLog {
     }
 
     /// Handles the loss of the partner replica during its heal. Marks all remaining dirty records
-    /// as unsent again, and adds `recent`, the changes since the partner's last confirmed sync.
+    /// as unsent again. Marks dirty the changes since the partner's last confirmed sync (`recent`),
+    /// which replace the list of changes in flight.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -311,8 +312,9 @@ impl HealLog {
             .try_for_each(|record| self.merge_batch(record))
     }
 
-    /// Adds a batch of dirty records to this heal log and writes the new ones to disk. One source
-    /// is a replica's list of the changes that it made during a split-brain.
+    /// Adds a batch of dirty records to this heal log, appends the new ones to the log file and
+    /// wakes the healer. A batch that is flagged as incomplete also schedules a scan of both
+    /// replicas for differences.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -404,7 +406,7 @@ impl HealLog {
         inner.rewrite()
     }
 
-    /// Blocks until dirty records are added or `timeout` elapses.
+    /// Blocks until the dirty records are edited or `timeout` elapses. May wake spuriously.
     pub(super) fn wait(&self, timeout: Duration) {
         let inner = self.lock();
         let waited = self.marked.wait_timeout(inner, timeout);

@@ -59,8 +59,8 @@ struct TargetObject {
 }
 
 impl TargetObject {
-    /// Builds the cache entry for a pre-existing object from the attributes that the heal target
-    /// reported.
+    /// Builds the cache entry for an object that already exists on the heal target, from the
+    /// attributes that the target reported. A sparse file is treated as having no allocated blocks.
     fn from_stat(object: &Object) -> Self {
         let is_allocated = object.blocks.saturating_mul(512) >= object.size;
         TargetObject {
@@ -235,8 +235,9 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Sends all pending attributes, directory entries and data of one object to the heal target.
-    /// Postpones the object if the target is out of space or the source cannot read it.
+    /// Heals one object: sends its dirty attributes, directory entries and data to the heal target.
+    /// An object that was deleted on the source is queued for removal instead. Postpones the object
+    /// if the target is out of space or the source cannot read it.
     fn heal_dirty_object(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let pending = self
             .heal_log()
@@ -302,9 +303,10 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Ensures that each of `gfids` exists on the heal target with the right file type. A missing
-    /// object is marked entirely dirty and created; its content is healed later from those dirty
-    /// records.
+    /// Creates on the heal target each of `gfids` that is missing or has the wrong file type, and
+    /// marks its content dirty to be healed later. Skips objects that no longer exist on the
+    /// source. Objects for which the target has no free inode are skipped and noted in
+    /// `lacking_inode`.
     fn ensure_on_target(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         let mut unknown: Vec<Gfid> = Vec::new();
         for gfid in gfids {
@@ -353,11 +355,12 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Sends an object's attributes and xattrs, but no entries or data, to the heal target. Returns
+    /// Sends an object's attributes and xattrs, but no entries or data, to the heal target. The
+    /// target creates the object if it is missing, and replaces one of the wrong type. Returns
     /// `None` if the object no longer exists on the source.
     ///
-    /// `after` is the new state of the attributes' dirty record. With [`DirtyState::Sent`], whose
-    /// number is ignored, the record is dropped after the target's next sync.
+    /// `after` is the new state of the attributes' dirty record; the number in [`DirtyState::Sent`]
+    /// is ignored. Dirty ranges beyond EOF are marked as sent too.
     fn send_object(&mut self, gfid: Gfid, after: DirtyState) -> Result<Option<()>, HealError> {
         let (port, dirty) = (self.port, self.heal_log());
         let seen = self.target_cache.get(&gfid).copied();

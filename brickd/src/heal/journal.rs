@@ -39,7 +39,9 @@ pub struct PageCacheId {
 }
 
 impl PageCacheId {
-    /// Returns the current boot id and mount id for the brick directory `dir`.
+    /// Returns the kernel's boot id and an id of the mount that holds the brick directory `dir`.
+    /// The latter is an inode number from `/sys/fs` for ext4 and XFS, and otherwise the `statx`
+    /// mount id.
     ///
     /// # Errors
     /// Fails if /proc cannot be read or the directory cannot be stat'ed.
@@ -186,9 +188,9 @@ impl Journal {
     /// Loads the partner replica's heal log file and reports whether it is known to be complete.
     /// Returns `None` if there is no file.
     ///
-    /// The log may be incomplete if it is damaged, or was written under another boot or mount than
-    /// `writer`, or for another epoch than `last_in_sync`. The returned records then make the heal
-    /// compare the objects in `fallback_scope` between both replicas.
+    /// The log may be incomplete if it is damaged, predates the current boot or mount (`writer`),
+    /// or is not for the partner's last in-sync epoch (`last_in_sync`). A comparison of the objects
+    /// in `fallback_scope` between both replicas is then scheduled, and the file is rewritten.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -266,8 +268,8 @@ impl Journal {
         self.header.page_cache = page_cache;
     }
 
-    /// Appends dirty records to the heal log file without syncing: they survive a process crash but
-    /// not a power failure.
+    /// Appends dirty records to the heal log file without syncing: they survive a process crash,
+    /// but may not survive a power failure. Does nothing after [`Journal::remove`].
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -282,7 +284,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Syncs all appended records to disk. Does nothing if they are already durable.
+    /// Syncs the heal log file to disk. Does nothing if it is already durable or has been removed.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -302,7 +304,7 @@ impl Journal {
     }
 
     /// Durably replaces the content of the heal log file with the header and all records in
-    /// `dirty`.
+    /// `dirty`. Does nothing after [`Journal::remove`].
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -51,8 +51,9 @@ pub struct PendingLinks {
 }
 
 impl PendingLinks {
-    /// Registers a directory entry that is waiting to be healed: increments the count of such
-    /// entries for the objects that it refers to on heal source and target.
+    /// Counts a directory entry that is waiting to be healed. `binding` names the objects that the
+    /// entry refers to on heal source and target; their link counts may now differ. If `binding` is
+    /// unknown, that holds for every object.
     pub fn add(&mut self, binding: EntryBinding) {
         self.unknown += usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {
@@ -60,8 +61,8 @@ impl PendingLinks {
         }
     }
 
-    /// Unregisters a directory entry that no longer waits to be healed: decrements the count of
-    /// such entries for the objects that it refers to.
+    /// Stops counting a directory entry that no longer waits to be healed. `binding` names the
+    /// objects that the entry refers to, and must be the value given to [`PendingLinks::add`].
     pub fn remove(&mut self, binding: EntryBinding) {
         self.unknown -= usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {
@@ -74,7 +75,8 @@ impl PendingLinks {
         }
     }
 
-    /// Returns whether the object's link count may differ between heal source and target.
+    /// Returns whether the object's link count may differ between heal source and target. That is
+    /// so if an unhealed directory entry refers to this object, or to an unknown one.
     pub fn may_differ(&self, gfid: Gfid) -> bool {
         self.unknown > 0 || self.objects.contains_key(&gfid)
     }

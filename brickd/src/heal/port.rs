@@ -76,8 +76,9 @@ pub trait HealPort: Send + Sync {
     /// Returns [`TargetLost`] if the target is no longer available.
     fn wait_for_window(&self, bytes: u64) -> Result<(), TargetLost>;
 
-    /// Reserves `bytes` bytes and `objects` inodes on the heal target's disk. Returns `false` if
-    /// that would cut into the disk's free space reserve. Does not block.
+    /// Reserves `bytes` bytes and `objects` inodes on the heal target, against the free space that
+    /// it last reported. Returns `false` if that would cut into the disk's reserve. Returns `true`
+    /// without reserving if there is no report. Does not block.
     fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool;
 
     /// Reports that all remaining heal work is waiting for free space on the target. Called

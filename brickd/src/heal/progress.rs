@@ -126,9 +126,9 @@ impl Progress {
     }
 }
 
-/// Builds the `heal info` report for one offline or syncing replica, whose `HOST:/path` is
-/// `partner`. `progress` is `Some` while the replica is being healed. The caller fills in host,
-/// path and status.
+/// Builds the `heal info` report from the heal log of one offline or syncing replica, whose
+/// `HOST:/path` is `partner`. Lists up to `ENTRIES_LISTED` objects and counts the rest. `progress`
+/// is `Some` while the replica is being healed. The caller fills in host, path and status.
 pub fn report(
     dirty: &HealLog,
     source: &dyn HealSource,

@@ -53,9 +53,9 @@ impl DirtyRecords {
         self.compared
     }
 
-    /// Checkpoints the scan for differences between heal source and target at `gfid`, and adds the
-    /// position to `record`, the batch to write to disk. Does nothing unless `generation` is the
-    /// number of the outstanding scan.
+    /// Records that the scan for differences between heal source and target has reached `gfid`, so
+    /// that it can resume there. Also adds the position to `record`, the batch for the on-disk heal
+    /// log. Does nothing unless `generation` is the sequence number of the outstanding scan.
     pub fn set_comparison_cursor(&mut self, generation: u64, gfid: Gfid, record: &mut DirtyBatch) {
         if self.comparison_generation == Some(generation) {
             self.compared = Some(gfid);

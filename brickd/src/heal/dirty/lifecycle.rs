@@ -10,7 +10,8 @@ use super::{DirScan, DirtyRecords, DirtyState, ObjectRecords, StaleMetadata};
 
 impl DirtyRecords {
     /// Marks every dirty record as unsent again, because the heal target was lost before it
-    /// confirmed a sync of the data sent.
+    /// confirmed a sync. Also forgets details that may no longer hold: stale timestamps become
+    /// stale attributes, and the object behind each dirty directory entry becomes unknown.
     pub fn reset(&mut self) {
         self.links = PendingLinks::default();
         for object in self.objects.values_mut() {
@@ -44,8 +45,9 @@ impl DirtyRecords {
         before - self.count
     }
 
-    /// Marks all dirty records of an object as sent to the heal target. They are dropped once the
-    /// target has synced up to change `number`.
+    /// Marks an object's attributes and all its other dirty records as sent to the heal target.
+    /// They are dropped once the target has synced up to change `number`. A flag that marks the
+    /// whole directory dirty is cleared at once. Does nothing if the object has no dirty records.
     pub fn set_all_sent(&mut self, gfid: Gfid, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -63,7 +65,7 @@ impl DirtyRecords {
 
     /// Records that an object's attributes were sent to the heal target, by setting their dirty
     /// record to `state`. [`DirtyState::NeedsResend`] means that they must be sent again after the
-    /// object's entries and data.
+    /// object's entries and data. With any other state, an object without dirty records is ignored.
     pub fn set_attributes_sent(&mut self, gfid: Gfid, state: DirtyState) {
         match self.objects.get_mut(&gfid) {
             Some(object) => {
@@ -78,7 +80,8 @@ impl DirtyRecords {
         }
     }
 
-    /// Records that heal change `number` sent the directory entry `name` in `parent`.
+    /// Records that the entry `name` in directory `parent` was sent to the heal target in change
+    /// `number`. Does nothing if the entry has no dirty record.
     pub fn set_entry_sent(&mut self, parent: Gfid, name: &[u8], number: u64) {
         if let Some(object) = self.objects.get_mut(&parent)
             && let Some(mark) = object.names.get_mut(name)
@@ -110,8 +113,9 @@ impl DirtyRecords {
         self.count = self.count + object.ranges.len() - before;
     }
 
-    /// Records that the heal starts comparing the entries of a wholly dirty directory between
-    /// source and target. From now on its entries are marked dirty individually.
+    /// Records that the heal starts comparing a directory's entries between source and target. From
+    /// now on its entries are marked dirty individually. Does nothing unless the directory is
+    /// marked dirty as a whole.
     pub fn begin_dir_scan(&mut self, gfid: Gfid) {
         if let Some(object) = self.objects.get_mut(&gfid)
             && object.listing.is_some()

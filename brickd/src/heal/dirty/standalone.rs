@@ -24,24 +24,25 @@ pub enum Link {
 }
 
 impl DirtyRecords {
-    /// Returns whether the caller must still call [`DirtyRecords::set_dirty_spans`]. That is the
-    /// case if the dirty records are incomplete and the brick's coarse record of recently modified
-    /// objects can fill the gap, but has not been supplied.
+    /// Returns whether the caller must still call [`DirtyRecords::set_dirty_spans`]. Dirty spans
+    /// are the brick's coarse record of recently modified objects. They are needed once if the
+    /// dirty records are incomplete, unless all objects must be compared anyway.
     pub fn needs_dirty_spans(&self) -> bool {
         self.comparison_generation.is_some()
             && self.scope == CompareScope::DirtySpans
             && self.within.is_none()
     }
 
-    /// Narrows down which objects may have changed without a dirty record. `spans` are ranges of
-    /// object creation time; this replica has modified no object outside them since all replicas
-    /// were last identical.
+    /// Limits which objects count as possibly changed while the dirty records are incomplete: only
+    /// those whose creation time lies in one of `spans`. The spans must cover every object that
+    /// this replica modified since all replicas were last identical.
     pub fn set_dirty_spans(&mut self, spans: Vec<Span>) {
         self.within = Some(spans);
     }
 
-    /// Returns whether the object, or one of its entries, may have changed without a dirty record
-    /// of its own because the records are incomplete.
+    /// Returns whether the object, or one of its entries, may have changed without getting a dirty
+    /// record. That requires the records to be incomplete. If the creation time ranges of recently
+    /// modified objects are known, the object must also lie in one of them.
     fn may_have_changed(&self, gfid: Gfid) -> bool {
         let holds = |spans: &Vec<Span>| {
             let bucket = handle_bucket(gfid);
@@ -120,9 +121,10 @@ impl DirtyRecords {
         })
     }
 
-    /// Exports one batch of dirty records for the objects after `after`, and returns it with the
-    /// gfid to continue from. Returns `None` when no records remain. If the records are incomplete,
-    /// only the first batch says so.
+    /// Exports the next batch of dirty records in gfid order, starting after `after`. Returns it
+    /// with the gfid to continue from, or `None` at the end. A directory with very many dirty
+    /// entries is exported as wholly dirty. Only the first batch says whether the records are
+    /// incomplete.
     pub fn batch_after(&self, after: Option<Gfid>) -> Option<(DirtyBatch, Gfid)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let everything = after.is_none() && self.comparison_generation.is_some();
@@ -161,8 +163,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Merges the dirty records of the batch `from` into this set. Records that did not exist
-    /// before are also added to `new`, the batch to write to disk.
+    /// Merges the dirty records of the batch `from` into this set, and adds the new ones to `new`,
+    /// the batch for the on-disk heal log. If `from` is flagged as incomplete, also schedules a
+    /// scan of both replicas for differences.
     pub fn merge_batch(&mut self, from: &DirtyBatch, new: &mut DirtyBatch) {
         if from.everything {
             let scope = if from.touched_only {

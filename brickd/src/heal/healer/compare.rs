@@ -62,9 +62,9 @@ fn walk_order(gfid: Gfid) -> (u64, Gfid) {
     (u64::MAX - gfid.clock_us(), gfid)
 }
 
-/// Returns the brick's next batch of gfids after `after`, newest first. Gfid handles are stored in
-/// numbered directories by creation time; only those whose number `wanted` accepts are read. The
-/// scan ends early once `stopped` returns true.
+/// Returns up to `CHUNK_OBJECTS` gfids of the brick, newest first, continuing after `after`.
+/// `wanted` selects objects by their numbered 268-second interval of creation time. Once `stopped`
+/// returns true, the scan ends and the result is incomplete.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -99,9 +99,10 @@ pub fn next_chunk(
 }
 
 impl Healer<'_> {
-    /// Compares the next batch of the source's objects with the heal target and marks the
-    /// differences dirty. `generation` is the sequence number of the requested scan. If that scan
-    /// is not running yet, it starts from its last checkpoint, if any.
+    /// Advances the scan for differences between heal source and target by one batch of objects,
+    /// and marks the differences dirty. `generation` is the scan's sequence number; a new scan
+    /// starts from the saved checkpoint, if any. Saves checkpoints periodically, and finishes the
+    /// scan when no objects remain.
     pub(super) fn compare_next_batch(&mut self, generation: u64) -> Result<(), HealError> {
         let mut walk = match self.walk.take() {
             Some(walk) if walk.generation == generation => walk,
@@ -189,9 +190,9 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Returns which objects the heal must compare, as the ranges of creation time that contain the
-    /// recently modified objects of source and target. `None` means all objects: a full heal is
-    /// needed, or one replica has no such record.
+    /// Returns the ranges of creation time that contain every recently modified object of the heal
+    /// source and target. Only those objects need comparing. Returns `None` if all objects must be
+    /// compared: a full heal was requested, or one replica has no record of its ranges.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
         if self.heal_log().with_records(|dirty| dirty.scope()) == CompareScope::All {
             return Ok(None);
@@ -277,7 +278,8 @@ impl Healer<'_> {
     }
 
     /// Splits a file range into chunks of `step` bytes and returns those whose checksums differ
-    /// between heal source and target. A chunk that the source cannot read counts as different.
+    /// between heal source and target. A chunk counts as different if the source cannot read it, or
+    /// if only one side returns a checksum.
     fn differing_chunks(
         &self,
         gfid: Gfid,
@@ -316,7 +318,7 @@ impl Healer<'_> {
     }
 
     /// Compares a directory's entries on the heal source and target, and marks the differing
-    /// entries dirty.
+    /// entries dirty. Whenever many have accumulated, heals them before it continues.
     pub(super) fn compare_entries(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let (mut source, mut target) = (DirCursor::of(gfid), DirCursor::of(gfid));
         loop {

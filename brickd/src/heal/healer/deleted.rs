@@ -12,8 +12,9 @@ use super::entries::first_page;
 use super::{Healer, SMALL_CHANGE, STATS_PER_REQUEST, TargetStat, with_keys};
 
 impl Healer<'_> {
-    /// Heals an object that was deleted on the source: unlinks its dirty entries on the target, if
-    /// it is a directory, and queues it to be freed once all other entries are healed.
+    /// Heals an object that was deleted on the source. If the heal target lacks it too, only marks
+    /// it healed. Otherwise unlinks its dirty entries on the target (for a directory), and queues
+    /// the object to be freed there later.
     pub(super) fn heal_deleted(&mut self, gfid: Gfid) -> Result<(), HealError> {
         if self.stat_on_target(&[gfid])?.pop().flatten().is_none() {
             self.finish_object(gfid);
@@ -35,9 +36,10 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Frees on the heal target a batch of the objects that were deleted on the source. A directory
-    /// that is not yet empty has its entries marked dirty instead. Called once all dirty directory
-    /// entries have been sent.
+    /// Frees on the heal target a batch of the objects that were deleted on the source. Called once
+    /// all dirty directory entries have been sent. An object that is still linked on the target is
+    /// kept and may trigger a full scan. A non-empty directory has its entries marked dirty, which
+    /// ends the batch.
     pub(super) fn free_deleted(&mut self) -> Result<(), HealError> {
         let deleted: Vec<Gfid> = self
             .to_free
@@ -87,8 +89,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Records that an object needs no more healing. Its dirty records are dropped at the target's
-    /// next sync.
+    /// Records that an object needs no more healing, and removes it from the queue of objects to
+    /// free on the heal target. Its dirty records are dropped at the target's next sync.
     fn finish_object(&mut self, gfid: Gfid) {
         let number = self.last_sent;
         self.heal_log()

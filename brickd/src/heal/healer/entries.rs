@@ -68,11 +68,12 @@ enum EntrySend {
 
 impl Healer<'_> {
     /// Sends the dirty entries of directory `parent` to the heal target in one pass, in name order.
-    /// The directory must exist on the target. If it was deleted on the source, its entries are
-    /// removed from the target.
+    /// The directory must exist on the target. Objects that the entries refer to are created there
+    /// first; entries that the source lacks are removed.
     ///
-    /// Entries that are dirtied again wait for the next pass, so that a busy directory cannot
-    /// starve the heal of other objects.
+    /// An entry is skipped if the target has no free inode for it (`WaitsForSpace`). Entries
+    /// dirtied behind the current position wait for the next pass, so a busy directory cannot
+    /// starve others.
     pub(super) fn heal_entries(&mut self, parent: Gfid) -> Result<TransferOutcome, HealError> {
         let mut done = TransferOutcome::Done;
         let mut after = Vec::new();
@@ -116,9 +117,10 @@ impl Healer<'_> {
         }
     }
 
-    /// Sends one directory entry to the heal target, retrying if it changes concurrently. Returns
-    /// `false` if the entry still needs healing. Linking a directory can require moving others
-    /// first to avoid a cycle; `detours` limits how many.
+    /// Sends one directory entry to the heal target, retrying a few times if it changes
+    /// concurrently. To avoid a directory cycle, up to `detours` other directories may be moved
+    /// first. Returns `false` if the entry still needs healing: it kept changing, a cycle could not
+    /// be avoided, or the target has no free inode.
     fn heal_entry(
         &mut self,
         mut pending: PendingEntry,
@@ -240,11 +242,11 @@ impl Healer<'_> {
         })
     }
 
-    /// Ensures that `parent` is not a descendant of `directory` on the heal target, so that linking
-    /// `directory` into `parent` creates no cycle. Returns whether that was achieved.
+    /// Tries to make sure that linking `directory` into `parent` creates no cycle on the heal
+    /// target. Returns whether the link is safe.
     ///
-    /// If it is a descendant, some directory between the two has a different parent on the source.
-    /// That directory's entry on the target is healed first, which moves it out.
+    /// If `parent` is below `directory` there, some directory in between has another parent on the
+    /// source. Its entry is healed first, which moves it out. `detours` limits that recursion.
     fn avoid_cycle(
         &mut self,
         parent: Gfid,

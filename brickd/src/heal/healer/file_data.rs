@@ -45,8 +45,10 @@ enum BlockSend {
 }
 
 impl Healer<'_> {
-    /// Sends a file's dirty byte ranges to the heal target, block by block. Ranges beyond EOF are
-    /// skipped; they are cleared later, when the file size is sent.
+    /// Sends a file's dirty byte ranges to the heal target, block by block. Stops if the target
+    /// runs out of space. Blocks that the source cannot read are reported, and either marked as
+    /// lost on the target or left dirty. Ranges beyond EOF are left for the attribute update that
+    /// follows.
     pub(super) fn heal_data(&mut self, gfid: Gfid) -> Result<TransferOutcome, HealError> {
         let allocated_end = self
             .target_cache
@@ -89,10 +91,12 @@ impl Healer<'_> {
         Ok(outcome)
     }
 
-    /// Sends a range that contains bad blocks one disk block at a time, and has the heal target
-    /// record the unreadable blocks as lost.
+    /// Sends a file range that contains bad blocks to the heal target, one disk block at a time.
+    /// The target marks unreadable blocks as lost, if it supports that and `LOST_BLOCKS_MAX` is not
+    /// reached.
     ///
-    /// Anything not sent stays dirty: the target must never serve other data in its place.
+    /// Returns `Unreadable` at the first block that cannot be sent. The rest stays dirty, so that
+    /// the target never serves other data in its place.
     fn send_damaged(
         &mut self,
         gfid: Gfid,

@@ -20,14 +20,15 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Reserves inodes on the heal target for one new object, and returns whether enough were free.
-    /// The target refuses to create an object with fewer than [`INODES_PER_OBJECT`] free inodes.
+    /// Tries to reserve on the heal target the [`INODES_PER_OBJECT`] free inodes that it requires
+    /// to create one object. Returns whether the object may be created.
     pub(super) fn try_reserve_inode(&self) -> bool {
         self.port.try_reserve_space(0, INODES_PER_OBJECT)
     }
 
-    /// Reserves space on the heal target for a file's preallocated (`fallocate`) ranges, and
-    /// returns whether there was enough. Returns `true` if the file has no such ranges.
+    /// Reserves space on the heal target for a file with preallocated (`fallocate`) ranges: as many
+    /// blocks as the target's file has fewer than the source's. Returns whether there was enough.
+    /// Returns `true` without reserving if the file has no such ranges.
     pub(super) fn try_reserve_preallocation(&self, gfid: Gfid) -> Result<bool, HealError> {
         let source = self.port.source();
         if if_exists(source.preallocated_ranges(gfid))?.is_none_or(|ranges| ranges.is_empty()) {
@@ -39,9 +40,9 @@ impl Healer<'_> {
         Ok(self.port.try_reserve_space(lacking * 512, 0))
     }
 
-    /// Reclaims space early by freeing objects that were deleted on the source and are already
-    /// unlinked on the heal target. Objects that are still linked there are skipped until their
-    /// entries are healed.
+    /// Reclaims space on the heal target early, by freeing objects that were deleted on the source.
+    /// Skips objects that are still linked on the target. A non-empty directory is not freed yet;
+    /// its entries are marked dirty, so that they get unlinked.
     pub(super) fn free_unlinked(&mut self) -> Result<(), HealError> {
         let deleted: Vec<Gfid> = self.to_free.iter().copied().collect();
         for some in deleted.chunks(STATS_PER_REQUEST) {

@@ -118,8 +118,9 @@ struct StartFailure {
 }
 
 impl BrickHost {
-    /// Creates the brick host and spawns its background threads, including the one that watches the
-    /// registry and starts the local bricks. `process` identifies this run of brickd.
+    /// Creates the manager of this host's bricks and spawns its background threads. One of them
+    /// watches the registry and starts the bricks. A failure to spawn is only logged. `control` is
+    /// the control plane's runtime, and `process` identifies this run of brickd.
     pub fn start(
         registry: Registry,
         control: tokio::runtime::Handle,
@@ -216,9 +217,10 @@ impl BrickHost {
         Ok(replica)
     }
 
-    /// Returns the peer to which this host should proxy a client connection, if the handshake
-    /// `hello` addresses a brick on another host and a brick of the same replica set runs here.
-    /// Returns `None` otherwise, or if the connection has already been relayed once.
+    /// Returns the peer to which this host should proxy a client connection. The handshake `hello`
+    /// must address a brick on another host, and a brick of the same replica set must be running
+    /// here. Returns `None` otherwise, for non-client connections, and for one that was already
+    /// relayed.
     pub fn relay_target(&self, hello: &Hello) -> Option<ConnectTarget> {
         if hello.role() != Role::Client || hello.relayed {
             return None;
@@ -262,8 +264,9 @@ impl BrickHost {
         work()
     }
 
-    /// Begins shutdown: stops watching the registry and halts all local replicas, so that they
-    /// serve no more requests. Returns the halted replicas for [`Self::finish_shutdown`].
+    /// Begins shutdown: stops the background threads, closes this host's own client sessions, and
+    /// halts all local replicas, so that they serve no more requests. Returns the halted replicas
+    /// for [`Self::finish_shutdown`].
     pub fn halt(&self) -> Vec<Arc<Replica>> {
         self.stop.stop();
         self.wake.notify_one();
@@ -318,6 +321,11 @@ impl BrickHost {
     }
 
     /// Starts, stops and reconfigures the local bricks to match `view`, a snapshot of the registry.
+    /// Also updates peer links and client access, and starts due scrubs and split-brain merges.
+    ///
+    /// Stops all bricks if the pool was recovered without this host, and leaves them alone while
+    /// that is unknown. Returns `Pending` in the latter case, or if a brick must close before it
+    /// can start.
     fn reconcile_bricks(self: &Arc<Self>, view: &View) -> ReconcileOutcome {
         self.links()
             .set_peers(self.me(), view.peers.values().cloned());
@@ -454,7 +462,8 @@ impl BrickHost {
     }
 
     /// Applies the volume options that can change at run time (self-heal, scrub interval, readdir
-    /// memory) to `replica`, and starts a scrub if one is due.
+    /// memory) to `replica`. On a primary with an in-sync backup, also starts a scrub if one is
+    /// due.
     fn set_options(&self, volume: &Volume, replica: &Arc<Replica>) {
         let options = Options::of(volume);
         replica.enable_heal(options.self_heal);
@@ -467,8 +476,9 @@ impl BrickHost {
         }
     }
 
-    /// Opens a brick's storage directory. On failure, records the error for `volume status`, logs
-    /// it once and returns `None`.
+    /// Opens a brick's storage directory and adds it to this host's table of open bricks. On
+    /// failure, records the error for `volume status`, logs it unless it repeats the last one, and
+    /// returns `None`.
     fn open_brick(
         &self,
         volume: &Volume,

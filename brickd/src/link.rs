@@ -118,8 +118,8 @@ impl Links {
         }
     }
 
-    /// Notifies all peers that a local brick is shutting down cleanly. Brick ID 0 means the whole
-    /// process.
+    /// Queues for all peers a notice that a local brick is shutting down cleanly. Brick ID 0 means
+    /// the whole process. Delivery is best effort.
     pub fn broadcast_goodbye(&self, goodbye: Goodbye) {
         let ids: Vec<PeerId> = {
             let linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -145,7 +145,8 @@ impl Links {
         watch::serve(connection)
     }
 
-    /// Signals the sender and failure detector threads of all peers to stop.
+    /// Removes all peer links, and signals their sender and failure detector threads to stop. Does
+    /// not wait for the threads.
     pub fn stop(&self) {
         for (_, entry) in self
             .peers

@@ -311,15 +311,15 @@ pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
     secs.copied().map(Duration::from_secs)
 }
 
-/// Returns whether the diverged replicas of `volume` are merged file by file after a split-brain.
-/// This requires exactly two bricks and `cluster.split-unit` set to `file`. Otherwise the
-/// administrator must choose one replica.
+/// Returns whether the diverged replicas of `volume` are merged automatically, file by file, after
+/// a split-brain. This requires that the whole volume has exactly two bricks and that
+/// `cluster.split-unit` is `file`.
 pub fn merges_splits(volume: &Volume) -> bool {
     volume.bricks.len() == 2 && Options::of(volume).split_unit == SplitUnit::File
 }
 
-/// Returns the numeric value of option `spec` for `volume`, in the option's unit (1 or 0 for a
-/// switch). Falls back to the default if it is unset or invalid.
+/// Returns the numeric value of option `spec` for `volume`: a number in the option's unit, 1 or 0
+/// for a switch, or a keyword's index. Falls back to the default if it is unset or invalid.
 pub fn value(volume: &Volume, spec: &Spec) -> u64 {
     let set = volume
         .options
@@ -329,10 +329,10 @@ pub fn value(volume: &Volume, spec: &Spec) -> u64 {
         .unwrap_or(spec.min)
 }
 
-/// Looks up an option by its full name, or by the part after the dot if that is unambiguous.
+/// Looks up a volume option by its full name, or by the part after the dot if that is unambiguous.
 ///
 /// # Errors
-/// Fails for an unknown option, suggesting the closest name.
+/// Fails for an unknown option. The message suggests a similar name, if there is one.
 pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
     if let Some(spec) = TABLE.iter().find(|spec| spec.key == key) {
         return Ok(spec);
@@ -352,11 +352,11 @@ pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
 }
 
 impl Spec {
-    /// Parses and range-checks a value of this option. Returns the number in the option's unit, or
-    /// 0 for a host list.
+    /// Parses and range-checks a value of this option. Returns the number in the option's unit, 1
+    /// or 0 for a switch, the index of a keyword, or 0 for a valid host list.
     ///
     /// # Errors
-    /// Fails for an invalid value, stating the allowed range.
+    /// Fails for an invalid value, stating what is allowed.
     pub fn parse(&self, text: &str) -> Result<u64, InvalidOption> {
         let read = match self.kind {
             Kind::Seconds => number(text, &[("s", 1), ("sec", 1), ("min", 60)]),
@@ -463,8 +463,8 @@ fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// Returns the option name with the smallest edit distance to `key`, or `None` if none is close
-/// enough to be a likely typo.
+/// Returns the option name with the smallest edit distance to `key`, also trying the part after the
+/// dot. Returns `None` if none is close enough to be a likely typo, or if `key` is very long.
 fn nearest(key: &str) -> Option<&'static str> {
     /// Longer names get no suggestion, because the cost grows with the length.
     const GUESSED_BYTES_MAX: usize = 64;

@@ -21,9 +21,11 @@ const ORPHANS_PER_REPLY: usize = 4_096;
 /// The offset returned when a file has no more data.
 pub const NO_DATA: u64 = u64::MAX;
 
-/// Serves one heal or scrub query from the local brick. Returns `None` if `op` is not such a query.
+/// Serves one heal or scrub request from the local brick. All are reads, except the one that stores
+/// scrub checksums. Returns `None` if `op` is not such a request.
 ///
-/// A stat of a missing object yields an empty result, not an error. Blocks on disk I/O.
+/// Failures are returned as an errno in the result. A stat of a missing object yields an empty
+/// result instead. Blocks on disk I/O.
 pub fn serve_query(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
     let served = match op.op.as_ref()? {
         Ask::HealStat(query) => stat(brick, query),
@@ -47,8 +49,9 @@ pub fn serve_query(brick: &dyn HealSource, op: &Op) -> Option<data::Result> {
     }))
 }
 
-/// Returns a checksum of all metadata that a heal replicates for an object: attributes, xattrs and
-/// symlink target. Equal checksums mean equal metadata.
+/// Returns a checksum of an object's attributes, xattrs and symlink target, for comparing replicas
+/// during a heal. Ignores the link count, block count, `presence` flags, a directory's size and the
+/// order of xattrs.
 pub fn object_sum(step: &HealObjectStep) -> u64 {
     let mut step = step.clone();
     step.replace = false;
@@ -66,8 +69,9 @@ pub fn object_sum(step: &HealObjectStep) -> u64 {
     xxh3_64(&step.encode_to_vec())
 }
 
-/// Adds the object's host security labels (such as SELinux xattrs) to `step`. A replica of an older
-/// release treats labels as ordinary xattrs and would remove any that a heal does not send.
+/// Adds the object's host security labels (such as SELinux xattrs) to `step`, the heal message that
+/// carries its metadata. A replica of an older release would remove any label that a heal does not
+/// send. Adds nothing if the object no longer exists.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -81,9 +85,9 @@ pub fn with_labels(
     Ok(step)
 }
 
-/// Returns a checksum of the metadata that must be identical on in-sync replicas. Excludes the data
-/// and attribute change counters, atime, ctime and a directory's mtime, which may lag on a replica
-/// that was killed.
+/// Returns a checksum of the object metadata that must be identical on in-sync replicas. Like
+/// [`object_sum`], but also ignores values that may lag on a replica that was killed: change
+/// counters, atime, ctime and a directory's mtime.
 pub fn scrub_sum(step: &HealObjectStep) -> u64 {
     let mut step = step.clone();
     if let Some(object) = &mut step.object {
@@ -113,7 +117,8 @@ pub fn if_exists<T>(result: Result<T, BrickError>) -> Result<Option<T>, BrickErr
     }
 }
 
-/// Builds a query for an object's attributes and metadata checksum on the heal target.
+/// Builds a query for an object's attributes and metadata checksum on the heal target. The checksum
+/// excludes host security labels, such as SELinux xattrs.
 pub(super) fn stat_query(gfid: Gfid) -> Op {
     Op {
         op: Some(Ask::HealStat(HealStat {
@@ -196,12 +201,12 @@ fn next_data_offset(brick: &dyn HealSource, gfid: Gfid, offset: u64) -> Result<u
     }
 }
 
-/// Returns the start of the first `step`-aligned chunk of `range` in which any replica has data, or
-/// `None` if the range is a hole on all replicas. This lets comparisons skip shared holes of any
-/// size.
+/// Finds the first `step`-aligned chunk of a file's `range` in which any replica has data, so that
+/// comparisons can skip holes. Returns its offset, but at least `range.start`; `None` if there is
+/// no such chunk.
 ///
-/// `query` sends the seek request to the other replicas. A replica that returns no offset is
-/// assumed to have data at the start of the range.
+/// `query` sends a seek request to the other replicas. It is skipped if the local file has data at
+/// `range.start`. A replica that returns no offset is assumed to have data there.
 ///
 /// # Errors
 /// Fails on a disk error or if `query` fails.

@@ -28,8 +28,9 @@ impl<V> Default for Ranges<V> {
 }
 
 impl<V: RangeValue> Ranges<V> {
-    /// Assigns `value` to `range`, overwriting any overlapping parts of existing ranges. Merges
-    /// neighbours if they are compatible or the range limit is exceeded.
+    /// Assigns `value` to `range`, overwriting any overlapping parts of existing ranges. Merges the
+    /// range with adjacent ones that have a compatible value. Above [`RANGES_PER_FILE_MAX`] ranges,
+    /// also merges two close ones, including the gap between them.
     pub fn set(&mut self, range: Range<u64>, value: V) {
         if range.is_empty() {
             return;
@@ -115,8 +116,8 @@ impl<V: RangeValue> Ranges<V> {
         self.spans.iter_mut().for_each(|(_, value)| each(value));
     }
 
-    /// Merges all ranges into a single one that extends from the first range's start to the last
-    /// range's end.
+    /// Merges all ranges, and the gaps between them, into a single range. Their values are combined
+    /// with [`RangeValue::joined`].
     pub fn flatten(&mut self) {
         while self.spans.len() > 1 {
             self.join(self.spans.len() - 2);

@@ -28,7 +28,8 @@ pub enum VoteOutcome {
     NoMajority,
 }
 
-/// Takes a strict majority vote over one value per replica, the local replica first.
+/// Takes a strict majority vote over `values`, one per replica. Reports whether all agree, more
+/// than half agree (with the index of the first of those), or there is no majority.
 pub fn majority_vote<T: PartialEq>(values: &[T]) -> VoteOutcome {
     let with = |one: &T| values.iter().filter(|other| *other == one).count();
     match values.iter().position(|one| 2 * with(one) > values.len()) {
@@ -106,9 +107,9 @@ impl Scrub {
         self.scope
     }
 
-    /// Returns whether `bricks` still includes any of the other replicas that this scrub compared.
-    /// If not, the differences found are obsolete, because their replacements were copied from the
-    /// local replica.
+    /// Returns whether `bricks`, the current members of the replica set, includes any replica that
+    /// this scrub compared with the local one. If all have been replaced, the scrub's findings are
+    /// obsolete.
     pub fn involves_any(&self, bricks: &[BrickId]) -> bool {
         self.others.iter().any(|replica| bricks.contains(replica))
     }

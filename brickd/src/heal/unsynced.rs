@@ -105,15 +105,17 @@ impl UnsyncedChanges {
         self.partners.insert(partner, confirmed);
     }
 
-    /// Stops tracking a partner replica, because it is gone permanently or [`UnsyncedChanges::dirty_records_for`] has
-    /// been merged into its heal log.
+    /// Stops tracking the changes that a partner replica has not synced, and drops those that only
+    /// it was missing. Call this when the partner is gone permanently, or once its heal log holds
+    /// those changes.
     pub fn untrack_partner(&mut self, partner: BrickId) {
         self.partners.remove(&partner);
         self.trim();
     }
 
-    /// Records the objects, entries and byte ranges that an ordered change modifies. Does nothing
-    /// while no partner replica is tracked.
+    /// Records the objects, directory entries and byte ranges that `change` modifies, as not yet
+    /// synced by the other replicas. Does nothing while no other replica is tracked. Above
+    /// [`UNSYNCED_MAX`] items, makes the list less precise or drops its details.
     pub fn record_change(&mut self, change: &Change) {
         if self.partners.is_empty() {
             return;
@@ -126,7 +128,7 @@ impl UnsyncedChanges {
     }
 
     /// Records that a partner replica has synced every change up to `number`, and drops the changes
-    /// that all partners have synced.
+    /// that all partners have synced. Ignores an untracked partner and an outdated `number`.
     pub fn confirm_sync(&mut self, partner: BrickId, number: u64) {
         if let Some(confirmed) = self.partners.get_mut(&partner)
             && *confirmed < number
@@ -136,8 +138,9 @@ impl UnsyncedChanges {
         }
     }
 
-    /// Starts tracking an fsync that was sent or received as change `number`, until all partner
-    /// replicas have completed it.
+    /// Starts tracking the fsync with change number `number`, until all partner replicas have
+    /// completed it. Does nothing if no partner is tracked. At `FSYNCS_MAX` tracked fsyncs, forgets
+    /// the oldest.
     pub fn fsync_ordered(&mut self, number: u64, step: &FsyncStep) {
         if self.partners.is_empty() {
             return;
@@ -155,7 +158,8 @@ impl UnsyncedChanges {
     }
 
     /// Records that a partner replica has completed the fsync with change number `number`. Once all
-    /// partners have, the file's changes that it covers are durable everywhere and are dropped.
+    /// partners have, the file's earlier writes are no longer listed as unsynced; nor are its
+    /// attributes, unless this was an fdatasync. Ignores an untracked fsync.
     pub fn fsync_done(&mut self, partner: BrickId, number: u64) {
         let Some(fsync) = self.fsyncs.get_mut(&number) else {
             return;

@@ -78,8 +78,9 @@ pub enum AccessDenied {
     NotAllowed(String),
 }
 
-/// Checks whether the caller `who`, connecting from `from`, is allowed the requested access
-/// according to the registry `view`.
+/// Checks the requested access against the registry `view`. Mounts, administration and registry
+/// locks are checked by the source address in `from`. Connections between servers are checked by
+/// the peer and brick IDs that the caller states in `who`.
 ///
 /// # Errors
 /// Returns the reason for the denial.
@@ -163,7 +164,8 @@ fn check_claim_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied
 
 impl BrickHost {
     /// Checks whether the sender of the handshake `hello` may open a data connection in the role it
-    /// requests (client, peer link, replication). Denials are logged with rate limiting.
+    /// requests (client, peer link, replication). Remembers the source address of an admitted peer
+    /// link. Logs denials with rate limiting, once this host knows its pool. May block on DNS.
     ///
     /// # Errors
     /// Returns the reason for the denial.
@@ -218,7 +220,8 @@ impl BrickHost {
     }
 
     /// Checks whether a control plane request is allowed, based only on the (remote, local) IP
-    /// addresses of its connection. May block on DNS.
+    /// addresses of its connection. A denial is rechecked against a newer copy of the registry, if
+    /// one is available. May block on DNS.
     ///
     /// # Errors
     /// Returns the reason for the denial.
@@ -261,7 +264,8 @@ impl BrickHost {
     }
 
     /// Disconnects clients that `auth.allow` or `auth.reject` no longer permit to mount their
-    /// volume. Runs on a background thread because it may block on DNS.
+    /// volume. Works on a background thread because it may block on DNS. Does nothing if no volume
+    /// in `view` has these options, or if the previous check is still running.
     pub(super) fn disconnect_denied_clients(self: &Arc<Self>, view: &View) {
         let is_restricted = view
             .volumes

@@ -38,8 +38,10 @@ impl Routers {
 }
 
 impl BrickHost {
-    /// Sends idempotent operations to replica set `set` of a volume and returns their results.
-    /// Returns `None` if no session can be opened, or if the call fails or times out.
+    /// Sends idempotent operations to replica set `set` of a volume and returns their results. Uses
+    /// this host's own client session, which is opened on first use; `timeout` does not cover all
+    /// of that setup. Returns `None` if no session can be opened, or if the call fails or times
+    /// out.
     pub(super) fn call_replica_set(
         &self,
         (volume, name): (VolumeId, &str),

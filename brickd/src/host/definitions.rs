@@ -28,8 +28,9 @@ pub(super) enum DefinitionStatus {
 }
 
 impl BrickHost {
-    /// Keeps each running brick's on-disk copy of the volume definition in line with the registry,
-    /// until shutdown. Runs on its own thread so that a slow disk cannot delay a failover.
+    /// Periodically writes the registry's volume definition into each running brick, until
+    /// shutdown. A stored copy that is equal or newer is left alone. Runs on its own thread so that
+    /// a slow disk cannot delay a failover.
     pub(super) fn run_definition_writer(&self) {
         // Registry generation and index at which each brick was last found up to date.
         let mut checked: HashMap<BrickId, (u64, u64)> = HashMap::new();
@@ -55,9 +56,11 @@ impl BrickHost {
         }
     }
 
-    /// Writes the volume definition to `brick` if `replica` is about to switch to a new layout.
-    /// Call this before the switch: an added replica set receives objects immediately, and if the
-    /// registry is later restored from an older backup, this copy is the only record of that set.
+    /// Writes the volume definition to `brick` if `replica` is about to switch to a new layout
+    /// (mapping of hash slots to replica sets). A failure is only logged.
+    ///
+    /// Call this before the switch. If the registry is later restored from an older backup, this
+    /// copy is the only record of an added replica set.
     pub(super) fn store_before_layout(
         &self,
         volume: &Volume,
@@ -94,8 +97,9 @@ impl BrickHost {
     }
 
     /// Updates the registry from the volume definition stored in `brick`, if the registry was
-    /// restored from a backup and the brick's definition is newer. Call this before the brick
-    /// starts: an outdated definition may lack replica sets and so hide their files.
+    /// restored from a backup and the brick's copy is newer. Fails if that copy exists but is
+    /// unreadable, or if the update fails. Call this before the brick starts: an outdated
+    /// definition may lack replica sets and so hide their files.
     pub(super) fn reconcile_definition(
         &self,
         volume: &Volume,

@@ -27,9 +27,12 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
-    /// Returns the newest creation time (µs, embedded in the gfid) among the objects of the brick
-    /// in `request`, or `None` if it has none. Includes in-flight creates that began before
-    /// `request.layout_version`. A new layout must take effect after this time.
+    /// Returns the latest creation time (µs, embedded in the gfid) of any object on the brick in
+    /// `request`, including in-flight creates; `None` if there is none. A new layout must take
+    /// effect after this time.
+    ///
+    /// First waits for `request.layout_version` to reach this host. Fails if that times out, if the
+    /// brick is taking over as primary, or if it cannot be queried.
     pub(super) fn newest_gfid_us(
         &self,
         request: &PrepareBrickRequest,

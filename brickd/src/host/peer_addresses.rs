@@ -36,7 +36,7 @@ struct Resolved {
 
 impl PeerAddresses {
     /// Records that `peer` has connected from `address`, so that access control recognizes the
-    /// address as a pool member's.
+    /// address as a pool member's. If the table is full, all earlier addresses are forgotten.
     pub fn record_link_source(&self, peer: PeerId, address: IpAddr) {
         let mut observed = lock(&self.observed);
         if observed.len() >= OBSERVED_MAX {
@@ -58,8 +58,9 @@ impl PeerAddresses {
         names.any(|name| self.resolve_cached(name).contains(&address))
     }
 
-    /// Resolves the host `name` through a cache. Only the first lookup blocks; expired entries are
-    /// refreshed in the background, so clients can connect during a DNS outage.
+    /// Resolves the host `name` through a cache; the result is empty if it does not resolve. Blocks
+    /// only on a cache miss. An expired entry is returned as is and refreshed in the background, so
+    /// clients can connect during a DNS outage.
     pub fn resolve_cached(&self, name: &str) -> Vec<IpAddr> {
         if let Some(known) = lock(&self.resolved).get_mut(name) {
             if known.at.elapsed() >= DNS_TTL {

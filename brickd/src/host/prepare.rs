@@ -15,9 +15,10 @@ use crate::options::Options;
 const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
 
 impl BrickHost {
-    /// Executes the provisioning step in `request` on a local directory: checks that it can become
-    /// a brick, initializes it as one, reverts the initialization, or reports the creation time of
-    /// its newest object.
+    /// Executes one brick provisioning step on the local directory named in `request`. The step
+    /// checks that it can become a brick, initializes it, reverts that, or reports the creation
+    /// time of its newest object. The check first removes metadata left by an interrupted creation.
+    /// A revert first waits for the brick to close.
     pub(super) fn prepare_brick_directory(
         &self,
         request: &PrepareBrickRequest,
@@ -80,8 +81,9 @@ impl BrickHost {
         }
     }
 
-    /// Removes the brick metadata at `path` if an interrupted command left it there and no volume
-    /// uses the brick, so that the directory can be reused.
+    /// Removes the brick metadata that an interrupted command left at `path`, so that the directory
+    /// can be reused. Acts only if the brick is unused, older than `UNFINISHED_AFTER` and in no
+    /// volume. A failure is only logged.
     fn reclaim_incomplete_brick(&self, path: &Path) {
         let Some(made) = Brick::identity_if_unused(path, UNFINISHED_AFTER) else {
             return;

@@ -288,9 +288,9 @@ fn is_file_resolution(action: HealAction) -> bool {
 /// Returns the IDs of the bricks whose data is kept when the administrator selects `brick` as the
 /// split-brain source.
 ///
-/// If `brick` may be one side of a split-brain (it runs without quorum, is fenced, or is the only
-/// in-sync replica), the result is every such brick of the volume on this host: all replica sets
-/// must keep the same host's data. Otherwise the result is only `brick`.
+/// A replica may be in split-brain if it runs without quorum, is fenced, or is the only one in
+/// sync. If `brick` is such a replica on this host, returns all such local bricks of the volume, so
+/// that every replica set keeps the same host's data. Otherwise returns only `brick`.
 fn authoritative_bricks(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u64> {
     let is_a_side = |replica: &Replica| replica.pairing().is_split_brain_candidate();
     let replicas = local_replicas(host, volume);

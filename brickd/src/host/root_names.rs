@@ -93,8 +93,8 @@ impl RootListingCache {
         stored
     }
 
-    /// Removes the cached root directory listings, in memory and on disk, of volumes that are no
-    /// longer in the registry `view`.
+    /// Removes the cached root directory listings of volumes that are no longer in the registry
+    /// `view`, from memory and from disk. Only listings that are loaded in memory are considered.
     fn remove_deleted_volumes(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let gone: Vec<VolumeId> = {
@@ -134,8 +134,9 @@ impl RootListingCache {
 }
 
 impl BrickHost {
-    /// Refreshes the cached root directory listings once per second until shutdown, for started
-    /// volumes that have several replica sets and a brick on this host.
+    /// Polls the root directory of volumes once per second until shutdown, and refreshes the cached
+    /// listing if it changed. Covers started volumes that have several replica sets and a brick on
+    /// this host. Polls less often after a slow read, and drops the listings of deleted volumes.
     pub(super) fn run_root_listing_refresh(&self) {
         while !self.stop.sleep(POLL_INTERVAL) {
             let view = self.registry.view();
@@ -209,8 +210,10 @@ impl RootReader<'_> {
     }
 
     /// Reads the entries and ACLs of the root directory and combines them with its attributes
-    /// `root`. Returns `None` if a request fails. The caller must fetch `root` first, so that a
-    /// change made during the read is detected by the next poll.
+    /// `root`. Returns `None` if a request fails. Above `NAMES_MAX` entries, keeps only that many
+    /// subdirectories and flags the listing as partial.
+    ///
+    /// The caller must fetch `root` first, so that the next poll detects a change made meanwhile.
     fn read_listing(&self, root: Object) -> Option<RootNames> {
         let mut entries = self.entries()?;
         let partial = entries.len() > NAMES_MAX;

@@ -45,8 +45,10 @@ const PASSES_PER_INTERVAL: u32 = 6;
 pub(super) struct Schedule(HashMap<BrickId, (Instant, Duration)>);
 
 impl BrickHost {
-    /// Starts a scheduled scrub if one is due and `replica` is a primary with an in-sync backup.
-    /// `interval` is the value of `features.scrub-freq`; `None` disables scheduled scrubs.
+    /// Requests a scheduled scrub pass if one is due and `replica` is a primary with an in-sync
+    /// backup. Passes are due at least daily, and check the objects not scrubbed within `interval`
+    /// (`features.scrub-freq`). If `interval` is `None` or the replica does not qualify, resets its
+    /// schedule.
     pub(super) fn scrub_if_due(&self, replica: &Arc<Replica>, interval: Option<Duration>) {
         let (me, (role, epoch)) = (replica.setting().me, replica.role());
         let serves = role == Role::Primary && epoch.in_sync.len() > 1;
@@ -66,8 +68,10 @@ impl BrickHost {
         }
     }
 
-    /// Spawns a thread that scrubs the replica set whose primary is `replica`. `scope` selects all
-    /// objects, or only those not scrubbed within the scrub interval.
+    /// Spawns a thread that scrubs the replica set of `replica`. `scope` selects all objects, or
+    /// only those that are due. Nothing happens unless `replica` is the primary and all its other
+    /// replicas are in sync. If a scrub is running, only a full request counts: it replaces or
+    /// repeats that scrub.
     pub(super) fn scrub(&self, replica: &Arc<Replica>, scope: ScrubScope) {
         let Some(host) = self.this.upgrade() else {
             return;
@@ -117,8 +121,8 @@ impl KeepVersions for BrickHost {
 }
 
 /// Saves the backup replica's version of a file under `/.split-brain`, after a scrub found that it
-/// differs from the primary's. This marks the file as in conflict. The saved version gets its final
-/// name only when it is complete and durable.
+/// differs from the primary's. This marks the file as in conflict. Does nothing if that version is
+/// already saved. Fails if space is short, and tries to remove a partial copy after an error.
 fn save_backup_version(
     scrubber: &Scrubber<'_>,
     ops: SurvivorOps<'_>,

@@ -41,9 +41,11 @@ impl BrickHost {
         })
     }
 
-    /// Records in the registry the number of the last change that `replica` has flushed to disk, if
-    /// it is the primary and the only in-sync replica of its set. This keeps an older clone or
-    /// backup of its brick from taking over.
+    /// Records in the registry the last change number that `replica` has flushed to disk, so that
+    /// an older clone or backup of its brick cannot take over. Does not wait for the result.
+    ///
+    /// Acts only for a primary that is the sole in-sync replica of a set with several bricks. The
+    /// registry must show the same epoch, and the number must be new and non-zero.
     pub(super) fn record_sole_sync(&self, volume: &Volume, replica: &Replica) {
         let (setting, (role, epoch)) = (replica.setting(), replica.role());
         let Some(set) = volume.set_with(setting.me.0) else {
@@ -83,9 +85,10 @@ impl BrickHost {
     }
 }
 
-/// Returns the set's past epochs, oldest first, for the replica on `brick`. Omits epochs in which
-/// `brick` was in sync but which `volume start force` bypassed, so that the replica detects its
-/// divergence. Such epochs reappear once their changes are merged or discarded.
+/// Returns the replica set's past epochs, oldest first, as the replica on `brick` must see them. A
+/// forced start (`volume start force`) can bypass epochs in which `brick` was in sync. Those are
+/// omitted, so that the replica detects its divergence, until their changes are merged or
+/// discarded.
 fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
     let mut abandoned: Vec<&Epoch> = Vec::new();
     let mut lineage: Vec<&Epoch> = Vec::new();

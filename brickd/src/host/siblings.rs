@@ -11,9 +11,9 @@ use crate::replica::Replica;
 use crate::replica::core::{Pairing, Siblings, StandaloneChanges, VotingMode};
 
 impl BrickHost {
-    /// Returns the state of this host's replicas in the volume's other replica sets. The replica of
-    /// set `index` uses it to decide whether to keep serving without quorum, which all sets on a
-    /// host must do together. Returns `Siblings::None` if no coordination is needed.
+    /// Returns what the local replica of set `index` must know about this host's replicas in the
+    /// volume's other sets (its siblings). In a two-host pool, they decide together whether to keep
+    /// serving without quorum. Returns `Siblings::None` if no such coordination is needed.
     pub(super) fn siblings(&self, view: &View, volume: &Volume, index: u32) -> Siblings {
         if !needs_joint_decision(volume, self.votes(view)) {
             return Siblings::None;
@@ -30,8 +30,8 @@ impl BrickHost {
     }
 
     /// Makes this host's replicas in the volume's other replica sets re-evaluate whether to keep
-    /// serving without quorum. Does nothing unless set `index` is the one that makes this decision
-    /// for the whole volume.
+    /// serving without quorum. Applies only to two-host pools. Does nothing unless `index` is the
+    /// first set that spans both hosts, which decides for the whole volume.
     pub(super) fn notify_siblings(&self, view: &View, volume: &Volume, index: u32) {
         let is_this_set = |set: &ReplicaSet| set.index == index;
         if !needs_joint_decision(volume, self.votes(view))
@@ -46,9 +46,10 @@ impl BrickHost {
         }
     }
 
-    /// Returns the state of a local replica of `set` that is not running: `Starting` if its brick
-    /// is about to start, otherwise `Unavailable`. The volume's other sets wait for a starting
-    /// brick, because it may hold changes made without quorum.
+    /// Returns the state to report for this host's replica of `set` when it is not running. That is
+    /// `Starting` if the registry wants its brick up and no start failure is recorded, otherwise
+    /// `Unavailable`. Other sets wait for a starting brick, which may hold changes made without
+    /// quorum.
     fn pairing_of_offline_replica(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
         let mut bricks = volume.bricks.iter();
         let here = bricks.find(|brick| brick.peer == me.0 && set.bricks.contains(&brick.id));
@@ -76,8 +77,8 @@ impl BrickHost {
 }
 
 /// Returns whether a host's replicas of `volume` must decide jointly whether to keep serving
-/// without quorum. True if the registry has two voters and the volume has several replica sets, at
-/// least one of which spans both hosts.
+/// without quorum. That is so in a two-host pool (`votes`), if the volume has several replica sets
+/// and at least one spans both hosts.
 fn needs_joint_decision(volume: &Volume, votes: VotingMode) -> bool {
     volume.sets.len() > 1 && votes == VotingMode::Two && lead_set(volume).is_some()
 }
@@ -99,12 +100,13 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
     bricks.find(|it| it.id == brick).map(|it| it.peer)
 }
 
-/// Computes what set `index` must know about the volume's other sets before it serves without
-/// quorum.
+/// Computes what replica set `index` must know about the volume's other sets before it serves
+/// without quorum. The first set that spans two hosts decides for the volume, and gets a summary of
+/// the others. Other two-host sets get the deciding set's state; single-host sets get
+/// `Siblings::None`.
 ///
-/// The first set that spans two hosts decides for the volume and gets a summary of the others.
-/// Every other two-host set gets the state of that deciding set. `pairing` returns the state of a
-/// set's local replica, and `standalone_changes` whether this host has made changes without quorum.
+/// `pairing` returns the state of a set's local replica. `standalone_changes` returns whether this
+/// host has made changes without quorum.
 fn siblings_of(
     volume: &Volume,
     index: u32,

@@ -88,8 +88,9 @@ impl BrickHost {
     }
 
     /// Spawns a thread that merges the changes `replica` made during a split-brain into the replica
-    /// that is still serving. Does nothing unless `replica` is fenced, an automatic merge is
-    /// allowed, and none is running yet.
+    /// that is still serving. Requires that `replica` is fenced, its set has two bricks, and no
+    /// merge is running for it. The volume must also allow automatic merges, or have several sets
+    /// and no diverged changes on this host.
     pub(super) fn spawn_split_brain_merge(
         self: &Arc<Self>,
         volume: &Volume,
@@ -147,8 +148,9 @@ impl BrickHost {
             && self.standalone_changes(volume) == StandaloneChanges::None
     }
 
-    /// Reports whether this host has changes to `volume` that the other host lacks. Considers only
-    /// local replicas that are serving without quorum or were fenced after a split-brain.
+    /// Reports whether this host may have changes to `volume` that the other host lacks. Considers
+    /// only running replicas that serve without quorum or were fenced after a split-brain. A
+    /// missing or unreadable heal log counts as changes.
     pub(super) fn standalone_changes(&self, volume: &Volume) -> StandaloneChanges {
         let changed_nothing = |replica: &Arc<Replica>| {
             let partner = partner_of(volume, replica.setting().me);
@@ -249,8 +251,9 @@ impl BrickHost {
         Session::open(Arc::new(view), set, mounted)
     }
 
-    /// Executes `volume heal V split-brain …`: resolves the conflict of the named file, or of all
-    /// files if none is named, by the policy in `request`.
+    /// Executes `volume heal V split-brain …` and returns the outcome as a reply. Resolves the
+    /// conflict of the named file by the policy in `request`. If no file is named, resolves all
+    /// conflicts in favor of the brick in `request`.
     pub(super) fn resolve_split_brain(&self, request: &VolumeHealRequest) -> VolumeHealReply {
         let done = match self.try_resolve_split_brain(request) {
             Ok(message) => Done {

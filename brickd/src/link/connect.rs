@@ -39,12 +39,12 @@ impl ConnectTarget {
 }
 
 /// Connects to a peer, trying each of its addresses, sends `hello` and checks protocol
-/// compatibility. Returns the connection and the peer's Hello reply.
+/// compatibility. Returns the connection and the peer's Hello reply, which may hold a refusal.
 ///
 /// # Errors
-/// [`FrameError::Io`] with `ConnectionRefused` only if the host reports that nothing listens on the
-/// port. A refusal by the remote brickd is part of the reply, not an error. [`FrameError::Release`]
-/// if the two releases are incompatible.
+/// [`FrameError::Io`] with the last address's error if none works; `ConnectionRefused` means that
+/// nothing listens there. [`FrameError::Release`] if the two releases are incompatible. Also fails
+/// on a malformed reply.
 pub fn open(target: &ConnectTarget, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,

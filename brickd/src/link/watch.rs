@@ -134,8 +134,9 @@ impl Watcher {
         WatchEnd::Broken
     }
 
-    /// Reconnects after the peer has closed the heartbeat connection with a FIN. Returns whether
-    /// the connect is refused, which proves that the peer's brickd has died.
+    /// Tries to reconnect after the peer has closed the heartbeat connection with a FIN. Returns
+    /// `true` if TCP refuses the connection, which proves that the peer's brickd has died. Returns
+    /// `false` if it connects, or after `PROOF_TRIES` other failures.
     fn is_connect_refused(&self) -> bool {
         for _ in 0..PROOF_TRIES {
             match self.open() {

@@ -207,7 +207,8 @@ pub struct MountAccess {
 
 impl MountAccess {
     /// Returns the `auth.allow` and `auth.reject` lists of `volume`, or `None` if neither is set
-    /// and all hosts may mount it.
+    /// and all hosts may mount it. Fails closed: if either list cannot be parsed, the result admits
+    /// no host.
     pub fn of(volume: &Volume) -> Option<Self> {
         if !ACCESS_KEYS
             .iter()

@@ -78,7 +78,7 @@ pub trait HealPort: Send + Sync {
 
     /// Reserves `bytes` bytes and `objects` inodes on the heal target, against the free space that
     /// it last reported. Returns `false` if that would cut into the disk's reserve. Returns `true`
-    /// without reserving if there is no report. Does not block.
+    /// without reserving if there is no recent report or the heal has stopped. Does not block.
     fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool;
 
     /// Reports that all remaining heal work is waiting for free space on the target. Called

@@ -116,9 +116,9 @@ impl Brick {
         Some(reserve.free_space(&disk, SpaceClass::Users))
     }
 
-    /// Returns the newest creation timestamp embedded in a gfid on the brick at `path`, which need
-    /// not be open. Counts only user objects that the hash layout assigns to a replica set; `None`
-    /// if there are none.
+    /// Returns the creation time, in microseconds, of the newest user object on the brick at
+    /// `path`, or `None` if there is none. The time is read from the gfid. Ignores objects created
+    /// while the volume had only one replica set. The brick need not be open.
     pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
         newest_gfid::clock_us(path).map_err(|error| {
             BrickError::NotThisBrick(format!(
@@ -128,8 +128,10 @@ impl Brick {
         })
     }
 
-    /// Initializes `path` as a brick: creates the directory if it is missing, creates `.mortar`,
-    /// and sets the root gfid.
+    /// Validates `path` and initializes it as a brick: creates the directory if it is missing,
+    /// creates `.mortar`, and sets the root gfid. Rolls back on failure.
+    ///
+    /// `force` allows the root partition, a mount point, and a non-empty directory.
     pub fn initialize(
         path: &Path,
         identity: &BrickIdentity,
@@ -157,7 +159,9 @@ impl Brick {
         prepare::deinitialize(path, identity, force)
     }
 
-    /// Opens the brick at `path`, runs crash recovery and starts the background threads.
+    /// Opens and locks the brick at `path`, runs crash recovery and starts the background threads.
+    /// Fails if the directory is not the brick `identity` or is already in use. `reserve` is the
+    /// part of the disk that user data may not fill.
     pub fn open(
         path: &Path,
         identity: &BrickIdentity,
@@ -204,7 +208,8 @@ impl Brick {
         &self.inner.path
     }
 
-    /// Returns the device that backs the brick, which other bricks may share.
+    /// Returns the shared record of the brick's disk: its device number, and how many of the
+    /// volume's replica sets have a brick on it.
     pub fn disk(&self) -> Arc<SharedDisk> {
         Arc::clone(&self.inner.disk)
     }
@@ -255,7 +260,8 @@ impl Brick {
     }
 
     /// Converts the errno of a failed data read to a `BrickError`. EIO on a file that can still be
-    /// opened is treated as a bad block, which does not fail the whole brick.
+    /// opened is treated as a bad block and does not fail the brick. Any other disk error marks the
+    /// brick as failed.
     fn read_error(&self, error: Errno, gfid: Gfid) -> BrickError {
         match error == Errno::IO && self.inner.file(gfid).is_ok() {
             true => BrickError::Unreadable(gfid),
@@ -269,6 +275,9 @@ impl Brick {
 
     /// Runs `write`, an update of the brick's own metadata. If the disk is full, frees preallocated
     /// emergency space and retries. `what` describes the update in errors.
+    ///
+    /// A disk error marks the brick as failed. A failed brick returns an error without running
+    /// `write`.
     fn write_metadata(
         &self,
         what: &str,

@@ -48,7 +48,10 @@ enum Occupant {
 
 impl Inner {
     /// Applies to the disk one change that the primary has ordered. `payload` holds the data of a
-    /// write or of a healed block. The change is durable only after a sync.
+    /// write or of a healed block. The change may not be durable until the next sync.
+    ///
+    /// Ignores changes to in-memory state, such as locks. Records the change number in
+    /// `.mortar/applied`, except for heals and syncs. A disk error marks the brick as failed.
     pub fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError> {
         let Some(step) = &change.step else {
             return Ok(());
@@ -179,9 +182,9 @@ fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
     gfid.ok_or(Errno::INVAL)
 }
 
-/// Returns the priority (user data or metadata) with which `step` may use the preallocated
-/// emergency space when the disk is full. Returns `None` for a heal of an object or its data, which
-/// may not use that space because it can be resent later.
+/// Returns the priority (user data or metadata) with which `step` may use the brick's ballast, the
+/// emergency space that is released when the disk is full. Returns `None` for a heal of an object
+/// or its data, which may not use the ballast because it can be resent later.
 fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
         Step::HealObject(_) | Step::HealData(_) => None,

@@ -50,7 +50,7 @@ enum State {
 impl Ballast {
     /// Recreates the missing ballast files (preallocated emergency space) under `private`, the
     /// `.mortar` directory. Returns the space that they hold, or `None` if the disk is too full to
-    /// create them all.
+    /// create them all. After any other error, this and all later calls report zero space.
     pub fn restore(&self, private: BorrowedFd<'_>) -> Option<DiskSpace> {
         let mut state = lock(&self.0);
         if *state == State::Incomplete {

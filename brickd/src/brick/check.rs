@@ -57,8 +57,9 @@ impl CachedHandles {
         self.gfids[from..].iter().take(max).copied().collect()
     }
 
-    /// Returns whether this cached list of gfids can serve the next page of the handle subdirectory
-    /// `bucket`, starting after the gfid `after` and sorted by `order`.
+    /// Returns whether this cached listing can serve a request for the gfids that follow the cursor
+    /// `after`. It must be a listing of the same `bucket` (subdirectory of `.mortar/handle`) in the
+    /// same `order`, and its range must include the cursor.
     fn covers(&self, order: CheckOrder, bucket: u32, after: Gfid) -> bool {
         let place = |gfid| check_sort_key(order, gfid);
         let ends_later = self
@@ -77,8 +78,9 @@ impl Brick {
         *lock(&self.inner.check_cache) = CheckCache::default();
     }
 
-    /// Returns the number of the first existing handle bucket (subdirectory of `.mortar/handle`) at
-    /// or after `from`, or `None` if there is none.
+    /// Returns the lowest existing bucket number that is at least `from`, or `None` if there is
+    /// none. A bucket is a subdirectory of `.mortar/handle`. The list of buckets is cached until a
+    /// call returns `None`, so new buckets may be missed.
     ///
     /// # Errors
     /// Fails on a disk I/O error.
@@ -86,8 +88,9 @@ impl Brick {
         self.map_errno("listing .mortar/handle", self.inner.bucket_from(from))
     }
 
-    /// Returns up to `max` gfids from the handle directory `bucket` that follow the cursor `after`,
-    /// sorted by `order`.
+    /// Returns up to `max` gfids that follow the cursor `after` in the sort order `order`. Lists
+    /// only `bucket`, one subdirectory of `.mortar/handle`. The listing is cached between calls and
+    /// may be stale.
     ///
     /// # Errors
     /// Fails on a disk I/O error.
@@ -102,8 +105,8 @@ impl Brick {
         self.map_errno("listing .mortar/handle", listed)
     }
 
-    /// Estimates the bytes and inodes used by the objects whose handles are in the handle directory
-    /// `bucket`.
+    /// Estimates the bytes and inodes used by the objects in `bucket`, one subdirectory of the gfid
+    /// index `.mortar/handle`. Returns zero if the bucket does not exist.
     ///
     /// # Errors
     /// Fails on a disk I/O error.
@@ -128,14 +131,14 @@ impl Brick {
         self.inner.is_orphan(gfid)
     }
 
-    /// Returns the object's on-disk mtime, or `None` if its cached metadata is dirty or it cannot
-    /// be read.
+    /// Returns the mtime of the object's backing file. Returns `None` if the inode cache has
+    /// changes to the object that are not yet written back, or on any error.
     pub fn flushed_mtime(&self, gfid: Gfid) -> Option<Time> {
         self.inner.flushed_mtime(gfid).ok().flatten()
     }
 
-    /// Returns a description of each unfinished operation in `.mortar/txn` and each heal log in
-    /// `.mortar/heal`, up to a limit.
+    /// Describes, for `volume check`, up to 100 unfinished operations in `.mortar/txn` and heal
+    /// logs in `.mortar/heal`. Skips large files that are being freed in the background.
     ///
     /// # Errors
     /// Fails on a disk I/O error.

@@ -9,11 +9,11 @@ use mortar_common::name::PRIVATE_DIR;
 use super::{BallastUse, Brick, durable};
 
 impl Brick {
-    /// Atomically and durably replaces `.mortar/definition.json` with `bytes`, even if the disk is
-    /// full.
+    /// Atomically and durably replaces `.mortar/definition.json`, the brick's copy of the volume
+    /// definition, with `bytes`. Uses the brick's emergency space if the disk is full.
     ///
     /// # Errors
-    /// Fails on a disk I/O error, which does not mark the brick as failed.
+    /// Fails if that space runs out, or on a disk I/O error. Neither marks the brick as failed.
     pub fn store_definition(&self, bytes: &[u8]) -> io::Result<()> {
         let private = self.inner.private.as_fd();
         let replace =

@@ -29,9 +29,9 @@ pub(super) struct DirtySpanFile {
 }
 
 impl DirtySpanFile {
-    /// Reads `.mortar/touched`, which lists the ranges of gfid creation times that contain recently
-    /// modified objects. Returns (entry index, encoded range) pairs, or `None` if the file is
-    /// missing or corrupt.
+    /// Reads the dirty time spans from `.mortar/touched`. Each span is a range of gfid creation
+    /// times; some object created in that range was modified recently. Returns (entry index,
+    /// encoded span) pairs, or `None` if the file is missing or corrupt.
     pub fn read(&mut self, private: BorrowedFd<'_>) -> Result<Option<Vec<(u32, u32)>>, Errno> {
         let Some(file) = self.open(private)? else {
             return Ok(None);
@@ -62,9 +62,11 @@ impl DirtySpanFile {
         Ok(Some(codes))
     }
 
-    /// Writes entry number `slot` of `.mortar/touched` and syncs it. `code` encodes a range of gfid
-    /// creation times that contains recently modified objects. `None` clears the entry without a
-    /// sync, so a crash may undo that.
+    /// Writes the dirty time span `code` to entry number `slot` of `.mortar/touched` and syncs it.
+    /// A span identifies recently modified objects by their range of creation times.
+    ///
+    /// `None` clears the entry without a sync, so a crash may undo that. Fails with EIO if the file
+    /// is missing.
     pub fn write(
         &mut self,
         private: BorrowedFd<'_>,
@@ -81,8 +83,9 @@ impl DirtySpanFile {
         Ok(())
     }
 
-    /// Atomically and durably replaces all entries of `.mortar/touched` with `codes`. Each code
-    /// encodes a range of gfid creation times that contains recently modified objects.
+    /// Atomically and durably replaces all entries of `.mortar/touched` with the dirty time spans
+    /// `codes`. A span identifies recently modified objects by their range of creation times. Spans
+    /// beyond [`DIRTY_SPANS_MAX`] are dropped.
     pub fn replace(&mut self, private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
         self.file = None;
         replace(private, codes)
@@ -100,9 +103,9 @@ impl DirtySpanFile {
     }
 }
 
-/// Atomically and durably creates or replaces `.mortar/touched` with the entries `codes`. Each code
-/// encodes a range of gfid creation times that contains recently modified objects. `private` is the
-/// `.mortar` directory.
+/// Atomically and durably creates or replaces the file `touched` in `private`, the `.mortar`
+/// directory. It holds the dirty time spans `codes`, which identify recently modified objects by
+/// their range of creation times. Spans beyond [`DIRTY_SPANS_MAX`] are dropped.
 pub(super) fn replace(private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
     let mut bytes = MAGIC.to_vec();
     for code in codes.iter().take(DIRTY_SPANS_MAX as usize) {

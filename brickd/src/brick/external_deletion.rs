@@ -74,8 +74,12 @@ fn is_file(stat: &Stat) -> bool {
 
 impl Inner {
     /// Checks a sample of files and fails with `BrickError::Emptied` if files were deleted directly
-    /// from the brick directory. The deletion is then recorded in `.mortar/volume`, so that the
-    /// brick gets a full heal when it is next opened.
+    /// from the brick directory. The deletion is recorded in `.mortar/volume`, so that the brick
+    /// gets a full heal when it is next opened.
+    ///
+    /// A suspicion must be confirmed by a second look: after a 500 ms sleep if `mode` is
+    /// `Immediate`, otherwise at the next call. Errors while sampling are ignored, except disk
+    /// failures.
     pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
         let mut sample = std::mem::take(&mut *lock(&self.file_sample));
         let lost = self.detect_deletion(&mut sample, mode);
@@ -132,12 +136,13 @@ impl Inner {
         Ok(indicates_deletion(still.count(), sample.files.len()))
     }
 
-    /// Checks, while the brick is being opened, whether files were deleted directly from the brick
-    /// directory. If so, flags the brick for a full heal.
+    /// Flags the brick for a full heal if files were deleted directly from its directory, as
+    /// recorded earlier or shown by a sample. Otherwise does nothing. Runs while the brick is
+    /// opened.
     ///
-    /// Files that survive only through their gfid handle are marked as orphans, for the heal to
-    /// relink or free. Handles of deleted directories are removed, because each access to one would
-    /// trigger a scan of the whole tree.
+    /// Also marks files that have only their gfid handle left as orphans, for the heal to relink or
+    /// free. Removes the handles of deleted directories, because each access to one would trigger a
+    /// scan of the whole tree.
     pub fn recover_external_deletion(&self) -> Result<(), Errno> {
         if !lock(&self.state).is_emptied() && !self.was_emptied()? {
             return Ok(());
@@ -175,8 +180,8 @@ impl Inner {
         ))
     }
 
-    /// Samples about [`SAMPLE_FILES_MAX`] regular files that are not orphans and so should have a
-    /// directory entry.
+    /// Samples up to about [`SAMPLE_FILES_MAX`] regular files that should have a directory entry.
+    /// Skips orphans, which are deliberately kept without one.
     fn sample_linked_files(&self) -> Result<Vec<Gfid>, Errno> {
         let mut files = self.sample_files()?;
         files.retain(|gfid| !self.is_orphan(*gfid));
@@ -208,7 +213,8 @@ impl Inner {
         Ok(files)
     }
 
-    /// Returns up to `max` gfids from the handle directory `bucket`, in readdir order.
+    /// Returns up to `max` gfids from `bucket`, a subdirectory of `.mortar/handle`, in readdir
+    /// order. The result is empty if the bucket does not exist.
     fn handles_in(&self, bucket: u32, max: usize) -> Result<Vec<Gfid>, Errno> {
         let dir = format!("{bucket:06x}");
         let dir = match rustix::fs::openat(&self.handle, &*dir, OPEN_DIR, Mode::empty()) {
@@ -237,8 +243,8 @@ impl Inner {
     }
 
     /// Returns whether the file `gfid` has unexpectedly lost all its directory entries: its only
-    /// hard link is its handle in `.mortar/handle`, and it is not marked as an orphan. Always false
-    /// for a directory.
+    /// hard link is its handle in `.mortar/handle`, and it is not marked as an orphan. Returns
+    /// false for a directory or a missing handle.
     fn lacks_entry(&self, gfid: Gfid) -> Result<bool, Errno> {
         let name = HandleName::of(gfid);
         let _names = self.link_locks.of(gfid);

@@ -129,8 +129,9 @@ struct DiskInode {
 }
 
 impl Inner {
-    /// Returns the cached inode of `gfid`, loading it from disk on a cache miss. Fails with ENOENT
-    /// if the object does not exist.
+    /// Returns the cached inode of `gfid`, loading it from disk on a cache miss. A load may evict
+    /// and write back other inodes. Fails with ENOENT if the object does not exist, and with EAGAIN
+    /// if concurrent cache updates keep invalidating the load.
     pub fn cached_inode(&self, gfid: Gfid) -> Result<Arc<CachedInode>, Errno> {
         for load in 0..LOADS_MAX {
             if load >= LOADS_WITHOUT_PAUSE {
@@ -359,8 +360,9 @@ impl Inner {
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)
     }
 
-    /// Opens the directory `gfid` through its handle. If the handle is stale, rebuilds all handles
-    /// with one tree walk and retries.
+    /// Opens the directory `gfid` through the kernel file handle stored in `.mortar/handle`. If
+    /// that stays stale after a few tries, rebuilds all handles with one tree walk. If it is still
+    /// stale, the directory is gone: removes the handle and fails with ENOENT.
     fn open_dir(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
         if gfid == Gfid::ROOT {
             return rustix::io::fcntl_dupfd_cloexec(&self.root, 0);
@@ -420,8 +422,9 @@ impl Inner {
         }
     }
 
-    /// Creates the handle symlink for the directory `gfid`, open as `dir`. Fails with EEXIST if the
-    /// handle exists.
+    /// Creates the gfid handle of the directory `gfid`, open as `dir`. The handle is a symlink in
+    /// `.mortar/handle` whose target encodes the kernel file handle. Fails with EEXIST if it
+    /// exists.
     pub fn create_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
         let text = KernelHandle::of(dir)?.to_text();
         let name = HandleName::of(gfid);
@@ -430,8 +433,8 @@ impl Inner {
         })
     }
 
-    /// Creates the handle symlink for the directory `gfid`, open as `dir`, atomically replacing any
-    /// existing one.
+    /// Creates or atomically replaces the gfid handle of the directory `gfid`, open as `dir`. The
+    /// handle is a symlink in `.mortar/handle` whose target encodes the kernel file handle.
     pub fn write_dir_handle(&self, gfid: Gfid, dir: BorrowedFd<'_>) -> Result<(), Errno> {
         match self.create_dir_handle(gfid, dir) {
             Err(Errno::EXIST) => {
@@ -468,8 +471,9 @@ impl Inner {
         result
     }
 
-    /// Moves the entry `name`, which is not a volume object, from `dir` to
-    /// `.mortar/stray/<parent>-<timestamp>/<name>`.
+    /// Moves a stray, an entry without a valid gfid or gfid handle, out of the volume's tree and
+    /// logs that. The entry `name` in `dir` goes to `.mortar/stray/<parent>-<timestamp>/<name>`;
+    /// `parent` is the gfid of `dir`.
     pub fn move_stray(
         &self,
         parent: Gfid,

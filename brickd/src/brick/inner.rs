@@ -158,9 +158,9 @@ impl Inner {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Returns the value to which an object's version counters must be raised because a crash may
-    /// have lost their latest updates. `disk_ms` is the object's on-disk ctime. Returns `None`
-    /// unless it falls between a crash's last preceding sync and the restart.
+    /// Returns a lower bound for the version counters of an object whose latest counter updates a
+    /// crash may have lost. That is the case if `disk_ms`, its on-disk ctime, lies between the last
+    /// sync before a crash and the restart. Returns `None` otherwise.
     pub fn crash_counter_floor(&self, disk_ms: u64) -> Option<u64> {
         let within = |crash: &&CrashWindow| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
         self.crashes
@@ -221,14 +221,15 @@ impl Inner {
         }
     }
 
-    /// Records a change in an inode's cached state and queues the inode for write-back. The
-    /// timestamps that `what` selects are set to `time`, and the version counters are raised to the
-    /// change's `number`.
+    /// Records the change with sequence number `number` in an inode's cached state and queues the
+    /// inode for write-back. `what` selects which timestamps move to `time` and which version
+    /// counters rise to `number`. Values from a later change are kept.
     pub fn touch(&self, inode: &CachedInode, what: Touch, time: Time, number: u64) {
         self.update(inode, |state| state.touch(what, time, number));
     }
 
-    /// Runs `change` on an inode's cached state and queues the inode for write-back if it is dirty.
+    /// Runs `change` on an inode's cached state and restarts its idle timer. Queues the inode for
+    /// write-back if it is dirty and has not been freed.
     pub fn update<T>(&self, inode: &CachedInode, change: impl FnOnce(&mut InodeState) -> T) -> T {
         let mut state = inode.state();
         let out = change(&mut state);
@@ -288,7 +289,8 @@ impl Inner {
     }
 
     /// Ensures that the change number `number` is within the range durably reserved in
-    /// `.mortar/volume`, extending the range if needed, so that no number is reused after a crash.
+    /// `.mortar/volume`, so that no number is reused after a crash. Extends the range if needed.
+    /// Also raises `last_applied` to `number`, even on failure.
     pub fn reserve_number(&self, number: u64) -> Result<(), BrickError> {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
         if number <= self.number_ceiling.load(Ordering::Acquire) {
@@ -339,8 +341,8 @@ impl Inner {
         }
     }
 
-    /// Runs the housekeeping thread until the brick closes: writes back idle inodes, drops idle
-    /// directory listings and saves the disk usage of each hash slot.
+    /// Runs the housekeeping loop until the brick closes. Periodically writes back idle inodes,
+    /// drops idle cached directory listings and saves the disk usage statistics.
     pub fn run_housekeeping(&self) {
         let mut listings_from_ms = self.now_ms();
         let mut slot_bytes_from_ms = listings_from_ms;

@@ -110,8 +110,9 @@ impl InodeState {
         }
     }
 
-    /// Records a change in the cached state and marks the inode dirty. The timestamps that `what`
-    /// selects are set to `time`, and the version counters are raised to the change's `number`.
+    /// Records the change with sequence number `number` in the cached state and marks the inode
+    /// dirty. Always raises ctime to `time` and the attribute version to `number`. Depending on
+    /// `what`, also updates mtime and the data version. Values from a later change are kept.
     pub fn touch(&mut self, what: Touch, time: Time, number: u64) {
         let time = clamp_time(time);
         if (time.secs, time.nanos) > (self.ctime.secs, self.ctime.nanos) {
@@ -130,7 +131,7 @@ impl InodeState {
     }
 
     /// Sets mtime to `time` for the change with the sequence number `number`, unless a change with
-    /// a higher number has already set it.
+    /// a higher number has already set it. Marks the inode dirty in either case.
     pub fn set_mtime(&mut self, time: Time, number: u64) {
         if number >= self.mtime_change_number {
             self.mtime = clamp_time(time);
@@ -219,7 +220,8 @@ struct Shard {
 }
 
 impl Shard {
-    /// Detaches and returns the descriptors that have not been used since the previous sweep.
+    /// Detaches and returns the cached descriptors that have not been used since the previous call.
+    /// Clears the recently-used flag of the others.
     fn take_idle_descriptors(&mut self) -> Vec<Arc<OwnedFd>> {
         let mut spare = Vec::new();
         let objects = &self.objects;
@@ -274,9 +276,9 @@ impl InodeCache {
         }
     }
 
-    /// Looks up `gfid` in the cache. On a miss, the error holds the shard's generation, a count of
-    /// its removals and replacements. Pass it to [`InodeCache::insert`], which uses it to detect a
-    /// stale disk read.
+    /// Returns the cached inode of `gfid` and marks it as recently used. On a miss, the error holds
+    /// the cache shard's generation, which changes whenever an inode is removed or created. Pass it
+    /// to [`InodeCache::insert`] to detect a stale disk read.
     pub fn find(&self, gfid: Gfid) -> Result<Arc<CachedInode>, u64> {
         let shard = self.shard(gfid);
         match shard.objects.get(&gfid) {
@@ -289,11 +291,11 @@ impl InodeCache {
     }
 
     /// Inserts an inode loaded from disk, or returns the one that is already cached. Returns
-    /// `Retry` if the loaded inode may be stale: the shard's removal count differs from
-    /// `generation`, its value at the cache miss.
+    /// `Retry` if the load may be stale because the cache shard has changed since
+    /// [`InodeCache::find`] returned `generation`.
     ///
-    /// Dirty inodes that are due for eviction are added to `to_write`, and the caller must write
-    /// them back.
+    /// Dirty inodes that are due for eviction are added to `to_write`; the caller must write them
+    /// back.
     pub fn insert(
         &self,
         inode: CachedInode,
@@ -341,8 +343,9 @@ impl InodeCache {
         inode
     }
 
-    /// Removes a freed object from the cache and cancels its write-back. Returns the bytes that it
-    /// contributed to the disk usage of its hash slot, or `None` if it was not cached.
+    /// Removes a freed object from the cache, closes its descriptor and cancels its write-back.
+    /// Returns the bytes charged for it in the disk usage statistics, or `None` if it was not
+    /// cached.
     pub fn remove(&self, gfid: Gfid) -> Option<u64> {
         let removed = {
             let mut shard = self.shard(gfid);
@@ -363,7 +366,7 @@ impl InodeCache {
     }
 
     /// Caches the descriptor `opened` in the inode and returns it, or returns the descriptor that
-    /// another thread cached first.
+    /// another thread cached first. Closes idle descriptors if the cache now holds too many.
     pub fn cache_descriptor(&self, inode: &CachedInode, opened: OwnedFd) -> Arc<OwnedFd> {
         let kept = {
             let mut descriptor = lock(&inode.descriptor);
@@ -432,8 +435,9 @@ impl InodeCache {
         all
     }
 
-    /// Evicts clean, unreferenced inodes from `shard` with the second-chance algorithm. Dirty
-    /// candidates stay cached and are added to `to_write`.
+    /// Evicts up to an eighth of the capacity of `shard` with the second-chance algorithm. Only
+    /// clean, unreferenced inodes are evicted. Up to 32 dirty candidates are added to `to_write`
+    /// and stay cached.
     fn evict(&self, shard: &mut Shard, to_write: &mut Vec<Arc<CachedInode>>) {
         let mut spare = SHARD_OBJECTS_MAX / 8;
         let mut left = Vec::new();

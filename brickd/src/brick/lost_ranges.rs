@@ -155,7 +155,8 @@ impl<'a> FileLosses<'a> {
     }
 
     /// Removes `range` from the file's record of lost data, after the range was overwritten or
-    /// truncated. Syncs the new data first, so that a crash cannot expose the old content as valid.
+    /// truncated. Does nothing if no part of it was lost. Otherwise syncs the new data first, so
+    /// that a crash cannot expose the old content as valid, and then syncs the record.
     pub fn clear(self, range: Range<u64>) -> Result<(), Errno> {
         let mut ranges = self.ranges()?;
         if ranges.first_in(&range).is_none() {

@@ -27,16 +27,16 @@ struct NegativeEntries {
 pub(super) struct LookupGeneration(u64);
 
 impl MissingHandles {
-    /// Returns `None` if the gfid handle `name` is cached as missing. Otherwise the caller must
-    /// look on disk, and gets a token (the count of handle creations so far) to pass to `insert` if
-    /// the handle is not found.
+    /// Checks the negative cache before a disk lookup of the gfid handle `name`. Returns `None` if
+    /// the handle is known to be missing. Otherwise returns a token to pass to `insert` if the disk
+    /// lookup finds nothing.
     pub fn begin_lookup(&self, name: &HandleName) -> Option<LookupGeneration> {
         let entries = lock(&self.0);
         (!entries.missing.contains(name)).then_some(LookupGeneration(entries.generation))
     }
 
-    /// Caches the handle `name` as missing, unless any handle was created since the disk lookup
-    /// began.
+    /// Caches the gfid handle `name` as missing. Does nothing if any handle was created since
+    /// `begin_lookup` returned `generation`. A full cache is emptied first.
     pub fn insert(&self, name: &HandleName, generation: LookupGeneration) {
         let mut entries = lock(&self.0);
         if entries.generation != generation.0 {

@@ -10,9 +10,9 @@ use mortar_common::name::PRIVATE_DIR;
 
 use super::store::CLOCK_BITS_IN_BUCKET;
 
-/// Returns the newest creation timestamp embedded in a gfid on `brick`, in microseconds. Counts
-/// only user objects that the hash layout assigns to a replica set; `None` if there are none. Reads
-/// only the newest subdirectories of `.mortar/handle`.
+/// Returns the creation time, in microseconds, of the newest user object on `brick`, or `None` if
+/// there is none. The time is read from the gfids in `.mortar/handle`. Ignores the root, internal
+/// objects, and objects created while the volume had only one replica set.
 pub(super) fn clock_us(brick: &Path) -> io::Result<Option<u64>> {
     let mut buckets = Vec::new();
     for entry in fs::read_dir(brick.join(PRIVATE_DIR).join("handle"))? {

@@ -40,9 +40,9 @@ struct FiemapExtent {
     reserved: [u32; 3],
 }
 
-/// Returns the preallocated ranges of a file, that is, its unwritten extents. Extents with no hole
-/// between them are merged into one range. The result is empty if the file system does not support
-/// FIEMAP.
+/// Returns the ranges of a file that fallocate(2) has preallocated, that is, its unwritten extents.
+/// Extents with no hole between them are merged, and the 1024th range covers all the rest. The
+/// result is empty without FIEMAP support, and on XFS for a file without the prealloc flag.
 pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
     if super::prepare::is_xfs(fd)? && !has_prealloc_flag(fd) {
         // Without the flag, unwritten extents come from XFS's speculative preallocation.

@@ -98,8 +98,9 @@ pub(super) fn check(path: &Path, force: bool) -> Result<Limits, SetupError> {
     limits_of(path, &dir)
 }
 
-/// Verifies that there is no brick at, above or below `path`, and that `path` is empty unless
-/// `force` is set. `existing_dir` is `path` if it exists, otherwise its parent.
+/// Verifies that there is no Mortar brick at, above or below `path`, and no GlusterFS brick at or
+/// above it. Unless `force` is set, `path` must also be empty apart from `lost+found`.
+/// `existing_dir` is `path` if it exists, otherwise its parent.
 fn check_unused(path: &Path, existing_dir: &Path, force: bool) -> Result<(), SetupError> {
     let shown = path.display();
     let real = existing_dir
@@ -160,8 +161,8 @@ fn check_unused(path: &Path, existing_dir: &Path, force: bool) -> Result<(), Set
     Ok(())
 }
 
-/// Rejects a brick path that is on the root partition or is a mount point, the cases for which
-/// GlusterFS requires 'force'.
+/// Rejects a brick path that is on the root partition or is a mount point, as GlusterFS does
+/// without 'force'. `existing_dir` is `path` if it `exists`, otherwise its parent.
 fn check_mount_location(path: &Path, existing_dir: &Path, exists: bool) -> Result<(), SetupError> {
     let disk_of = |path: &Path| rustix::fs::stat(path).map(|stat| stat.st_dev);
     let here = disk_of(existing_dir)
@@ -275,7 +276,8 @@ fn has_xattr(path: &Path, name: &str) -> bool {
 }
 
 /// Validates `path` and initializes it as a brick, creating the directory if needed. Rolls back on
-/// failure.
+/// failure. `force` allows the root partition, a mount point, and a non-empty directory, whose
+/// files lose any old gfids.
 pub(super) fn initialize(
     path: &Path,
     identity: &BrickIdentity,
@@ -366,8 +368,9 @@ pub(super) struct OpenedBrick {
     pub handles_lost: bool,
 }
 
-/// Opens and locks the brick directory `path`, after verifying that it matches `identity` and is
-/// intact and writable.
+/// Opens and locks the brick directory `path`, after verifying that it matches `identity`. Fails if
+/// it is in use or not writable. Recreates missing subdirectories of `.mortar`, and reports in the
+/// result whether the gfid handles must be rebuilt.
 pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick, SetupError> {
     let shown = path.display();
     let not_here = |why: &str| {

@@ -43,9 +43,9 @@ impl Inner {
         Ok(has_discarded)
     }
 
-    /// Copies a file range block by block, tolerating up to 128 unreadable source blocks. Their
-    /// destination ranges are zero-filled and recorded as lost, so that reads of them fail with
-    /// EIO.
+    /// Copies a file range block by block. The destination of each unreadable source block is
+    /// zero-filled and recorded as lost, so that reads of it fail with EIO. Fails with EIO after
+    /// 128 such blocks, and with ERANGE if the source is too short.
     pub(super) fn copy_readable(&self, step: &CopyRangeStep) -> Result<(), Errno> {
         let from = required_gfid(step.from)?;
         let (inode, to) = self.file(required_gfid(step.to)?)?;

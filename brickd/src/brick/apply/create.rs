@@ -214,8 +214,9 @@ impl Inner {
         ))
     }
 
-    /// Sets the owner, mode, ACLs, `trusted.mortar` and timestamps of a newly created object.
-    /// Returns the bitmask of the xattr kinds it now has.
+    /// Sets the owner, mode, ACLs, placement policy, gfid xattr and timestamps of a newly created
+    /// object. Returns a bitmask of the kinds of xattr that the object now has, for the inode
+    /// cache.
     fn init_attributes(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
         if (new.uid, new.gid) != (0, 0) {
             self.set_owner(target, Some(new.uid), Some(new.gid))?;
@@ -295,8 +296,9 @@ impl Inner {
         self.init_staged_dir(new, |fd| self.write_dir_handle(new.gfid, fd))
     }
 
-    /// Creates a directory in the staging area `.mortar/txn` with its attributes and handle. Fails
-    /// with EEXIST, changing nothing, if the staged directory or the handle already exists.
+    /// Creates a directory in the staging area `.mortar/txn`, with its attributes and gfid handle.
+    /// Fails with EEXIST if the staged directory or the handle already exists, and leaves those as
+    /// they were.
     fn stage_dir_exclusive(&self, new: &NewObject<'_>) -> Result<CachedInode, Errno> {
         self.mkdir_in_txn(new)?;
         let created = self.init_staged_dir(new, |fd| self.create_dir_handle(new.gfid, fd));

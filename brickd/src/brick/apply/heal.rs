@@ -65,9 +65,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Restores the original attributes and xattrs of a file that was migrated here from another
-    /// replica set. The file's version counters are set to this change's number instead, because
-    /// counters of different replica sets are not comparable.
+    /// Completes the migration of a file from another replica set by restoring its original
+    /// attributes and xattrs. Fails with ENOENT if the file does not exist here.
+    ///
+    /// The file's version counters are set to this change's number, because counters of different
+    /// replica sets are not comparable.
     pub(super) fn adopt_migrated(
         &self,
         stamp: ChangeStamp,
@@ -114,8 +116,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Creates `object` as an orphan, without a directory entry; its entries are healed separately.
-    /// `target` is the symlink target, if any.
+    /// Creates `object` for a heal as an orphan, that is, without a directory entry; its entries
+    /// are healed separately. Replaces any leftover gfid handle and caches the new inode. `target`
+    /// is the symlink target, if any.
     fn create_healed_orphan(
         &self,
         stamp: ChangeStamp,
@@ -184,9 +187,10 @@ impl Inner {
         })
     }
 
-    /// Strips the gfid and handle from an object whose file type differs from the heal source's.
-    /// The file then no longer belongs to the volume, and moves to `.mortar/stray` when its
-    /// directory entry is healed.
+    /// Turns an object into a stray, a file that is on the brick but not in the volume, by removing
+    /// its gfid xattr, handle and orphan marker. Used when its file type differs from the heal
+    /// source's. The file stays in place until the heal of its directory entry moves it to
+    /// `.mortar/stray`.
     fn demote_to_stray(&self, inode: &CachedInode) -> Result<(), Errno> {
         let target = self.target(inode)?;
         self.with_xattr_target(&target, |of| xattr::remove(of, disk_format::XATTR))?;
@@ -195,7 +199,8 @@ impl Inner {
         self.unmark_orphan(&HandleName::of(inode.gfid))
     }
 
-    /// Returns the parent of the directory `gfid` and the directory's name in that parent.
+    /// Returns the parent of the directory `gfid` and the directory's name in that parent. Scans
+    /// the parent to find the name, and fails with ENOENT if it is not there.
     pub(super) fn locate_dir(&self, gfid: Gfid) -> Result<DirLocation, Errno> {
         let (_, dir) = self.dir(gfid)?;
         let ino = rustix::fs::fstat(&dir)?.st_ino;

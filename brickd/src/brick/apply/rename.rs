@@ -80,8 +80,11 @@ impl Inner {
         self.touch_visible_parent(stamp, step.to_shown_in)
     }
 
-    /// Renames the object `moved` from `from` to `to`, replacing the destination if `step` names it
-    /// as replaced. Succeeds if the rename was already applied.
+    /// Renames the object `moved` from `from` to `to`. Succeeds if the rename was already applied,
+    /// and fails with ESTALE if `from` holds another object.
+    ///
+    /// An object at `to` is replaced if it is `step.replaced`; any other one causes EEXIST. An
+    /// entry without a gfid at `to` is moved to `.mortar/stray`.
     fn rename_one(
         &self,
         stamp: ChangeStamp,
@@ -255,8 +258,9 @@ impl Inner {
         }
     }
 
-    /// Completes a whiteout rename that a crash interrupted. `text` is the hex-encoded change, read
-    /// from its symlink in `txn/`.
+    /// Replays a RENAME_WHITEOUT rename that a crash interrupted. `text` is the hex-encoded change,
+    /// as logged in `.mortar/txn`. Succeeds without renaming if `text` cannot be decoded or the
+    /// directory entries no longer match the change.
     pub(in crate::brick) fn finish_pending(&self, text: &[u8]) -> Result<(), Errno> {
         let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
         let bytes: Option<Vec<u8>> = text

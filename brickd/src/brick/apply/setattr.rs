@@ -63,8 +63,9 @@ impl Inner {
     }
 
     /// Clears a file's privileges after a data change, as the primary decided. Sets the mode to
-    /// `new_mode` (the mode with setuid or setgid cleared), if given. Removes `security.capability`
-    /// if `drop_capability` is set.
+    /// `new_mode` (setuid or setgid cleared), if given. Removes `security.capability` if
+    /// `drop_capability` is set. Always records in the inode cache that the file has no
+    /// capabilities, because the kernel removes them on a write.
     pub(super) fn clear_privileges(
         &self,
         inode: &CachedInode,

@@ -15,7 +15,7 @@ use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{Dirty, Touch, lock};
 use crate::brick::slot_usage::chargeable_bytes;
 
-/// Largest file that is freed in one go ([`crate::brick::freeing`]). Larger files are truncated
+/// Largest file that is freed in one go ([`crate::brick::reclaim`]). Larger files are truncated
 /// incrementally.
 pub(in crate::brick) const FREE_WHOLE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes truncated at a time when freeing a large file, so that other disk I/O can interleave.
@@ -64,10 +64,11 @@ impl Inner {
         self.touch_visible_parent(stamp, step.shown_in)
     }
 
-    /// Updates the timestamps and version counters of `directory` after one of its remote dentries
-    /// (entries that point to another replica set) has changed. Such entries are stored in a
-    /// separate internal directory, so `directory` needs an explicit update. Does nothing if
-    /// `directory` is `None` or was removed concurrently.
+    /// Updates the mtime, ctime and version counters of `directory` after one of its pointers has
+    /// changed. Does nothing if `directory` is `None` or no longer exists.
+    ///
+    /// A pointer is an entry stored here whose object is in another replica set. Pointers are kept
+    /// in a hidden directory, so changing one does not update the directory that users see.
     pub(super) fn touch_visible_parent(
         &self,
         stamp: ChangeStamp,
@@ -91,7 +92,8 @@ impl Inner {
     }
 
     /// Runs `remove` to delete a directory entry of the non-directory `gfid`. If that was the last
-    /// entry, frees the object or marks it as an orphan, according to `last`.
+    /// entry, `last` decides whether the object is freed or kept as an orphan because it is still
+    /// open. An object that survives gets its ctime and attribute version from `stamp`.
     pub(super) fn remove_entry(
         &self,
         stamp: ChangeStamp,
@@ -144,7 +146,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Drops the handle, cached inode and cached listing of a removed directory.
+    /// Drops the gfid handle, cached inode and cached listing of a removed directory. Its disk
+    /// space may be released later, in the background.
     pub(super) fn forget_dir(&self, gfid: Gfid) -> Result<(), Errno> {
         self.listings.invalidate(gfid);
         let kept = self.pin_dir_for_reclaim(gfid);
@@ -181,8 +184,9 @@ impl Inner {
         removed
     }
 
-    /// Frees a non-directory that has no directory entry left. Its blocks are normally released in
-    /// the background.
+    /// Frees a non-directory that has no directory entry left: removes its gfid handle and cached
+    /// inode, and subtracts its size from the usage statistics. Its blocks are normally released in
+    /// the background. Succeeds if the handle is already gone.
     pub(in crate::brick) fn free(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let stat = match self.stat_handle(&handle) {
@@ -220,9 +224,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees an object in `.mortar/orphan` that is no longer needed: an unlinked file, or a
-    /// directory tree that a heal moved there. If the file has been linked into a directory again,
-    /// only its orphan marker is removed.
+    /// Frees the orphan `gfid`, an object that was kept without a directory entry. A directory that
+    /// a heal moved to `.mortar/orphan` is deleted with its contents. A file that has a directory
+    /// entry again only loses its orphan marker. Succeeds if the object is already gone.
     pub(in crate::brick) fn free_orphan(&self, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let place = handle.gfid_c_str();
@@ -261,7 +265,8 @@ impl Inner {
     }
 
     /// Recursively removes the contents of `top`, a directory that a heal moved to
-    /// `.mortar/orphan`.
+    /// `.mortar/orphan`. Entries without a gfid are moved to `.mortar/stray` instead. A file
+    /// survives if it has a hard link elsewhere or is marked as an orphan.
     fn free_tree(&self, top: Gfid) -> Result<(), Errno> {
         let mut pending = vec![top];
         while let Some(&gfid) = pending.last() {

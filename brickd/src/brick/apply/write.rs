@@ -130,8 +130,9 @@ pub(in crate::brick) fn punch(fd: &OwnedFd, offset: u64, len: u64) -> Result<(),
     }
 }
 
-/// Emulates fallocate(2) by writing zeros and extending the file. The content is the same, but no
-/// space is preallocated.
+/// Emulates fallocate(2) without preallocating space. For PUNCH_HOLE and ZERO_RANGE, writes zeros
+/// over the existing part of the range. Extends the file to the end of the range unless `mode` has
+/// KEEP_SIZE.
 fn emulate_fallocate(
     fd: &OwnedFd,
     mode: FallocateFlags,

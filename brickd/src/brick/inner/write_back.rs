@@ -40,7 +40,8 @@ impl Inner {
         inode
     }
 
-    /// Writes an inode's dirty timestamps and change counters to the backing file, without syncing.
+    /// Writes an inode's cached timestamps and version counters to the backing file, without
+    /// syncing. Does nothing if the inode is clean or has been freed.
     pub fn write_back(&self, inode: &CachedInode) -> Result<(), Errno> {
         self.write_back_state(inode, &mut inode.state())
     }
@@ -83,8 +84,9 @@ impl Inner {
         }
     }
 
-    /// Writes back `evicted`, dirty inodes that the cache selected for eviction, so that a later
-    /// pass can drop them.
+    /// Writes back `evicted`, dirty inodes that the cache wants to evict, so that a later pass can
+    /// drop them. An inode is requeued if space or other resources are exhausted. Other errors,
+    /// except ENOENT, mark the disk as failed.
     pub fn write_back_evicted(&self, evicted: &[Arc<CachedInode>]) {
         for inode in evicted {
             let _requeued = self.write_back_or_requeue(inode, &mut inode.state());
@@ -113,8 +115,10 @@ impl Inner {
         }
     }
 
-    /// Writes back all dirty inodes and waits for concurrent write-backs. Returns only out-of-space
-    /// and out-of-resource errors; other errors mark the disk as failed.
+    /// Waits for concurrent write-backs, then writes back all dirty inodes and updates the usage
+    /// statistics. If space, descriptors or memory run out, requeues the affected inodes and
+    /// returns the first such error. Other errors, except ENOENT, mark the disk as failed but are
+    /// not returned.
     pub fn write_back_all(&self) -> Result<(), Errno> {
         let _one_at_a_time = lock(&self.writing_back_all);
         let all = {
@@ -134,6 +138,8 @@ impl Inner {
 
     /// Makes the object `gfid` durable, including its data, inode, directory entries and handle.
     /// With `data_only`, uses fdatasync if only file data has changed since the last fsync.
+    ///
+    /// Syncs the whole file system for a symlink or special file, or if it is not ext4 or XFS.
     pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
         let inode = self.cached_inode(gfid)?;
         if !self.ordered_journal || !(inode.is_dir() || inode.is_file()) {
@@ -161,8 +167,9 @@ impl Inner {
         durable::sync_disk(self.root.as_fd()).map_err(|_| Errno::IO)
     }
 
-    /// Writes back all dirty inodes and syncs the file system. Records the start time of the sync,
-    /// so that crash recovery knows that all earlier changes are durable.
+    /// Writes back all dirty inodes and syncs the file system. Fails if the brick has failed. Notes
+    /// the start time of the sync for `.mortar/volume`, where it tells crash recovery that all
+    /// earlier changes are durable.
     pub fn sync_all(&self) -> Result<(), BrickError> {
         self.check_failed()?;
         let begun_ms = disk_clock_ms();
@@ -175,7 +182,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes back the dirty inodes that have not changed for a second, and requeues the others.
+    /// Writes back the dirty inodes that have not changed for a second, and updates their usage
+    /// statistics. Requeues the other dirty inodes. `now_ms` is the time since the brick was
+    /// opened.
     pub fn write_back_idle(&self, now_ms: u64) {
         let _writing_back = self.begin_write_back();
         for inode in self.inode_cache.take_dirty() {

@@ -128,7 +128,8 @@ pub enum DaemonError {
     System(#[from] std::io::Error),
 }
 
-/// Runs the server until it receives SIGTERM or SIGINT, then shuts it down gracefully.
+/// Runs the server until it receives SIGTERM or SIGINT, then shuts it down gracefully. Also clears
+/// the process's umask and raises its limit on open files.
 ///
 /// # Errors
 /// Fails only during startup.
@@ -181,8 +182,9 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     Ok(())
 }
 
-/// Raises the soft limit on open files (`RLIMIT_NOFILE`) to the hard limit. Bricks keep files open
-/// and every client thread has its own connection, so the usual 1024 is far too low.
+/// Raises the soft limit on open files (`RLIMIT_NOFILE`) to the hard limit; a failure is only
+/// logged. Bricks keep files open and every client thread has its own connection, so the usual 1024
+/// is far too low.
 fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -78,7 +78,8 @@ impl Inner {
     }
 
     /// Returns the attributes of the object at the entry `name` in `dir`. Fails with ENOENT if the
-    /// entry is missing or has no gfid.
+    /// entry is missing or has no gfid. If the entry exists but its gfid handle is missing,
+    /// rebuilds all handles with a tree walk and retries.
     pub fn object_at(&self, dir: &OwnedFd, name: &EntryName) -> Result<Object, Errno> {
         let named = || self.gfid_at(dir.as_fd(), name.c_str())?.ok_or(Errno::NOENT);
         let mut gfid = named()?;
@@ -122,16 +123,18 @@ impl Inner {
         Ok(())
     }
 
-    /// Reads one 4 KiB block at the aligned `offset`, bypassing the page cache. Fails with EIO if
-    /// the block overlaps a range recorded as lost.
+    /// Reads the 4 KiB block at the aligned `offset` of the file `gfid`, or less at the end of the
+    /// file. Bypasses the page cache where possible. Fails with EIO if the block overlaps a range
+    /// that this replica has recorded as lost.
     pub fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let block = offset..offset.saturating_add(BLOCK_BYTES);
         FileLosses::of(&inode, &fd).checked_read(block, || self.read_direct(gfid, offset))
     }
 
-    /// Reads one 4 KiB block at the aligned `offset` with O_DIRECT where supported, even if the
-    /// block is recorded as lost.
+    /// Reads the 4 KiB block at the aligned `offset` of the file `gfid`, or less at the end of the
+    /// file. Uses O_DIRECT where supported. Unlike `read_block`, does not check whether the block's
+    /// data is recorded as lost.
     pub fn read_direct(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, Errno> {
         #[repr(align(4096))]
         struct Aligned([u8; BLOCK_BYTES as usize]);
@@ -201,8 +204,9 @@ impl Inner {
         self.gfid_at(dir.as_fd(), c"..")?.ok_or(Errno::NOENT)
     }
 
-    /// Returns the brick's statfs figures as seen by a writer of the class `purpose`. Reserved
-    /// space that it may not use is subtracted, and pending deletions count as free.
+    /// Returns the brick's statfs figures for the class of writer `purpose`: users, heals or an
+    /// out-of-sync replica. Subtracts the reserved space that the class may not use, and counts
+    /// pending deletions as free.
     ///
     /// Also refills the preallocated emergency space (ballast). If the disk is too full for that,
     /// reports no available blocks.
@@ -290,7 +294,7 @@ impl Inner {
     }
 
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`, stopping at the end
-    /// of the file.
+    /// of the file. Fails with EIO if this replica has recorded part of the range as lost.
     pub fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let mut sum = Xxh3::new();
@@ -311,8 +315,8 @@ impl Inner {
         Ok(sum.digest())
     }
 
-    /// Drops the clean pages of a file range from the page cache. This is only a hint: pages that
-    /// cannot be dropped are still served from the cache.
+    /// Asks the kernel to drop the clean pages of a file range from the page cache. Ignores errors,
+    /// and does nothing if `len` is 0.
     pub fn drop_page_cache(&self, gfid: Gfid, offset: u64, len: u64) {
         if let (Ok((_, fd)), Some(len)) = (self.file(gfid), std::num::NonZeroU64::new(len)) {
             let advice = rustix::fs::Advice::DontNeed;
@@ -343,9 +347,9 @@ impl Inner {
         paths
     }
 
-    /// Translates the on-brick path of a remote dentry (an entry that points to another replica
-    /// set) to the path that clients see. Returns `None` if `path` is not below the internal
-    /// directory that stores such entries, or cannot be resolved.
+    /// Translates the on-brick path of a pointer to the path that clients see. A pointer is a
+    /// directory entry stored here, in a hidden directory, whose object is in another replica set.
+    /// Returns `None` if `path` is not below that hidden directory or cannot be resolved.
     fn path_of_pointer(&self, path: &str) -> Option<String> {
         let below = path.strip_prefix('/')?.strip_prefix(POINTERS_DIR)?;
         let below = below.strip_prefix('/')?;
@@ -358,8 +362,9 @@ impl Inner {
         })
     }
 
-    /// Searches the tree once for `files`, keyed by inode number, and adds the paths found to
-    /// `paths`. Examines at most `entries_max` entries.
+    /// Walks the tree to find one path for each of `files`, which maps inode numbers to gfids, and
+    /// adds the results to `paths`. Stops when all are found or after `entries_max` entries. Skips
+    /// unreadable directories.
     fn find_files(
         &self,
         mut files: HashMap<u64, Gfid>,

@@ -128,8 +128,9 @@ impl ScannedRange {
         self.entries.len() * size_of::<Entry>() + self.names.len()
     }
 
-    /// Halves the memory of an oversized directory scan: sorts the entries and keeps the first
-    /// half. A later scan reads the dropped entries again.
+    /// Halves the memory of an oversized directory scan: sorts the entries by name hash, keeps the
+    /// first half, and ends the scanned range at the last one kept. A later scan reads the rest
+    /// again.
     fn halve(&mut self) {
         self.sort();
         self.entries.truncate(self.entries.len().div_ceil(2));
@@ -172,7 +173,8 @@ impl ListingCache {
     }
 
     /// Adds the new entry `name` to the cached listing of `dir`, if there is one. `file_type` holds
-    /// the S_IFMT bits.
+    /// the S_IFMT bits. May evict other listings to stay within the memory limit. Drops the listing
+    /// once more than 8192 entries have been added to it.
     pub fn add_entry(&self, dir: Gfid, name: &[u8], file_type: u32) {
         let snapshot = {
             let mut state = lock(&self.state);
@@ -294,8 +296,9 @@ impl CacheState {
 }
 
 impl Inner {
-    /// Returns one page of a directory listing, sorted by (name hash, name); see
-    /// [`super::Store::read_dir`].
+    /// Returns the page of a directory listing that follows the cursor in `page`, sorted by (name
+    /// hash, name). Omits `.mortar` and entries without a gfid. Includes attributes if `page.plus`
+    /// is set. The page size is capped at 4 MiB.
     pub fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, Errno> {
         let gfid = page.gfid.ok_or(Errno::INVAL)?;
         let (_, dir) = self.dir(gfid)?;
@@ -393,8 +396,10 @@ impl Inner {
     }
 
     /// Returns up to `count` names of the directory `gfid` that follow the cursor `after`, in name
-    /// hash order. Scans the directory if its cached listing does not cover the cursor. `named_as`
-    /// is the gfid that seeds the name hash.
+    /// hash order. `named_as` is the gfid that seeds the name hash.
+    ///
+    /// Scans the directory and caches the result if no cached listing covers the cursor. The names
+    /// may include entries that were removed since the scan.
     fn next_names(
         &self,
         (gfid, named_as): (Gfid, Gfid),
@@ -440,8 +445,9 @@ struct Batch {
     covered: Option<(u64, Vec<u8>)>,
 }
 
-/// Merges the scanned entries in `base` with those `added` since, and returns up to `count` that
-/// follow `after`, in order. An added entry overrides a scanned one of the same name.
+/// Merges the scanned directory entries in `base` with those `added` since the scan. Returns up to
+/// `count` that follow the cursor `after`, in name hash order, and none beyond the range that
+/// `base` covers. An added entry overrides a scanned one of the same name.
 fn merge(
     base: &ScannedRange,
     added: &BTreeMap<(u64, Vec<u8>), u32>,
@@ -494,8 +500,9 @@ fn merge(
     }
 }
 
-/// Reads the directory `dir` and returns the entries that follow the cursor `after`, in name hash
-/// order, up to 16 MiB of them. `named_as` is the gfid that seeds the name hash.
+/// Reads the directory `gfid`, open as `dir`, and returns the entries that follow the cursor
+/// `after`, in name hash order. Omits `.mortar`. If they exceed 16 MiB, keeps only the first ones
+/// and records where the range ends. `named_as` is the gfid that seeds the name hash.
 fn scan(
     (gfid, named_as): (Gfid, Gfid),
     dir: &OwnedFd,

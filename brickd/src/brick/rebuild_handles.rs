@@ -15,16 +15,16 @@ use super::inner::Inner;
 use super::inode_cache::lock;
 
 impl Inner {
-    /// Returns the number of tree walks that have rebuilt the gfid handles so far.
-    /// [`Inner::rewrite_handles`] takes this count to skip a rebuild that another thread has just
-    /// done.
+    /// Returns how many times the gfid handles have been rebuilt since the brick was opened. Blocks
+    /// while a rebuild is running. Pass the count to [`Inner::rewrite_handles`] to skip a rebuild
+    /// that another thread has just done.
     pub fn walks(&self) -> u64 {
         *lock(&self.walks)
     }
 
-    /// Walks the directory tree and recreates the handles of all directories and any missing or
-    /// stale file handles. Does nothing if another rebuild has completed since the count
-    /// `walks_before` was read.
+    /// Rebuilds the gfid index `.mortar/handle` by walking the brick's tree and `.mortar/orphan`.
+    /// Rewrites the handles of all directories, and the missing or stale handles of files. Does
+    /// nothing if another rebuild has completed since [`Inner::walks`] returned `walks_before`.
     pub fn rewrite_handles(&self, walks_before: u64) -> Result<(), Errno> {
         let mut walks = lock(&self.walks);
         if *walks != walks_before {
@@ -69,8 +69,9 @@ impl Inner {
         })
     }
 
-    /// Makes the handle of `gfid` a hard link to the entry `name` in `dir`, replacing a handle that
-    /// refers to another inode. Tolerates concurrent links and unlinks.
+    /// Makes the handle of `gfid` in `.mortar/handle` a hard link to the entry `name` in `dir`,
+    /// replacing a handle that refers to another inode. Does nothing if the entry is gone or now
+    /// has another gfid.
     fn relink_handle(&self, dir: &OwnedFd, name: &CStr, gfid: Gfid) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let flags = AtFlags::empty();

@@ -68,8 +68,8 @@ impl ReclaimQueue {
         lock(&self.state).pending
     }
 
-    /// Frees all queued objects and waits for concurrent frees to finish. Returns whether anything
-    /// was freed.
+    /// Frees all queued unlinked objects and waits for other threads that are freeing some. Returns
+    /// true if this or another thread freed anything.
     pub fn drain(&self) -> bool {
         let freed_any = self.free_queued();
         let state = lock(&self.state);
@@ -105,9 +105,10 @@ impl ReclaimQueue {
 }
 
 impl Inner {
-    /// Takes a descriptor of a non-directory that is about to lose its last link, so that a
-    /// background thread can free its blocks by closing it. Without a cached descriptor, opens only
-    /// a regular file that has blocks. Returns `None` if no descriptor was obtained.
+    /// Keeps a non-directory open while its last link is removed, so that a background thread can
+    /// free its blocks by closing it. Uses the cached descriptor if there is one. Otherwise opens
+    /// the object only if it is a regular file with allocated blocks. Returns `None` if no
+    /// descriptor was obtained.
     pub(super) fn pin_for_reclaim(&self, gfid: Gfid, stat: &Stat) -> Option<PinnedInode> {
         let bytes = stat.st_blocks.max(0).cast_unsigned() * 512;
         if let Some(descriptor) = self
@@ -138,7 +139,7 @@ impl Inner {
     }
 
     /// Queues an unlinked object's descriptor for the reclaim thread, which frees the object by
-    /// closing it.
+    /// closing it. If the queue is full, releases the descriptor at once. Does nothing for `None`.
     pub(super) fn queue_reclaim(&self, removed: Option<PinnedInode>) {
         if let Some(removed) = removed {
             self.reclaim.enqueue(removed);

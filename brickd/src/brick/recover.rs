@@ -23,12 +23,13 @@ use mortar_proto::data::Time;
 const SWEEP_SLACK_MS: u64 = 60_000;
 
 impl Inner {
-    /// Recovers the brick before use: rebuilds gfid handles if needed, resolves interrupted
-    /// operations and frees partially created files.
+    /// Recovers the brick before use: resolves interrupted operations and frees files that were
+    /// left without a directory entry. That search covers changes since `swept_from_ms`; `None`
+    /// skips it.
     ///
-    /// `new_handles` is `Some` if the handles must be rebuilt, as after a restore, and holds the
-    /// root's current kernel file handle. `swept_from_ms` limits the search for partially created
-    /// files to those changed since that time; `None` skips the search.
+    /// `new_handles` is `Some` after a copy or restore, and holds the root's current kernel file
+    /// handle. Recovery then also rebuilds all gfid handles and deletes `.mortar/touched`, the
+    /// outdated record of recently modified objects.
     pub fn recover(
         &self,
         new_handles: Option<String>,
@@ -87,9 +88,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees files that have a gfid handle but neither a directory entry nor an orphan marker, and
-    /// removes stale orphan markers. Skips subdirectories of `.mortar/handle` that were last
-    /// modified over a minute before `synced_ms`, the time of the last sync.
+    /// Cleans up after interrupted creates and unlinks: frees files that have a gfid handle but
+    /// neither a directory entry nor an orphan marker. Skips subdirectories of `.mortar/handle`
+    /// that were last modified over a minute before `synced_ms`, the time of the last sync.
+    ///
+    /// Also removes the orphan markers of files that are gone or have a directory entry again.
     fn sweep(&self, synced_ms: u64) -> Result<(), Errno> {
         let mut freed = 0;
         for bucket in names_in(&self.handle)? {

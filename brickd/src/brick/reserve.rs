@@ -53,22 +53,26 @@ impl Default for Reserve {
 }
 
 impl Reserve {
-    /// Returns the number of bytes to reserve on a file system of `disk_bytes`.
+    /// Returns the number of bytes to reserve on a file system of `disk_bytes`: the configured
+    /// percentage, but at least `bytes_min`.
     pub fn bytes_of(&self, disk_bytes: u64) -> u64 {
         (disk_bytes / 100 * u64::from(self.percent)).max(self.bytes_min)
     }
 
     /// Returns the number of inodes to withhold from users on a file system with `disk_objects`
-    /// inodes. The brick needs them for gfid handles, its files in `.mortar`, and heals that create
-    /// a file before freeing the one it replaces.
+    /// inodes. This is the configured percentage, but at least 1024 or a sixteenth of the total,
+    /// whichever is less.
+    ///
+    /// The brick needs them for gfid handles, its files in `.mortar`, and heals that create a file
+    /// before freeing the one it replaces.
     pub fn objects_of(&self, disk_objects: u64) -> u64 {
         let least = OBJECTS_MIN.min(disk_objects / OBJECTS_SHARE);
         (disk_objects / 100 * u64::from(self.percent)).max(least)
     }
 
-    /// Converts `disk` to the statfs figures for a writer of the class `purpose`, subtracting the
-    /// reserved space that it may not use. `held` is the reserved space that is already
-    /// preallocated in files, and so is not subtracted again.
+    /// Converts `disk` to the statfs figures for the class of writer `purpose`: users, heals or an
+    /// out-of-sync replica. Subtracts the reserved space that the class may not use. `held` is
+    /// reserved space that is already preallocated in files, and so is not subtracted again.
     pub(super) fn adjust_stat_fs(
         &self,
         disk: &StatVfs,
@@ -98,7 +102,8 @@ impl Reserve {
     }
 }
 
-/// Returns the available bytes and inodes according to the statfs figures `disk`.
+/// Returns the available bytes and inodes according to the statfs figures `disk`. The inode count
+/// is `u64::MAX` if the file system does not count inodes.
 pub fn free_space_of(disk: &StatFs) -> DiskSpace {
     DiskSpace {
         bytes: disk.blocks_available.saturating_mul(disk.block_size),

@@ -71,7 +71,8 @@ impl SlotUsage {
         self.is_dirty.store(true, Ordering::Relaxed);
     }
 
-    /// Durably writes the disk usage of each hash slot to `.mortar/slots` if it has changed.
+    /// Durably writes the disk usage of each hash slot to `.mortar/slots` if it has changed since
+    /// the last call. A failed write is not retried until the usage changes again.
     pub fn write(&self, private: BorrowedFd<'_>) -> Result<(), Errno> {
         let Some(counts) = self.counts.get() else {
             return Ok(());
@@ -106,8 +107,8 @@ fn read_counts(private: BorrowedFd<'_>) -> Option<Box<[AtomicU64]>> {
 }
 
 /// Returns the bytes that an object adds to the disk usage of its hash slot: the allocated blocks
-/// of a regular file. Returns 0 for other file types and for files that the hash layout did not
-/// place, as in a volume with one replica set.
+/// of a regular file. Returns 0 for other file types, and for files created while the volume had
+/// only one replica set.
 pub(super) fn chargeable_bytes(gfid: Gfid, stat: &Stat) -> u64 {
     match stat.st_mode & libc::S_IFMT {
         libc::S_IFREG if gfid.is_placed() => stat.st_blocks.max(0).cast_unsigned() * 512,
@@ -116,8 +117,9 @@ pub(super) fn chargeable_bytes(gfid: Gfid, stat: &Stat) -> u64 {
 }
 
 impl Inner {
-    /// Re-measures a file's allocated size and updates the disk usage of its hash slot in the
-    /// layout.
+    /// Re-measures a file's allocated size and updates the disk usage of its hash slot and the size
+    /// recorded in `state`. Does nothing if stat fails, or for a freed object, a non-regular file,
+    /// or a file created while the volume had only one replica set.
     pub fn update_slot_usage(&self, inode: &CachedInode, state: &mut InodeState) {
         if state.freed || !inode.is_file() || !inode.gfid.is_placed() {
             return;
@@ -131,8 +133,8 @@ impl Inner {
         }
     }
 
-    /// Saves the disk usage of each hash slot. It only guides the placement of new files, so a
-    /// failure is only logged.
+    /// Saves the disk usage of each hash slot to `.mortar/slots` if it has changed. A failure is
+    /// only logged, because the figures merely guide the placement of new files.
     pub fn persist_slot_usage(&self) {
         if let Err(error) = self.slot_bytes.write(self.private.as_fd()) {
             tracing::debug!(brick = %self.path.display(), %error, "cannot write the disk usage per hash slot to .mortar/slots: after a restart, \

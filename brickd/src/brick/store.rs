@@ -146,8 +146,9 @@ pub fn handle_bucket(gfid: Gfid) -> u32 {
     (gfid.clock_us() >> CLOCK_BITS_IN_BUCKET) as u32
 }
 
-/// Returns the key by which `volume check` sorts a brick's objects: first the subdirectory of
-/// `.mortar/handle` that holds `gfid`, then the gfid or its creation time, according to `order`.
+/// Returns the key by which `volume check` sorts a brick's objects. The key is the number of the
+/// `.mortar/handle` subdirectory that holds `gfid`, then the creation time (0 unless `order` is by
+/// age), then the gfid.
 pub fn check_sort_key(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
     let age = match order {
         CheckOrder::CheckByGfid => 0,
@@ -189,15 +190,17 @@ pub struct StoredState {
 /// The caller must apply changes that share an object or a (directory, name) pair in change number
 /// order.
 pub trait Store: Send + Sync {
-    /// Applies one ordered change. `payload` holds the data of a write or of a healed block.
+    /// Applies one change that the primary has ordered. `payload` holds the data of a write or of a
+    /// healed block.
     ///
-    /// On return the change is visible to all reads, but durable only after a sync. Steps that
-    /// affect only memory (sessions, opens, locks) are no-ops. Create, link, unlink, rmdir and
+    /// On return the change is visible to all reads, but may not be durable until a sync. Steps
+    /// that affect only memory (sessions, opens, locks) are no-ops. Create, link, unlink, rmdir and
     /// rename are idempotent.
     fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError>;
 
-    /// Returns the attributes of `gfid` as clients see them, including timestamps and version
-    /// counters that are not yet written back, and a bitmask of the xattr kinds that it has.
+    /// Returns the attributes of `gfid` as clients see them, including cached timestamps and
+    /// version counters that are not yet written back. The result also says which kinds of xattr
+    /// the object has.
     fn object(&self, gfid: Gfid) -> Result<Object, BrickError>;
     /// Returns the attributes of the entry `name` in the directory `parent`. Fails with ENOENT if
     /// the entry is missing or has no gfid.
@@ -217,43 +220,49 @@ pub trait Store: Send + Sync {
     /// Returns whether the directory `gfid` is empty, ignoring `.mortar` and entries without a
     /// gfid.
     fn is_empty_dir(&self, gfid: Gfid) -> Result<bool, BrickError>;
-    /// Returns the parent of the directory `gfid`. The root is its own parent.
+    /// Returns the parent of the directory `gfid` on this brick. The root is its own parent. Fails
+    /// with ENOENT if a heal has moved the directory out of the tree.
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError>;
-    /// Returns the value of the xattr `name`. Internal xattrs such as `trusted.mortar` are reported
-    /// as missing.
+    /// Returns the value of the xattr `name`. Internal xattrs such as `trusted.mortar`, and this
+    /// host's security labels, are reported as missing.
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError>;
-    /// Returns the object's xattr names, each NUL-terminated, omitting internal ones such as
-    /// `trusted.mortar`.
+    /// Returns the object's xattr names, each NUL-terminated. Omits internal xattrs such as
+    /// `trusted.mortar`, and this host's security labels.
     fn list_xattr(&self, gfid: Gfid) -> Result<Bytes, BrickError>;
-    /// Returns whether the brick's file system supports POSIX ACLs. Releases up to 0.2.0 created
-    /// bricks on file systems that do not.
+    /// Returns whether the brick's file system supports POSIX ACLs; true by default. Releases up to
+    /// 0.2.0 also created bricks on file systems without them.
     fn supports_acls(&self) -> bool {
         true
     }
     /// Returns the offset of the next hole (SEEK_HOLE) if `hole` is set, otherwise of the next data
-    /// (SEEK_DATA), at or after `offset`.
+    /// (SEEK_DATA), at or after `offset`. A range whose data this replica has lost counts as data.
+    /// Fails with ENXIO if there is no such offset.
     fn seek(&self, gfid: Gfid, offset: u64, hole: bool) -> Result<u64, BrickError>;
     /// Returns the statfs figures of the brick's file system, with the reserved space
     /// (`storage.reserve`) subtracted from the free counts.
     fn stat_fs(&self) -> Result<StatFs, BrickError>;
     /// Returns the free bytes and inodes available to the given class of writer. Users may not use
     /// the reserved space (`storage.reserve`); heals and out-of-sync replicas may use part of it.
+    /// The default implementation returns the users' figures for every class.
     fn free_space(&self, _purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         Ok(free_space_of(&self.stat_fs()?))
     }
     /// Returns the approximate bytes used on this brick by the files in one hash slot of the
-    /// layout. The last few seconds of changes may be missing, and more after a crash. Always 0 in
-    /// a volume with one replica set.
+    /// layout. The last few seconds of changes may be missing, and more after a crash. Files
+    /// created while the volume had only one replica set are not counted. The default
+    /// implementation returns 0.
     fn slot_bytes(&self, _slot: Slot) -> u64 {
         0
     }
     /// Makes all applied changes durable (syncfs). A disk error is permanent.
     fn sync_all(&self) -> Result<(), BrickError>;
-    /// Verifies that the brick is still usable: its disk has not failed and its directory is still
-    /// at its path. An error is permanent.
+    /// Verifies that the brick is still usable: its disk has not failed or become read-only, and
+    /// its directory is still at its path. These failures are permanent.
     fn check(&self) -> Result<(), BrickError>;
     /// Checks a sample of files and fails if files were deleted directly from the brick directory.
-    /// After an error the brick must be reopened and healed from another replica.
+    /// The brick must then be reopened and healed from another replica. The mode selects whether a
+    /// suspicion is confirmed within this call or at the next one. The default implementation
+    /// always succeeds.
     fn check_external_deletion(&self, _mode: DeletionCheck) -> Result<(), BrickError> {
         Ok(())
     }
@@ -266,8 +275,8 @@ pub trait Store: Send + Sync {
     /// Appends one record, framed with its length and checksum, to the heal log
     /// `.mortar/heal/<name>`. With `durable`, also calls fdatasync.
     fn append_record(&self, name: &str, record: &[u8], durable: bool) -> Result<(), BrickError>;
-    /// Returns all intact records of the heal log `.mortar/heal/<name>` and truncates any torn
-    /// tail.
+    /// Returns the records of the heal log `.mortar/heal/<name>`, or none if it does not exist.
+    /// Truncates the file at the first torn or corrupt record.
     fn read_records(&self, name: &str) -> Result<Vec<Vec<u8>>, BrickError>;
     /// Atomically and durably replaces the heal log `.mortar/heal/<name>` with `records`. An empty
     /// list removes the file.
@@ -275,16 +284,19 @@ pub trait Store: Send + Sync {
     /// Returns the names of the heal logs in `.mortar/heal`.
     fn record_files(&self) -> Result<Vec<String>, BrickError>;
 
-    /// Reads `.mortar/touched`, which lists the ranges of gfid creation times that contain recently
-    /// modified objects. Returns (entry index, encoded range) pairs, or `None` if the file is
-    /// missing or corrupt.
+    /// Reads the dirty time spans from `.mortar/touched`. Each span is a range of gfid creation
+    /// times; some object created in that range was modified recently. Returns (entry index,
+    /// encoded span) pairs, or `None` if the file is missing or corrupt.
     fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError>;
-    /// Writes and syncs entry number `slot` (below [`DIRTY_SPANS_MAX`]) of `.mortar/touched`, which
-    /// must exist. `code` encodes a range of gfid creation times that contains recently modified
-    /// objects. `None` clears the entry without a sync, so a crash may undo that.
+    /// Writes the dirty time span `code` to entry number `slot` of `.mortar/touched` and syncs it.
+    /// A span identifies recently modified objects by their range of creation times.
+    ///
+    /// `None` clears the entry without a sync, so a crash may undo that. The file must exist, and
+    /// `slot` must be below [`DIRTY_SPANS_MAX`].
     fn write_dirty_span(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError>;
-    /// Atomically and durably replaces all entries of `.mortar/touched` with `codes`. Each code
-    /// encodes a range of gfid creation times that contains recently modified objects.
+    /// Atomically and durably replaces all entries of `.mortar/touched` with the dirty time spans
+    /// `codes`. A span identifies recently modified objects by their range of creation times. Spans
+    /// beyond [`DIRTY_SPANS_MAX`] are dropped.
     fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError>;
 }
 
@@ -299,35 +311,39 @@ pub trait HealSource: Store {
     /// Returns the data extent or hole at `offset` as (offset, length, is_hole), or `None` at the
     /// end of the file.
     fn next_extent(&self, gfid: Gfid, offset: u64) -> Result<Option<(u64, u64, bool)>, BrickError>;
-    /// Returns the ranges of a file that were preallocated with fallocate(2).
+    /// Returns the ranges of a file that were preallocated with fallocate(2). The default
+    /// implementation returns none.
     fn preallocated_ranges(&self, _gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
         Ok(Vec::new())
     }
     /// Reads one block of [`BLOCK_BYTES`] at the aligned `offset`, or less at the end of the file.
-    /// Bypasses the page cache, where one bad block makes its whole folio unreadable.
+    /// A real brick bypasses the page cache, where one bad block makes its whole folio unreadable.
+    /// The default implementation does a plain read.
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
         let mut block = Vec::new();
         self.read(gfid, offset, BLOCK_BYTES as u32, &mut block)?;
         Ok(block)
     }
-    /// Returns whether this replica has recorded any part of the given byte range as lost
-    /// (unrecoverable locally).
+    /// Returns whether this replica has recorded the data of any part of the byte range as lost, so
+    /// that reads of it fail with EIO. Returns false on an error, and by default.
     fn has_lost_range(&self, _gfid: Gfid, _range: std::ops::Range<u64>) -> bool {
         false
     }
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
     fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
     /// Returns the buckets for which scrub checksums are stored. A bucket ([`handle_bucket`])
-    /// groups the objects created in the same 268-second window.
+    /// groups the objects created in the same 268-second window. Returns an empty list on an error,
+    /// and by default.
     fn checksum_buckets(&self) -> Vec<u32> {
         Vec::new()
     }
     /// Returns the scrub checksums stored for one bucket (the objects created in one 268-second
-    /// window), oldest first, or an empty list if they cannot be read.
+    /// window), oldest first. Returns an empty list on an error, and by default.
     fn load_checksums(&self, _bucket: u32) -> Vec<FileSums> {
         Vec::new()
     }
-    /// Stores scrub checksums if the disk has free space. A failure is only logged.
+    /// Stores the scrub checksums of a group of files if the disk has free space. A failure is only
+    /// logged. The default implementation does nothing.
     fn store_checksums(&self, _sums: &StoreSums) {}
     /// Drops the clean pages of a file range from the page cache, so that the next read comes from
     /// the disk.

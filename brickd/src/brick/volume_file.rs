@@ -230,9 +230,10 @@ impl StateFile {
         }
     }
 
-    /// Returns the replication state stored in `.mortar/volume`. Its highest used change number is
-    /// raised to `last_applied` if that is higher, since the file is not rewritten for every
-    /// change.
+    /// Returns the replication state from the in-memory copy of `.mortar/volume`. `last_number` is
+    /// raised to `last_applied`, because the file is not rewritten for every change. `copied` is
+    /// set if the kernel file handle of `.mortar` differs from the recorded one. `applied` is left
+    /// at 0.
     pub fn stored(&self, last_applied: u64) -> StoredState {
         StoredState {
             epoch: self.file.epoch.clone(),
@@ -315,8 +316,9 @@ impl StateFile {
         self.file.synced_at_ms = begun_ms;
     }
 
-    /// Records a clean shutdown and the last applied change number. The caller must have synced
-    /// everything first.
+    /// Records a clean shutdown and the last applied change number in `.mortar/volume`. Does
+    /// nothing if the brick is not marked as running, which happens at its first change. The caller
+    /// must have synced everything first.
     pub fn close(&mut self, private: BorrowedFd<'_>, last_applied: u64) -> Result<(), Errno> {
         if !self.file.running {
             return Ok(());

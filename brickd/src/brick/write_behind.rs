@@ -29,9 +29,9 @@ pub(super) struct SequentialWrites {
 }
 
 impl SequentialWrites {
-    /// Records a write and returns whether it completes a chunk of sequential data that is due for
-    /// writeback. Concurrent writes may be mistaken for non-sequential ones, which only delays
-    /// writeback.
+    /// Records a write and returns true if 8 MiB have now been written sequentially, so that
+    /// writeback is due. The count then restarts. Concurrent writes may be mistaken for
+    /// non-sequential ones, which only delays writeback.
     fn record_write(&self, offset: u64, len: u64) -> bool {
         let is_sequential = self.end.swap(offset.saturating_add(len), Ordering::Relaxed) == offset;
         let before = match is_sequential {
@@ -62,8 +62,9 @@ impl WriteBehindQueue {
 }
 
 impl Inner {
-    /// Records a write of `len` bytes at `offset`, and queues the file for writeback once enough
-    /// sequential data has accumulated.
+    /// Records a write of `len` bytes at `offset` in `stream`, the file's sequential-write
+    /// detector. After every 8 MiB of sequential data, queues `fd` for early writeback, unless the
+    /// queue is full.
     pub(super) fn track_write(
         &self,
         stream: &SequentialWrites,

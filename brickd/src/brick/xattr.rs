@@ -178,7 +178,8 @@ pub(super) fn presence(target: XattrTarget<'_>) -> Result<u32, Errno> {
     }
 }
 
-/// Returns the complete value of the xattr `name`, whatever its length.
+/// Returns the complete value of the xattr `name`, whatever its length. Fails with ENODATA if it
+/// does not exist.
 pub(super) fn get_all(target: XattrTarget<'_>, name: &CStr) -> Result<Vec<u8>, Errno> {
     let mut small = [0; 512];
     match get(target, name, &mut small) {
@@ -194,7 +195,8 @@ pub(super) fn get_all(target: XattrTarget<'_>, name: &CStr) -> Result<Vec<u8>, E
 }
 
 /// Validates a client-supplied xattr name and converts it to a C string. Fails with EPERM for the
-/// brick's internal xattrs and host-local security labels.
+/// brick's internal xattrs and host-local security labels. Fails with ERANGE if the name is empty
+/// or over 255 bytes, and with EINVAL if it contains a NUL.
 pub(super) fn client_name(name: &[u8]) -> Result<CString, Errno> {
     let name = CString::new(name).map_err(|_| Errno::INVAL)?;
     if name.is_empty() || name.as_bytes().len() > 255 {

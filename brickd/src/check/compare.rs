@@ -43,8 +43,8 @@ impl PageMerger {
         }
     }
 
-    /// Returns the indexes of the bricks whose buffered objects are used up. Their next page must
-    /// be fetched before the merge can continue.
+    /// Returns the indexes of the bricks whose next page must be fetched before the merge can
+    /// continue: those that have no buffered objects and have not sent their last page.
     pub fn bricks_needing_page(&self) -> Vec<usize> {
         let empty = |(_, side): &(usize, &BrickStream)| side.objects.is_empty() && !side.ended;
         let sides = self.sides.iter().enumerate().filter(empty);
@@ -58,8 +58,9 @@ impl PageMerger {
         self.sides[side].ended |= was_last;
     }
 
-    /// Returns the next object's state on all bricks (a row). Returns `None` if a brick's next page
-    /// is needed first, or if no objects are left.
+    /// Removes the next object in sort order from the buffered pages and returns its state on each
+    /// brick (a row). Returns `None` if a brick's next page is needed first, or if no objects are
+    /// left.
     pub fn next_row(&mut self) -> Option<Row> {
         if !self.bricks_needing_page().is_empty() {
             return None;
@@ -91,8 +92,9 @@ impl Row {
         there.any(|side| side.orphan() == CheckedOrphan::CheckedIdle)
     }
 
-    /// Returns one message per inconsistency of the object; empty if there is none. `bricks` holds
-    /// the brick names used in the messages.
+    /// Returns one message per inconsistency of the object: a missing replica, a difference from
+    /// the first replica that has it, or a problem of a single replica. Returns none if no replica
+    /// has the object. `bricks` holds the brick names used in the messages.
     pub fn problems(&self, bricks: &[String]) -> Vec<String> {
         let has = |side: &&CheckedObject| side.object.is_some() || !side.problem.is_empty();
         let named = self
@@ -195,8 +197,9 @@ fn time(time: Option<Time>) -> String {
     format!("{}.{:09}", time.secs, time.nanos)
 }
 
-/// Formats the first few entry names that differ between two replicas of a directory. Returns an
-/// empty string if the bricks were not asked for entry names.
+/// Formats up to five entry names that differ between two replicas of a directory, as a suffix for
+/// a message. Returns an empty string if no reported name differs, as when the bricks were not
+/// asked for names.
 fn differing_names(a: &CheckedObject, b: &CheckedObject) -> String {
     let by_name = |object: &CheckedObject| -> BTreeMap<String, Option<Gfid>> {
         let entry = |entry: &CheckedName| (entry.name.clone(), entry.gfid);
@@ -219,9 +222,9 @@ fn differing_names(a: &CheckedObject, b: &CheckedObject) -> String {
     }
 }
 
-/// Returns the problems of one replica of an object that need no comparison: a leaked orphan, stray
-/// entries, or a read error. `is_open_somewhere` means that some replica has the object open, so it is not
-/// leaked.
+/// Returns the problems of one replica of an object that need no comparison: an unlinked object
+/// that was not freed, entries without a gfid, or a read error. With `is_open_somewhere` (some
+/// replica has the object open), an object that is marked as an orphan is not reported as unfreed.
 fn local_problems(
     object: &CheckedObject,
     is_open_somewhere: bool,

@@ -13,9 +13,9 @@ use mortar_proto::control::CheckPage;
 /// Maximum number of directory pointers tracked per replica set.
 const POINTERS_MAX: usize = 1 << 20;
 
-/// Returns the id of the remote directory that contains the brick path `path`, or `None` if there
-/// is none. A remote directory is one whose entry is in another replica set; its id is the low half
-/// of that entry's gfid.
+/// Returns the id of the remote directory that is or contains the brick path `path`, or `None` if
+/// there is none. A remote directory is stored in this replica set, but its directory entry is in
+/// another. The id is the low 64 bits of that entry's gfid.
 pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
     let mut names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
     let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;
@@ -42,8 +42,9 @@ pub struct NestingGraph {
 }
 
 impl NestingGraph {
-    /// Adds to the graph the cross-set directory entries (entries for a subdirectory stored in
-    /// another replica set) in a `volume check` page from replica set `set`.
+    /// Adds the directory pointers in a `volume check` page from replica set `set` to the graph.
+    /// Such a pointer is an entry stored in `set` whose subdirectory is in another set. Once the
+    /// graph holds 2^20 pointers, ignores the page and sets `is_partial`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex) {
         self.is_partial |= self.pointers.len() >= POINTERS_MAX;
         for reported in page.nested.iter().filter(|_| !self.is_partial) {
@@ -59,13 +60,15 @@ impl NestingGraph {
         }
     }
 
-    /// Merges in the graph of cross-set directory entries collected from another replica set.
+    /// Merges `other`, the directory nesting graph collected from another replica set, into this
+    /// one. The result is partial if either graph is.
     pub fn join(&mut self, other: &NestingGraph) {
         self.is_partial |= other.is_partial;
         self.pointers.extend(&other.pointers);
     }
 
-    /// Returns each directory cycle as the list of cross-set directory entries that form it.
+    /// Returns each directory cycle as the list of pointers that form it. A pointer is a directory
+    /// entry in one replica set whose subdirectory is stored in another.
     pub fn cycles(&self) -> Vec<Vec<NestedPointer>> {
         let (mut seen, mut cycles) = (HashSet::new(), Vec::new());
         for mut number in self.pointers.keys().copied() {

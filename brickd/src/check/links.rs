@@ -92,7 +92,8 @@ impl Count {
 }
 
 impl LinkCounts {
-    /// Counts the directory entries and links of the suspect objects in one check page.
+    /// Counts the directory entries and records the link counts of the suspect objects in one
+    /// `volume check` page. Tracks at most 100,000 objects and ignores further ones.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
             if let Some(count) = self.count(gfid) {
@@ -120,8 +121,9 @@ impl LinkCounts {
         })
     }
 
-    /// Returns the gfid and a message for each link count mismatch that is unchanged since the
-    /// previous pass, `before`.
+    /// Returns the gfid and a message for each object whose link count differs from its number of
+    /// directory entries. Reports an object only if both counts and its attribute version are the
+    /// same as in the previous pass, `before`.
     pub fn confirmed(&self, before: &LinkCounts) -> Vec<(Gfid, String)> {
         let same = self
             .mismatches()

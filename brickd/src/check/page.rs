@@ -33,7 +33,8 @@ const DIR_PAGE_BYTES: u32 = 256 << 10;
 const EXPLAINED_NAMES_MAX: usize = 10_000;
 
 /// Serves one `volume check` request for a brick and returns a page of results. `is_open` reports
-/// whether a client has an object open. Blocks for about a second at most.
+/// whether a client has an object open. A walk over objects normally stops after about a second and
+/// returns a cursor to continue from.
 ///
 /// # Errors
 /// Fails if the brick cannot be read. A single unreadable object is reported in the page instead.
@@ -80,8 +81,9 @@ pub fn page(
     pager.run(source, cursor)
 }
 
-/// Sums the disk usage of a brick's objects, walking its gfid handle directories from index `from`.
-/// Stops after about a second; the returned page then has a cursor to continue from.
+/// Estimates the disk usage of a brick's objects by walking the subdirectories of `.mortar/handle`
+/// whose number is at least `from`. If `from` is 0, first clears the cached listings. Stops after
+/// about a second; the page then holds the sum so far and a cursor to continue from.
 fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     let started = Instant::now();
     let mut page = CheckPage::default();
@@ -274,8 +276,10 @@ impl Pager<'_> {
         Ok(ObjectOutcome::Complete(Box::new(checked)))
     }
 
-    /// Builds the check record of an object without its content checksum. Omits fields that may
-    /// legitimately differ between replicas.
+    /// Builds the `volume check` record of an object from `step`, its attributes and xattrs. The
+    /// record has no content checksum yet. Clears fields that may legitimately differ between
+    /// replicas, such as atime. For an object without a directory entry, notes whether it is marked
+    /// as an orphan and open.
     fn attributes(&self, gfid: Gfid, step: &HealObjectStep) -> Result<CheckedObject, BrickError> {
         let with_labels = with_labels(self.brick, step.clone())?;
         let mut object = step.object.unwrap_or_default();
@@ -356,8 +360,11 @@ impl Pager<'_> {
     }
 
     /// Checksums a directory's entries (name, gfid and type), resuming from the progress saved in
-    /// `part`. Returns `false` if the reply reached its size or time limit before the end of the
-    /// directory.
+    /// `part`. Also adds the entries to the reply for the link count, cross-set and cycle checks,
+    /// and lists entries without a gfid in `checked`.
+    ///
+    /// Returns `false` if the reply reached its size or time limit before the end of the directory.
+    /// A `CheckExplain` request ignores these limits and also collects entry names in `checked`.
     fn checksum_entries(
         &mut self,
         gfid: Gfid,
@@ -437,8 +444,8 @@ fn is_absent(error: &BrickError) -> bool {
     )
 }
 
-/// Returns the checksum that [`HealSource::sum`] yields for `len` zero bytes. `len` is at most one
-/// chunk.
+/// Returns the checksum that [`HealSource::checksum`] yields for `len` zero bytes. `len` is at most
+/// 8 MiB.
 fn sum_of_zeros(len: u64) -> u64 {
     static PIECE: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     let sum = |len: u64| xxh3_64(&vec![0; len as usize]);

@@ -75,8 +75,9 @@ impl Default for PointerSums {
 }
 
 impl PointerSums {
-    /// Adds a `volume check` page from replica set `set` to the hash-bucketed sums. Entries that
-    /// point to another set add and their target objects subtract, so matched pairs cancel out.
+    /// Adds a `volume check` page from replica set `set` to the hash-bucketed sums. An entry in
+    /// `set` whose object is in another set adds. An object in `set` whose entry is in another set
+    /// subtracts. Matched pairs thus cancel out once the sums of all sets are merged.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         self.all_report_pointers &= page.tells_pointers;
         for reported in &page.pointers {
@@ -89,7 +90,8 @@ impl PointerSums {
         }
     }
 
-    /// Merges in the hash-bucketed sums of another replica set.
+    /// Adds `other`, the hash-bucketed pointer sums of another replica set, to these sums, so that
+    /// a directory entry in one set cancels out against its object in the other.
     pub fn join(&mut self, other: &PointerSums) {
         self.all_report_pointers &= other.all_report_pointers;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
@@ -97,12 +99,12 @@ impl PointerSums {
         }
     }
 
-    /// Returns an empty matcher for a second pass over the hash buckets in which cross-set
-    /// directory entries and their targets do not cancel out. Call after the sums of all replica
-    /// sets are merged.
+    /// Returns an empty matcher for a second pass over the hash buckets that contain an unmatched
+    /// pointer or target. A pointer is a directory entry in one replica set whose target object is
+    /// in another. Call after the sums of all sets are merged.
     ///
-    /// Returns `None` if all buckets cancel out, or if a brick of an older release does not report
-    /// such entries.
+    /// Returns `None` if all buckets balance, or if a brick of an older release does not report
+    /// pointers.
     pub fn suspects(&self) -> Option<PointerMatcher> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
@@ -135,8 +137,9 @@ pub struct PointerMatcher {
 }
 
 impl PointerMatcher {
-    /// Records the cross-set directory entries and target objects in a `volume check` page from
-    /// replica set `set`. Ignores those that an earlier pass has already matched.
+    /// Records the pointers and pointer targets in a `volume check` page from replica set `set`. A
+    /// pointer is a directory entry in one set whose target object is in another. Tracks only the
+    /// suspects of the previous pass, and at most 100,000.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         for reported in &page.pointers {
             if let Some(ends) = self.ends(PointerKey::of_pointer(reported, layout)) {
@@ -159,8 +162,9 @@ impl PointerMatcher {
         (wanted && has_capacity).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Returns an empty matcher for another pass over the cross-set directory entries and targets
-    /// that are still unmatched, or `None` if there are none.
+    /// Returns an empty matcher for another pass over the pointers and targets that are still
+    /// unmatched, or `None` if there are none. A pointer is a directory entry in one replica set
+    /// whose target object is in another.
     pub fn next_pass(&self) -> Option<PointerMatcher> {
         let names = self
             .dangling_pointers()
@@ -173,23 +177,25 @@ impl PointerMatcher {
         })
     }
 
-    /// Returns the objects whose directory entry should be in another replica set but was not
-    /// found.
+    /// Returns the keys of the objects whose directory entry was not found. Each object exists in
+    /// the replica set that its key names; the entry should be in another set.
     pub fn unreferenced_objects(&self) -> impl Iterator<Item = &PointerKey> {
         let alone = self.ends.iter().filter(|(_, ends)| ends.pointer.is_none());
         alone.map(|(name, _)| name)
     }
 
-    /// Returns the cross-set directory entries whose target object was not found, as (key, replica
-    /// set of the entry, gfid of the entry).
+    /// Returns the dangling pointers: directory entries that exist in one replica set, but whose
+    /// object was not found in the set that they point to. Each item is (key, replica set of the
+    /// entry, gfid of the entry).
     pub fn dangling_pointers(&self) -> impl Iterator<Item = (&PointerKey, SetIndex, Gfid)> {
         let alone = self.ends.iter().filter(|(_, ends)| !ends.object);
         alone.filter_map(|(name, ends)| ends.pointer.map(|(set, id)| (name, set, id)))
     }
 }
 
-/// Builds the `volume check` record of a pointer (a directory entry whose object is in another
-/// replica set) from its on-disk attributes. Returns `None` if the object is not a valid pointer.
+/// Builds the `volume check` record of the pointer `gfid` from `step`, its attributes, xattrs and
+/// symlink target. A pointer is a directory entry stored here whose object is in another replica
+/// set. Returns `None` if `gfid` is not a valid pointer.
 pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
     if !gfid.is_pointer() || step.target.is_empty() {
         return None;
@@ -210,9 +216,9 @@ pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<Checke
     })
 }
 
-/// Looks up the pointers (directory entries whose object is in another replica set) with the gfids
-/// `ids`. Returns those that exist on the brick, flagging any that clients cannot see, as during a
-/// migration.
+/// Returns the pointers among the gfids `ids` that exist on the brick. A pointer is a directory
+/// entry stored here whose object is in another replica set. Flags those that clients cannot see:
+/// unlinked ones, and those that belong to a migration.
 pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
     let mut page = CheckPage {
         tells_pointers: true,

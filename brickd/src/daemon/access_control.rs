@@ -18,7 +18,8 @@ use crate::host::{Access, BrickHost};
 const PUBLIC_METHODS: [&str; 4] = ["WatchView", "GetRootNames", "Identify", "Recall"];
 
 /// Returns the access right required to call the gRPC method at `path`, or `None` if the method is
-/// public. Unlisted methods require administrator access, which peers also have.
+/// public. The `Claims` service (leased names in the registry) has its own right. All other methods
+/// require administrator access, which peers also have.
 fn required_access(path: &str) -> Option<Access<'static>> {
     match path.trim_start_matches('/').split_once('/') {
         Some((pool_server::SERVICE_NAME, method)) if PUBLIC_METHODS.contains(&method) => None,

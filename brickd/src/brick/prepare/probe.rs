@@ -42,13 +42,14 @@ pub(super) fn check_disk(path: &Path, parent: &OwnedFd) -> Result<(), SetupError
     probed
 }
 
-/// Returns whether the file system that contains `dir` supports POSIX ACLs.
+/// Returns whether the file system that contains `dir` supports POSIX ACLs. Returns false only if
+/// reading the ACL of `dir` fails with EOPNOTSUPP.
 pub(in crate::brick) fn supports_acls(dir: &OwnedFd) -> bool {
     xattr::get(XattrTarget::Fd(dir.as_fd()), xattr::ACL_ACCESS, &mut []) != Err(Errno::OPNOTSUPP)
 }
 
-/// Tests xattrs, ACLs, file handles, links and rename flags in `dir`. The error message names the
-/// missing feature and the remedy.
+/// Tests xattrs, ACLs, file handles, links and rename flags in the scratch directory `dir`. The
+/// caller must remove the test files. The error names the first missing feature and the remedy.
 fn probe(dir: &OwnedFd) -> Result<(), (&'static str, Errno)> {
     let lacks = |what| move |error| (what, error);
     let [file, link, symlink, renamed] = NAMES;

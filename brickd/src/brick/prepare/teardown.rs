@@ -18,8 +18,11 @@ use crate::brick::volume_file::VolumeFile;
 use crate::brick::xattr::{self, XattrTarget};
 use crate::brick::{BrickIdentity, disk_format};
 
-/// Removes the brick metadata from `path` and keeps user files. Does nothing if `path` is not a
-/// brick. Fails if the brick does not match `identity`; with `force`, only the volume must match.
+/// Removes the brick metadata from `path` and keeps user files. Also removes the directory if
+/// Mortar created it and it was never used. Succeeds if `path` is not a brick.
+///
+/// Fails if the brick is open or does not match `identity`. With `force`, only the volume must
+/// match.
 pub(in crate::brick) fn deinitialize(
     path: &Path,
     identity: &BrickIdentity,
@@ -64,7 +67,8 @@ pub(in crate::brick) fn deinitialize(
 }
 
 /// Returns the identity of the brick at `path` if it is at least `age` old and was never used: it
-/// has stored no epoch (replica set membership) and applied no change.
+/// has stored no epoch (replica set membership) and applied no change. Returns `None` otherwise, or
+/// if `.mortar/volume` cannot be read.
 pub(in crate::brick) fn identity_if_unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
     let root = rustix::fs::open(path, OPEN_DIR, Mode::empty()).ok()?;
     let private = rustix::fs::openat(&root, PRIVATE_DIR, OPEN_DIR, Mode::empty()).ok()?;
@@ -79,7 +83,8 @@ pub(in crate::brick) fn identity_if_unused(path: &Path, age: Duration) -> Option
     })
 }
 
-/// Removes `.mortar` and the root's gfid xattr from `path`. With `remove_dir`, also removes `path`
+/// Removes `.mortar`, the root's gfid xattr and empty internal directories from `path`. Files in
+/// `.mortar/stray` are first moved to `mortar-stray-<id>`. With `remove_dir`, also removes `path`
 /// itself if it is then empty.
 ///
 /// `.mortar/volume`, which identifies the brick, is removed after the handles and the xattr, so
@@ -112,8 +117,8 @@ pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno
     Ok(())
 }
 
-/// Removes Mortar's empty internal directories from the brick root `path`. These hold the entries
-/// and objects whose counterpart is in another replica set, and are not user data.
+/// Removes from the brick root `path` the hidden directories that Mortar uses for cross-set
+/// directory entries, and their immediate subdirectories. Only empty directories are removed.
 fn remove_empty_internal_dirs(path: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;

@@ -5,7 +5,7 @@
 //! xxh3_64 of the message (8 bytes), and the message. The file is replaced atomically.
 //!
 //! The format version applies to the whole brick. Version 1 is that of release 0.1.0. In version 2,
-//! `trusted.mortar` may be of version 2 ([`super::layout`]); 0.1.0 would treat such files as
+//! `trusted.mortar` may be of version 2 ([`super::disk_format`]); 0.1.0 would treat such files as
 //! strays, and therefore rejects the brick. The file is rewritten before the first change of each
 //! incarnation, which upgrades a version 1 brick automatically.
 

@@ -19,8 +19,8 @@ pub struct MountCallbacks {
 }
 
 impl MountCallbacks {
-    /// Creates the handler for the callbacks that a primary sends to the mount `fs`, such as a
-    /// request to wait for the mount's in-flight FUSE RELEASE requests.
+    /// Creates the handler for the callbacks that a primary sends to the mount `fs`. `releases`
+    /// tracks the mount's in-flight FUSE RELEASE requests, which a primary can ask it to wait for.
     pub fn new(releases: Arc<PendingReleases>, fs: Weak<Fs>) -> Self {
         MountCallbacks {
             pending_releases: releases,

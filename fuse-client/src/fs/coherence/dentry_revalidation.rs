@@ -52,7 +52,8 @@ impl KernelDentries {
     }
 
     /// Records that the kernel's dentry `name` in `parent` refers to the file `node`; `None`
-    /// removes the record.
+    /// removes the record. Does nothing if `entry-timeout` is at most 1 s: such short-lived
+    /// dentries need no revalidation.
     pub fn set(&self, parent: Gfid, name: &[u8], node: Option<NodeId>) {
         let Some(mut table) = self.table() else {
             return;
@@ -93,7 +94,8 @@ impl KernelDentries {
 
     /// Returns the dentries of `node` that the kernel may still cache and that were last verified
     /// more than 1 s ago. Bricks detect a stale dentry only for 1 s after its lookup, so the client
-    /// must revalidate these.
+    /// must revalidate these. Returns at most `REVALIDATIONS_MAX + 1`, enough to tell that there
+    /// are too many.
     fn needing_revalidation(&self, node: NodeId) -> Vec<Name> {
         let Some(table) = self.table() else {
             return Vec::new();

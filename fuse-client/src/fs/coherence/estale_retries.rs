@@ -44,7 +44,8 @@ struct Retry {
 
 impl EstaleRetries {
     /// Records that a request of `thread` failed with ESTALE, so that the kernel's retry can be
-    /// recognized.
+    /// recognized. Also drops records older than 30 s. Records nothing if 256 threads are still
+    /// tracked.
     pub fn record_estale(&self, thread: u32) {
         let mut threads = self.lock();
         threads.retain(|_, retry| retry.last.elapsed() < RECORD_TTL);
@@ -59,12 +60,14 @@ impl EstaleRetries {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Returns whether `thread` has just received ESTALE, and clears that record.
+    /// Returns whether `thread` received ESTALE and the kernel may still be retrying its system
+    /// call. Clears the thread's record in either case.
     pub fn take_estale(&self, thread: u32) -> bool {
         self.take(thread).is_some()
     }
 
-    /// Returns whether the kernel may be retrying a system call of `thread` after ESTALE.
+    /// Returns whether the kernel may be retrying a system call of `thread` after ESTALE. This is
+    /// assumed for 500 ms after the ESTALE or the thread's latest lookup since.
     pub fn is_retrying(&self, thread: u32) -> bool {
         self.count.load(Ordering::Relaxed) > 0
             && self
@@ -73,8 +76,9 @@ impl EstaleRetries {
                 .is_some_and(|retry| retry.last.elapsed() < RETRY_WINDOW)
     }
 
-    /// Runs `request`. If the kernel is retrying a system call of `thread` after ESTALE, extends
-    /// the 500 ms within which that retry is recognized by the time that `request` took.
+    /// Runs `request` and returns its result. The kernel's retry after ESTALE is recognized only
+    /// within 500 ms. If `thread` is in such a retry, the time spent in `request` does not count
+    /// toward that limit.
     pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
         let began = self.is_retrying(thread).then(Instant::now);
         let reply = request();
@@ -86,8 +90,9 @@ impl EstaleRetries {
         reply
     }
 
-    /// Records the result of a lookup by `thread` if that thread is retrying after ESTALE. `found`
-    /// is `None` if the lookup failed.
+    /// Records the result of a lookup by `thread`, if that thread is retrying after ESTALE. `found`
+    /// is `None` if the lookup failed. A failed lookup followed by a lookup of another name means
+    /// that the retry is over, and clears the thread's record.
     pub fn record_lookup(
         &self,
         thread: u32,
@@ -119,8 +124,9 @@ impl EstaleRetries {
     }
 
     /// Returns whether the access of `thread` to `node` is the kernel's retry after ESTALE, and
-    /// clears the thread's record. It counts as the retry if the thread's latest lookup since the
-    /// ESTALE found `node`, or if there was no lookup (as for `/proc/self/fd`).
+    /// clears the thread's record. True if the thread's latest lookup since the ESTALE found
+    /// `node`, or if there was no lookup (as for `/proc/self/fd`). False if the record has been
+    /// idle for 500 ms.
     pub fn take_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread).is_some_and(|retry| {
             retry.absent.is_none() && retry.found.front().is_none_or(|found| *found == node)
@@ -128,14 +134,15 @@ impl EstaleRetries {
     }
 
     /// Returns whether a link(2) of `node` by `thread` is the kernel's retry after ESTALE, and
-    /// clears the thread's record. It counts as the retry if any lookup since the ESTALE found
-    /// `node`: the latest ones are for the link's new path.
+    /// clears the thread's record. Any lookup of `node` since the ESTALE counts, because the latest
+    /// lookups are for the link's new path. False if the record has been idle for 500 ms.
     pub fn take_link_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread)
             .is_some_and(|retry| retry.found.contains(&node))
     }
 
-    /// Removes the retry record of `thread`, and returns it unless it has expired.
+    /// Removes and returns the record that `thread` is retrying after ESTALE. Returns `None` if
+    /// there is none or it has been idle for 500 ms.
     fn take(&self, thread: u32) -> Option<Retry> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;

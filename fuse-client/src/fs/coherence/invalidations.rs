@@ -111,8 +111,12 @@ impl fmt::Debug for InvalidationQueue {
 }
 
 impl InvalidationQueue {
-    /// Queues a kernel cache invalidation. If the queue is full, it is discarded unless it has a
-    /// completion callback. Those with a callback are bounded by the FUSE requests in flight.
+    /// Queues a kernel cache invalidation. If the queue is full, an invalidation without a
+    /// completion callback is discarded. Once the queue is stopped, nothing is queued and the
+    /// callback runs immediately.
+    ///
+    /// Invalidations with a callback need no limit: they are bounded by the FUSE requests in
+    /// flight.
     pub fn push(&self, invalidation: Invalidation) {
         let mut state = self.lock();
         let awaited = matches!(
@@ -132,9 +136,9 @@ impl InvalidationQueue {
         }
     }
 
-    /// Adds a file that was just returned to the kernel to the candidates for eviction from its
-    /// inode cache. If `too_many` (the inode limit is exceeded), queues the oldest candidate for
-    /// eviction.
+    /// Adds `node`, a file just returned to the kernel, to the bounded list of candidates for
+    /// eviction from the kernel's inode cache. `too_many` means that the mount's inode limit is
+    /// exceeded. The oldest candidate is then queued for eviction, unless the queue is full.
     pub fn add_eviction_candidate(&self, node: NodeId, too_many: bool) {
         let mut state = self.lock();
         state.eviction_candidates.push_back(node);
@@ -151,8 +155,9 @@ impl InvalidationQueue {
         }
     }
 
-    /// Sends queued invalidations to the kernel until [`InvalidationQueue::stop`] is called. Must run on a
-    /// dedicated thread.
+    /// Sends queued invalidations to the kernel and runs their callbacks, until
+    /// [`InvalidationQueue::stop`] is called. Calls `evict` for each inode queued for eviction from
+    /// the kernel's cache. Must run on a dedicated thread.
     pub fn serve(&self, kernel: &impl KernelCache, mut evict: impl FnMut(NodeId)) {
         loop {
             let invalidation = {

@@ -62,7 +62,8 @@ impl CachedListing {
         self.data_counter == data_counter
     }
 
-    /// Appends an entry to the listing. Returns `false` if it would exceed the cache's size limit.
+    /// Appends a directory entry to the listing. Returns `false`, without appending, if this
+    /// listing alone would exceed the cache's size limit.
     pub fn push(&mut self, name: CachedEntry<'_>) -> bool {
         if self.bytes() + name.name.len() + size_of::<Entry>() > BYTES_MAX {
             return false;

@@ -72,7 +72,8 @@ impl DirLocations {
         }
     }
 
-    /// Returns the parent and name under which the kernel caches a directory; `None` for the root.
+    /// Returns the parent and name under which the kernel caches the directory `dir`. Returns
+    /// `None` for the mount's root and for untracked directories.
     pub fn get(&self, dir: NodeId) -> Option<DirLocation> {
         lock(&self.locations).get(&dir).cloned()
     }
@@ -83,7 +84,8 @@ impl DirLocations {
         lock(&self.stale).remove(&node);
     }
 
-    /// Records that the kernel may still cache the moved directory `dir` at its `old` location.
+    /// Records that the kernel may still cache the moved directory `dir` at its `old` location. If
+    /// the table is full, all earlier records are dropped first.
     pub fn mark_stale(&self, dir: NodeId, old: DirLocation) {
         let mut stale = lock(&self.stale);
         if stale.len() >= STALE_MAX {
@@ -98,8 +100,9 @@ impl DirLocations {
         lock(&self.stale).remove(&dir)
     }
 
-    /// Records that `thread` has just looked up a moved directory, so that its next lookup
-    /// invalidates the dentry at the `old` location.
+    /// Records that `thread` has just looked up a directory that was moved from `old`. The thread's
+    /// next lookup, if within 500 ms, invalidates the kernel's dentry at `old`. Records nothing if
+    /// 256 threads are already tracked.
     pub fn defer_invalidation(&self, thread: u32, old: DirLocation) {
         let mut threads = lock(&self.threads);
         threads.retain(|_, (_, at)| at.elapsed() < RETRY_WINDOW);
@@ -125,7 +128,8 @@ impl DirLocations {
 
 impl Fs {
     /// Invalidates the kernel's dentry at a directory's old location, if the previous lookup of
-    /// `thread` found that another mount had moved the directory. Called before each lookup.
+    /// `thread` (at most 500 ms ago) found that another mount had moved the directory. Waits up to
+    /// 10 ms for completion. Called before each lookup.
     pub(in crate::fs) fn invalidate_deferred_dentry(&self, thread: u32) {
         if let Some(old) = self.dir_locations.take_deferred(thread) {
             self.invalidate_dir_dentry(old);

@@ -37,9 +37,10 @@ impl PathRetries {
         self.session_losses.load(Ordering::SeqCst)
     }
 
-    /// Returns the error for a path operation of `thread` whose object no longer exists. Normally
-    /// this is ESTALE, which makes the kernel retry once. If this is already the retry and a
-    /// session was lost since its lookup, it is EIO.
+    /// Returns the error for a path-based operation of `thread` whose object no longer exists.
+    /// Normally returns ESTALE and records that the kernel will retry once. Returns EIO if this is
+    /// already the retry and the mount has lost a session with a replica set since the retry's
+    /// lookup.
     pub fn stale(&self, thread: u32) -> FsError {
         let now = self.session_losses();
         self.update(|threads| {
@@ -54,9 +55,9 @@ impl PathRetries {
         })
     }
 
-    /// Records a successful lookup by a `thread` that is retrying after ESTALE, so that only later
-    /// session losses fail the retry with EIO. `session_losses` is the number of lost sessions when
-    /// the lookup started.
+    /// Records a successful lookup by `thread`, if it is retrying after ESTALE. `session_losses` is
+    /// how many sessions with replica sets the mount had lost when the lookup started. Only a later
+    /// loss makes the retry fail with EIO instead of ESTALE.
     pub fn looked_up(&self, thread: u32, session_losses: u64) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| {

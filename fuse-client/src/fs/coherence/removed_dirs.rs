@@ -15,9 +15,10 @@ use crate::fs::{Fs, FsResult};
 const DEPTH_MAX: usize = 2048;
 
 impl Fs {
-    /// Returns the error to report for a request on `node` that found its object deleted. Normally
-    /// this is ESTALE, on which the kernel resolves the path again and retries. If the thread's
-    /// retry hits a deleted directory again, it is ENOENT, as the application would expect.
+    /// Returns the error for a request whose inode `node` turned out to be deleted. Normally this
+    /// is ESTALE, on which the kernel resolves the path again and retries. For a directory, the
+    /// ESTALE is recorded for the calling thread; if its retry also hits a deleted directory, the
+    /// error is ENOENT.
     pub fn deleted_object_error(&self, caller: Caller, node: NodeId) -> FsError {
         let last = self.inodes.last_attrs(node);
         if last.is_none_or(|attrs| attrs.file_type() != libc::S_IFDIR) {
@@ -37,9 +38,10 @@ impl Fs {
         self.dir_retries.take_estale(caller.pid);
     }
 
-    /// Returns the error for a lookup of `name` in the deleted directory `parent`, by resolving the
-    /// same path from the root: [`FsError::Stale`] if the path exists, so that the kernel retries,
-    /// and [`FsError::NotFound`] if it does not.
+    /// Returns the error for a lookup of `name` in the deleted directory `parent`. Resolves the
+    /// same path again from the mount's root. Returns ESTALE, so that the kernel retries, if the
+    /// path exists or the parent's path is unknown. Otherwise returns the error of that resolution,
+    /// usually ENOENT.
     pub(in crate::fs) fn removed_dir_lookup_error(
         &self,
         caller: Caller,

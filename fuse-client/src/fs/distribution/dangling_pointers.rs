@@ -42,9 +42,10 @@ impl Fs {
         self.router.layout().is_some_and(|it| it.was_lost(set))
     }
 
-    /// Creates a placeholder inode for a directory entry whose object was lost with another replica
-    /// set. The kernel can then look up the entry and remove it. Returns `None` unless the
-    /// administrator has abandoned that set as lost.
+    /// Creates a placeholder inode for `target` and returns its attributes. `target` is an object
+    /// whose replica set was lost, while its directory entry survives in another set. The
+    /// placeholder lets the kernel look up and remove the entry. Returns `None` unless the
+    /// administrator has abandoned the object's set as lost.
     pub(in crate::fs) fn create_placeholder(&self, target: &Object) -> Option<Object> {
         let gfid = target
             .gfid
@@ -63,8 +64,9 @@ impl Fs {
         Some(object)
     }
 
-    /// Rewrites an ESTALE reply if `gfid` is a placeholder inode, which stands for an object lost
-    /// with its replica set. A stat gets the placeholder's attributes; any other request gets EIO.
+    /// Rewrites an ESTALE in the first result of `reply` if `gfid` is a placeholder inode. A
+    /// placeholder stands for an object that was lost with its replica set. A stat (`is_stat`) gets
+    /// the placeholder's attributes; any other request gets EIO.
     pub(in crate::fs) fn rewrite_placeholder_reply(
         &self,
         gfid: Gfid,

@@ -17,10 +17,12 @@ use mortar_proto::data::{Caller, GetAttr, Object, Op, op};
 use crate::fs::{Fs, FsResult, target_object};
 
 impl Fs {
-    /// Returns whether a request must be resent because its file has migrated to another replica
-    /// set. If the file migrated just after the request was applied, fetches the attributes missing
-    /// from `reply` from the new set. Fails with `NotSupported` for a range copy if either file has
-    /// migrated.
+    /// Returns whether a request that got ESTALE must be resent because its file has migrated to
+    /// another replica set, and updates the file's cached location. A range copy fails with
+    /// `NotSupported` instead if either file has migrated.
+    ///
+    /// If a file migrated just after the request was applied, `reply` lacks its attributes. They
+    /// are filled in from the new set.
     pub(in crate::fs) fn needs_resend_after_migration(
         &self,
         caller: Caller,
@@ -81,9 +83,10 @@ impl Fs {
         home.is_some_and(|home| home != set)
     }
 
-    /// Checks whether an open file has arrived in the replica set that the primary announced as its
-    /// migration target. If so, directs further requests to that set and returns the file's
-    /// attributes there; otherwise returns `None`.
+    /// Checks whether the open file `gfid` has migrated to the replica set that its primary
+    /// announced. If so, switches the file's routing, handles and cached attributes to that set,
+    /// and returns the attributes. Returns `None` if no migration was announced or the file has not
+    /// arrived.
     pub(in crate::fs) fn follow_migration(
         &self,
         caller: Caller,
@@ -137,8 +140,8 @@ impl Fs {
     }
 }
 
-/// Returns the files that `op` targets: two for a copy, none for a directory operation, otherwise
-/// one.
+/// Returns the files that `op` targets: source and destination for a range copy, otherwise at most
+/// one. Operations on directory entries, such as create, link or lookup, target none.
 fn target_files(op: &op::Op) -> [Option<Gfid>; 2] {
     match op {
         op::Op::CopyRange(copy) => [copy.from, copy.to],

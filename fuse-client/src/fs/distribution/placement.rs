@@ -62,9 +62,10 @@ impl Fs {
         self.gfids.generate_in(&layout, slot)
     }
 
-    /// Returns where a new file or subdirectory of `parent` goes: into a given hash slot of the
-    /// layout, or into an independently chosen one. Follows the placement policy in the parent's
-    /// cached attributes. `parent_slot` is the parent's own hash slot.
+    /// Returns where a new file or subdirectory of `parent` is placed: in a given hash slot (which
+    /// maps to a replica set), or in one chosen independently. Follows the placement policy in the
+    /// parent's cached attributes. Without a policy, children of the root are placed independently
+    /// and all others in `parent_slot`, the parent's own slot.
     fn placement_in(&self, parent: Gfid, parent_slot: Slot, new: NewKind) -> Placement {
         let node = self.inodes.node(parent);
         let policy = self.inodes.last_attrs(node).and_then(|attrs| attrs.begins);
@@ -105,7 +106,8 @@ impl Fs {
     }
 
     /// Marks the replica set that stores `file` as full after an ENOSPC, so that new objects are
-    /// placed in other sets for a while.
+    /// placed in other sets for the next 10 s. Also discards the cached free space if the set was
+    /// not yet marked. Does nothing in a volume of one set.
     pub(in crate::fs) fn mark_set_full(&self, file: Gfid) {
         if self.router.layout().is_none() {
             return;
@@ -136,8 +138,8 @@ impl Fs {
         space
     }
 
-    /// Queries the free and used bytes of a replica set. Returns zeros for a set that is full or
-    /// does not reply, so that nothing is placed in it.
+    /// Queries the free and used bytes of a replica set. Returns zeros if the query fails or the
+    /// set returned ENOSPC in the last 10 s, so that new objects are placed elsewhere.
     fn query_set_space(&self, set: SetIndex) -> SetSpace {
         let sizes = match self.set_space.is_full(set) {
             true => Err(FsError::NoSpace),

@@ -74,9 +74,10 @@ impl Drop for RenameLockGuard<'_> {
 }
 
 impl Fs {
-    /// Takes the volume-wide directory rename lock and verifies that `moves` create no cycle. Hold
-    /// the guard until the rename completes. Returns `None` if no lock is needed: the volume has
-    /// one replica set, or no directory changes its parent.
+    /// Takes the volume-wide directory rename lock and verifies that `moves` create no directory
+    /// cycle. Waits for the lock until a signal interrupts the caller. Hold the guard until the
+    /// rename completes. Returns `None` if no lock is needed: the volume has one replica set, or no
+    /// directory changes its parent.
     pub(in crate::fs) fn lock_and_check_moves(
         &self,
         caller: Caller,
@@ -123,8 +124,9 @@ impl Fs {
             .map(drop)
     }
 
-    /// Verifies the cached ancestors of a rename's target directory on the bricks. Fails with
-    /// ESTALE if one has moved, and with EINVAL if the path passes through the directory `moved`.
+    /// Verifies on the bricks that `dir`, a rename's target directory, and its ancestors are still
+    /// where this mount has cached them. Fails with ESTALE if one has moved. Fails with EINVAL if
+    /// one is `moved`, the directory being renamed.
     fn verify_ancestors(&self, caller: Caller, moved: Option<Gfid>, dir: NodeId) -> FsResult<()> {
         let (path, end) = self.cached_ancestors(moved, dir)?;
         // Consecutive ancestors in one replica set are verified in one request.
@@ -142,8 +144,9 @@ impl Fs {
         }
     }
 
-    /// Returns the ancestors of `dir` as this mount has cached them, from `dir` upwards, and where
-    /// the walk stopped: at the mount's root, or at `moved`, the directory being renamed.
+    /// Returns `dir` and its ancestors as this mount has cached them, bottom up, and where the walk
+    /// stopped. It stops before the mount's root or before `moved`, the directory being renamed.
+    /// Fails with ELOOP after 4096 levels.
     fn cached_ancestors(
         &self,
         moved: Option<Gfid>,

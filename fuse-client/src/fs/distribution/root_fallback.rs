@@ -34,9 +34,10 @@ pub(in crate::fs) struct RootFallback(Mutex<Option<SnapshotQuery>>);
 type SnapshotQuery = (Instant, Option<Arc<RootNames>>);
 
 impl RootFallback {
-    /// Sends `call` through `session`. If the call only reads the root directory and the root's
-    /// replica set is down, serves it where possible from a copy of the root listing that the peers
-    /// keep.
+    /// Sends `call` through `session`, with a fallback for reads of the root directory in a volume
+    /// of several replica sets. If the root's set is down, such a read is served from a snapshot of
+    /// the root's entries that the peers keep. If the snapshot cannot answer it, waits for the set
+    /// until the caller's timeout.
     pub fn call(&self, router: &Router, session: &Session, call: Call<'_>) -> FsResult<CallReply> {
         let reads_root = call.idempotency == Idempotency::Read && call.ops.iter().all(targets_root);
         if !reads_root || router.layout().is_none() {
@@ -71,8 +72,8 @@ impl RootFallback {
         (queried_at.elapsed() < SNAPSHOT_TTL).then(|| names.clone())?
     }
 
-    /// Fetches the copy of the root directory listing that the peers keep, unless a query was
-    /// started in the last 10 s.
+    /// Fetches and caches the snapshot of the root directory's entries that the peers keep, and
+    /// logs a warning if one is found. Does nothing if the peers were queried in the last 10 s.
     fn fetch_snapshot(&self, router: &Router) {
         {
             let mut known = self.lock();
@@ -103,8 +104,9 @@ fn targets_root(op: &Op) -> bool {
     op.op.as_ref().and_then(mortar_client::routing_target) == Some(Gfid::ROOT)
 }
 
-/// Computes the results of `ops` from a snapshot of the root directory's entries. Returns `None` if
-/// any operation needs the root's replica set.
+/// Computes the results of the read operations `ops` from `names`, a snapshot of the root
+/// directory's entries. Returns `None` if any cannot be answered from it. It answers only GETATTR,
+/// lookups of existing subdirectories, ACL reads and, if it is complete, READDIR.
 fn results_from_snapshot(names: &RootNames, ops: &[Op]) -> Option<Vec<OpResult>> {
     let served = |op: &Op| match op.op.as_ref()? {
         op::Op::Getattr(_) => Some(OpResult {

@@ -17,7 +17,7 @@ const RELEASE_OPS_MAX: usize = 256;
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the thread that tells the primary, in batches, which files this mount has closed. The
-/// thread exits when `session` ends.
+/// thread also retries failed unlock requests. It exits when `session` ends.
 pub fn spawn_release_thread(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
     let (fs, session) = (fs.clone(), Arc::downgrade(session));
     std::thread::Builder::new()

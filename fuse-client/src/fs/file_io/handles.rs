@@ -91,8 +91,8 @@ struct SeenLosses {
 }
 
 impl DataLossTracker {
-    /// Creates the tracker that makes a new handle's fsync fail if unsynced data may have been
-    /// lost. `losses` counts such events in the replica set so far; only later ones are reported.
+    /// Creates the state with which a new handle's fsync detects a possible loss of unsynced data.
+    /// `losses` is the replica set's count of such losses so far; only later ones are reported.
     pub fn new(losses: LossCount) -> Self {
         let has_unreported = false;
         DataLossTracker(Mutex::new(SeenLosses {
@@ -105,7 +105,8 @@ impl DataLossTracker {
     /// current count of such events. Each increase is reported once per handle.
     ///
     /// # Errors
-    /// [`FsError::Io`] if the count has grown since the open or the previous check.
+    /// [`FsError::Io`] if the count has grown since the open or the previous check, or if a loss
+    /// from before the file's migration to another set is still unreported.
     pub fn check(&self, losses: LossCount) -> FsResult<()> {
         let mut seen = self.lock();
         // The file may have migrated since `losses` was read.
@@ -120,9 +121,10 @@ impl DataLossTracker {
         }
     }
 
-    /// Switches this handle's data loss tracking to the file's new replica set after a migration.
-    /// `from` and `to` are the two sets' counts of events that may have lost unsynced data. A loss
-    /// in the old set that is still unreported fails the next fsync.
+    /// Switches this handle's tracking of lost unsynced data to the file's new replica set after a
+    /// migration. `from` and `to` are the loss counts of the old and new set. An unreported loss in
+    /// the old set still fails the next fsync. Does nothing unless the handle is tracking the old
+    /// set.
     pub fn record_migration(&self, from: LossCount, to: LossCount) {
         let mut seen = self.lock();
         if seen.losses.set == from.set && from.set != to.set {
@@ -185,7 +187,8 @@ impl File {
     }
 
     /// Serves a read from the data prefetched at open. Returns `None` if that data does not cover
-    /// the range, is not at the content version `data_counter`, or has outlived its TTL.
+    /// the range, is not at the content version `data_counter`, or is older than `ttl`. The data is
+    /// discarded once it is outdated or a read reaches its end.
     pub fn prefetched(
         &self,
         offset: u64,
@@ -370,8 +373,9 @@ impl Handles {
         }
     }
 
-    /// Records that an open file was truncated or extended to `size`, after which the kernel pads
-    /// its last cached page with zeros.
+    /// Records that the file `gfid` was truncated or extended to `size`. The kernel pads the last
+    /// cached page with zeros from there, and writeback must not store that padding. Does nothing
+    /// unless the file is open.
     pub fn record_truncate(&self, gfid: Gfid, size: u64) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(inode) = files.by_object.get(&gfid) {
@@ -379,8 +383,9 @@ impl Handles {
         }
     }
 
-    /// Records that the size of an open file is being reported to the kernel in a reply to
-    /// `thread`. The kernel may then zero cached data beyond `size`.
+    /// Records that a reply to `thread` is about to report `size` as the size of the file `gfid`.
+    /// The kernel may then zero cached data beyond `size`, and writeback must not store those
+    /// zeros. Does nothing unless the file is open.
     pub fn record_reported_size(&self, gfid: Gfid, size: u64, thread: u32) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(inode) = files.by_object.get(&gfid) {

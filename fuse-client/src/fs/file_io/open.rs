@@ -72,16 +72,18 @@ pub enum InvalidateOnOpen {
 }
 
 impl Fs {
-    /// Opens a file with a single request to the primary. The request revalidates the file,
-    /// registers the open unless this mount already has it open, applies O_TRUNC, and prefetches
-    /// the content of a small file.
+    /// Opens a file, normally with one request to the primary. The request revalidates the file,
+    /// registers the open if needed, applies O_TRUNC, and prefetches the content of a small file.
+    /// Fails with ESTALE if another mount has unlinked or renamed the file, unless this is already
+    /// the kernel's retry.
     pub fn open(&self, caller: Caller, node: NodeId, args: OpenArgs) -> FsResult<OpenOutcome> {
         let just_looked_up = self.retries.take_retry_of(caller.pid, node);
         self.open_inode(caller, node, args, just_looked_up)
     }
 
-    /// Opens a file on the primary and creates its handle. If `just_looked_up`, the lookup was part of
-    /// this same open, so the file is opened even if it has been unlinked or renamed since.
+    /// Opens a file on the primary, applies O_TRUNC, and creates the handle. Fails with ESTALE if
+    /// another mount has unlinked or renamed the file since its lookup. `just_looked_up` skips that
+    /// check; it means that the lookup was part of this same open(2).
     pub(in crate::fs) fn open_inode(
         &self,
         caller: Caller,
@@ -160,12 +162,11 @@ impl Fs {
         Ok(self.finish_open(&session, (node, gfid), &attrs, flags, prefetched))
     }
 
-    /// Registers the open of `gfid` on the primary again if a session was lost during the open.
-    /// `session_losses` is the number of lost sessions before the open was sent.
+    /// Registers the open of `gfid` on the primary again if this mount has lost any session since
+    /// the open was sent. `session_losses` is the number of sessions lost before that.
     ///
-    /// A new session restores only the opens that the client has marked as registered, so it misses
-    /// one whose reply is still being processed. Call this after marking the open, so that any
-    /// later session restores it.
+    /// Call this after marking the open as registered locally. A new session restores only marked
+    /// opens, so it misses one whose reply is still being processed.
     pub(in crate::fs) fn reopen_if_evicted(
         &self,
         caller: Caller,
@@ -269,8 +270,10 @@ impl Fs {
         self.inodes.record_pages_invalidated(node, data_counter);
     }
 
-    /// Handles the close(2) of one descriptor by releasing the POSIX locks of `owner` on the file,
-    /// if any. The client buffers no data, so there is nothing else to flush.
+    /// Handles the close(2) of one descriptor (FUSE FLUSH) by releasing the POSIX locks of `owner`
+    /// on the file. The client buffers no data, so there is nothing to write. Fails with EIO if a
+    /// lock held through `handle` was lost. If the owner's process was fenced for losing such a
+    /// POSIX lock, lifts that fence.
     pub fn flush(&self, caller: Caller, handle: u64, owner: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;
@@ -307,7 +310,8 @@ impl Fs {
     }
 
     /// Closes a file handle after its last descriptor is closed, and releases all locks taken
-    /// through it. The open on the primary is released in the background.
+    /// through it. If the unlock fails, returns the error and queues a retry; the handle is closed
+    /// anyway. The primary is told of the close in the background.
     pub fn release(&self, caller: Caller, handle: u64) -> FsResult<()> {
         let file = self.handles.remove_file(handle).ok_or(FsError::BadHandle)?;
         let session = self.session_of(file.gfid)?;
@@ -331,15 +335,16 @@ impl Fs {
         outcome
     }
 
-    /// Returns whether a file opened with `flags` must bypass the page cache, because of a mount
-    /// option or O_APPEND. For an append the primary chooses the offset, so the kernel cannot know
-    /// which page was written.
+    /// Returns whether the client must force direct I/O on a file opened with `flags`: for
+    /// O_APPEND, or if a mount option bypasses the page cache. O_DIRECT is left to the kernel. For
+    /// an append the primary chooses the offset, so the kernel cannot know which page was written.
     fn is_direct(&self, flags: i32) -> bool {
         flags & libc::O_APPEND != 0 || self.settings.page_cache == PageCache::Bypassed
     }
 
-    /// Returns whether an open should prefetch the file's content: the file is small, is opened for
-    /// buffered reading, and is not already in the page cache.
+    /// Returns whether an open should prefetch the file's content. True for a regular file of 1
+    /// byte to 64 KiB, by its cached size, that is not already in the page cache. The open must be
+    /// for buffered reading and without O_TRUNC.
     fn should_prefetch(&self, node: NodeId, flags: i32) -> bool {
         if flags & libc::O_ACCMODE == libc::O_WRONLY
             || flags & (libc::O_TRUNC | libc::O_DIRECT) != 0

@@ -20,12 +20,13 @@ pub fn page_bytes() -> usize {
     usize::try_from(bytes).unwrap_or(4096)
 }
 
-/// Returns how many bytes of a copy can be done server-side, or `None` if the kernel must fall back
-/// to reads and writes. `to_size` is the size of the target file.
+/// Returns how many bytes of a copy can be done server-side (at most 64 MiB), or `None` if the copy
+/// is empty or the kernel must fall back to reads and writes. `to_size` is the size of the target
+/// file.
 ///
-/// The target range must start on a page boundary and end on one or at or beyond EOF. The kernel
-/// drops every page that a copy touches, so concurrent mmap writes to the rest of a partial page
-/// would be lost.
+/// The target range must start on a page boundary. It must end on one too, unless it reaches EOF.
+/// The kernel drops every page that a copy touches, so concurrent mmap writes to the rest of a
+/// partial page would be lost.
 fn server_side_copy_len(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
     let page = page_bytes() as u64;
     let len = len.min(COPY_BYTES_MAX);

@@ -44,7 +44,9 @@ pub struct WriteOutcome {
 }
 
 impl Fs {
-    /// Reads up to `len` bytes at `offset` from an open file. Returns fewer only at EOF.
+    /// Reads up to `len` bytes at `offset` from an open file, using the data prefetched at open if
+    /// possible. Returns fewer only at EOF. Fails with EIO if a lock held through the handle was
+    /// lost, or if more than 1 MiB would have to be fetched.
     pub fn read(
         &self,
         caller: Caller,
@@ -100,7 +102,9 @@ impl Fs {
     }
 
     /// Writes `bytes` to an open file at `offset`, or at EOF for an append. Returns the number of
-    /// bytes written and any page range to invalidate before replying.
+    /// bytes written and, for a direct write, any page range to invalidate before replying. Page
+    /// writeback skips the kernel's zero padding after EOF. If a buffered write fails or is short,
+    /// queues the invalidation of the unwritten range.
     pub fn write(
         &self,
         caller: Caller,
@@ -175,7 +179,7 @@ impl Fs {
 
     /// Writes back pages dirtied through a shared mapping. Skips zeros that the kernel added as
     /// padding after an earlier EOF, and ranges that a concurrent fallocate or copy is changing on
-    /// the bricks.
+    /// the bricks. Returns the full length of `bytes`, including skipped parts.
     fn write_back_pages(
         &self,
         caller: Caller,

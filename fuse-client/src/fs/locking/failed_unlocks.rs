@@ -27,7 +27,9 @@ impl FailedUnlocks {
 }
 
 impl Fs {
-    /// Resends the failed unlock requests for the files in the replica set of `session`.
+    /// Resends the failed unlock requests for the files in the replica set of `session`. Dequeues
+    /// each one that succeeds or whose file was deleted. Stops at the first other error and returns
+    /// it.
     pub(in crate::fs) fn retry_unlocks(
         &self,
         caller: Caller,

@@ -102,7 +102,9 @@ pub struct Waiters(AtomicUsize);
 
 impl Fs {
     /// Returns a lock that conflicts with the requested one, or a lock of type
-    /// [`LockType::LockUnlock`] if there is no conflict (`F_GETLK`).
+    /// [`LockType::LockUnlock`] if there is no conflict (`F_GETLK`). On a conflict, first waits for
+    /// this mount's in-flight closes, which may release the lock. Fails with EIO if a lock held
+    /// through the handle was lost.
     pub fn getlk(&self, caller: Caller, request: LockRequest) -> FsResult<Lock> {
         let file = self.handles.file(request.handle)?;
         file.check_locks()?;
@@ -143,8 +145,9 @@ impl Fs {
         outcome
     }
 
-    /// Acquires or releases a file lock and passes the result to the callback. If the lock
-    /// conflicts and `wait` allows blocking, a dedicated thread waits for it.
+    /// Acquires or releases a file lock and passes the result to `reply`. If the lock conflicts and
+    /// `wait` allows blocking, a dedicated thread waits for it; with 1024 waiters already, the
+    /// result is ENOLCK. Stale cached pages of the file are invalidated before a grant is reported.
     pub fn setlk(
         self: &Arc<Self>,
         caller: Caller,
@@ -228,8 +231,10 @@ impl Fs {
         }
     }
 
-    /// Sends one lock or unlock request, which the primary may hold for up to `wait`. On success,
-    /// returns whether the file's cached pages must be invalidated.
+    /// Sends one lock or unlock request. On a conflict the primary waits up to `wait`, then replies
+    /// EAGAIN. Records the lock locally if it was or may have been granted, so that close releases
+    /// it. A grant discards the file's prefetched data, and the result tells whether its cached
+    /// pages are stale.
     fn try_lock(
         &self,
         caller: Caller,
@@ -372,8 +377,9 @@ impl SignalWatch {
         }
     }
 
-    /// Returns whether the caller had a signal pending at two consecutive polls. One is not enough,
-    /// because another thread of the process may be about to handle the signal.
+    /// Returns whether the caller had a signal pending at this poll and the previous one. One poll
+    /// is not enough, because another thread may be about to handle the signal. Returns `false`
+    /// without polling if the previous poll was less than 200 ms ago.
     fn is_signalled(&mut self) -> bool {
         if self.polled_at.elapsed() < SIGNAL_POLL_INTERVAL {
             return false;

@@ -25,8 +25,9 @@ pub(in crate::fs) enum NeededLocks<'a> {
 }
 
 impl<'a> NeededLocks<'a> {
-    /// Returns the locks that a system call depends on: those taken through `files` (empty for a
-    /// call by path) and, if `effect` modifies data, all locks of the calling process.
+    /// Returns which file locks must not have been lost for a request to be sent. These are the
+    /// locks taken through the handles `files` (empty for a call by path). If `effect` is
+    /// `Overwrites` or `NonIdempotent`, all locks of the calling process count too.
     pub(in crate::fs) fn of(files: &'a [&'a File], effect: Idempotency) -> Self {
         match effect {
             Idempotency::Read | Idempotency::Repeatable => NeededLocks::OfHandles(files),

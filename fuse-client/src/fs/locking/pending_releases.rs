@@ -49,8 +49,8 @@ impl fmt::Debug for PendingReleases {
 
 impl PendingReleases {
     /// Registers a received FUSE RELEASE as in flight until the returned guard is dropped. Call
-    /// this before the reader thread is marked as done with the request; otherwise a concurrent
-    /// `wait` could miss it.
+    /// this before the thread that read the request from `/dev/fuse` is marked as done with it.
+    /// Otherwise a concurrent [`Self::wait`] could miss the request.
     pub fn begin(self: &Arc<Self>) -> ReleaseGuard {
         let mut state = self.lock();
         state.last += 1;

@@ -36,8 +36,10 @@ pub struct AttrChange {
 }
 
 impl Fs {
-    /// Returns an inode's attributes and their remaining TTL, from the cache if they have not
-    /// expired and otherwise from the primary.
+    /// Returns an inode's attributes and their remaining TTL, from the cache if unexpired and
+    /// otherwise from the primary. Records them as reported to the kernel. Two cases get the last
+    /// known attributes with a zero TTL: a directory that this mount removed, and umount(8)'s stat
+    /// of the mount point, which must not block.
     pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         let gfid = self.inodes.gfid(node)?;
         if let Some(fresh) = self.inodes.unexpired_attrs(node) {
@@ -76,7 +78,8 @@ impl Fs {
         Ok((attrs, self.inodes.remaining_ttl(sent_at)))
     }
 
-    /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL.
+    /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL. A truncate
+    /// by which the kernel tries to roll back a failed direct write is not applied.
     ///
     /// A change of owner always clears a file's setuid and setgid bits. A size change by a non-root
     /// user clears them by default. An empty change, which the kernel sends before a write, clears

@@ -67,12 +67,11 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Creates and opens a regular file. Without O_EXCL, opens the existing file if one was created
-    /// concurrently.
+    /// Creates and opens a regular file. If the name exists, fails with EEXIST under O_EXCL.
     ///
-    /// The kernel checks no permissions on a file that CREATE opens, so only root gets an existing
-    /// file here. Other users get ESTALE, which makes the kernel repeat the lookup and send a
-    /// normal OPEN.
+    /// Without O_EXCL, an existing file is opened only for root, because the kernel checks no
+    /// permissions on a file that CREATE opens. Other users get ESTALE, which makes the kernel
+    /// repeat the lookup and send a normal OPEN.
     pub fn create(
         &self,
         caller: Caller,
@@ -90,8 +89,9 @@ impl Fs {
         created.ok_or(FsError::Stale)
     }
 
-    /// Makes one attempt to create and open a regular file, or to open an existing one. Returns
-    /// `None` if the existing file disappeared before it could be opened.
+    /// Makes one attempt to create and open a regular file. If the file exists and O_EXCL is not
+    /// set, opens it for root; other users get ESTALE, so that the kernel retries with a permission
+    /// check. Returns `None` if the existing file disappeared before it could be opened.
     fn try_create_or_open(
         &self,
         caller: Caller,
@@ -189,7 +189,9 @@ impl Fs {
         Ok(self.finish_open(&session, (entry.node, gfid), &entry.attrs, how.flags, None))
     }
 
-    /// Creates a hard link to `node` as `name` in `parent`. Also links an O_TMPFILE file.
+    /// Creates a hard link to `node` as `name` in `parent`; `node` may be an O_TMPFILE file. Fails
+    /// with ESTALE if the kernel found `node` through a stale dentry, so that it resolves the path
+    /// again.
     pub fn link(
         &self,
         caller: Caller,
@@ -233,7 +235,8 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Returns the target of a symlink.
+    /// Returns the target of a symlink. Fails with ESTALE if the symlink has been unlinked or
+    /// replaced, so that the kernel repeats the lookup.
     pub fn readlink(&self, caller: Caller, node: NodeId) -> FsResult<Bytes> {
         let gfid = self.inodes.gfid(node)?;
         let read = op::Op::Readlink(ReadLink { gfid: Some(gfid) });
@@ -251,8 +254,9 @@ impl Fs {
         }
     }
 
-    /// Runs `attempt`, which picks a replica set and creates an object in it. If that set is down,
-    /// discards the cached free space of the sets and retries, so that another set is picked.
+    /// Runs `attempt`, which picks a replica set and creates an object in it. While it fails
+    /// because that set is down, discards the cached free space of the sets and retries, so that
+    /// another set can be picked. The retries are not limited.
     fn retry_if_set_down<T>(&self, attempt: impl Fn() -> FsResult<T>) -> FsResult<T> {
         loop {
             match attempt() {

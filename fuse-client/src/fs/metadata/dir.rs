@@ -88,8 +88,9 @@ struct DirVersion {
 }
 
 impl Fs {
-    /// Opens a directory and returns its handle. One request fetches the attributes and, if this
-    /// mount is the only client, prefetches the first page of entries.
+    /// Opens a directory and returns its handle. Fetches the directory's version from the primary.
+    /// If this mount is the only client and has no cached listing, the same request prefetches the
+    /// first page of entries. A directory that this mount removed can still be opened.
     pub fn opendir(&self, caller: Caller, node: NodeId) -> FsResult<u64> {
         let gfid = self.inodes.gfid(node)?;
         let detail = match self.settings.listing {
@@ -168,7 +169,9 @@ impl Fs {
         Ok((version, page))
     }
 
-    /// Fills `sink` with the entries of an open directory that follow the cookie `offset`.
+    /// Fills `sink` with the entries of an open directory that follow the cookie `offset`. Offset 0
+    /// restarts the listing from the directory's current state, with `.` and `..` first. Entries
+    /// served from the listing cache carry no attributes, whatever `detail` asks for.
     pub fn readdir(
         &self,
         caller: Caller,
@@ -201,8 +204,10 @@ impl Fs {
         self.add_entries(caller, &dir, &mut listing, offset, detail, sink)
     }
 
-    /// Starts a directory listing at offset 0. Reuses the data from OPENDIR if it is still current,
-    /// and otherwise revalidates with the primary.
+    /// Resets the cursor `listing` to the start of the directory. Reuses the data fetched by
+    /// OPENDIR if it is still current. Otherwise fetches the directory's version from the primary,
+    /// and loads the first page or a cached listing of that version. Fails with ENOENT if the
+    /// directory was removed.
     fn start_listing(
         &self,
         caller: Caller,
@@ -233,9 +238,9 @@ impl Fs {
         }
     }
 
-    /// Makes sure that the cursor `listing` has entries to serve, and returns whether it does. If
-    /// no page of entries is loaded, falls back to the cached complete listing, provided that it
-    /// matches the directory version `data_counter`.
+    /// Returns whether the directory cursor `listing` has a source of entries. A loaded page is
+    /// enough. Otherwise attaches the cached complete listing of `dir`, if there is one at the
+    /// directory version `data_counter`. Sends no request.
     fn ensure_entries(&self, dir: &Dir, listing: &mut DirCursor, data_counter: u64) -> bool {
         if listing.from.is_some() {
             return true;
@@ -314,7 +319,8 @@ impl Fs {
     }
 
     /// Adds one directory entry to `sink` and returns whether it fitted, or `None` if its object
-    /// has been deleted in the meantime.
+    /// has been deleted. Also updates the client's dentry cache. An entry added with attributes
+    /// counts as a kernel lookup of its inode.
     fn add_entry(
         &self,
         caller: Caller,
@@ -367,7 +373,8 @@ impl Fs {
         Ok(Some(outcome))
     }
 
-    /// Replaces the current page of `listing` with the next page of directory entries.
+    /// Replaces the current page of `listing` with the next page of directory entries. If this
+    /// completes a listing that was collected from the start, stores it in the listing cache.
     fn fetch_next(
         &self,
         caller: Caller,
@@ -390,8 +397,8 @@ impl Fs {
         )
     }
 
-    /// Fetches the page of directory entries that follows the cookie `offset`, as needed after a
-    /// seek.
+    /// Loads the page of directory entries that follows the cookie `offset` into `listing`, as
+    /// needed after a seek. Discards the entries collected so far for the listing cache.
     fn fetch_at(
         &self,
         caller: Caller,

@@ -23,8 +23,10 @@ const HOLD_DURATION: Duration = Duration::from_millis(500);
 const LOOKUP_ATTEMPTS_MAX: usize = 16;
 
 impl Fs {
-    /// Looks up `name` in the directory `parent`. A missing entry yields [`FsError::NotFound`],
-    /// which the kernel may cache for [`Fs::negative_timeout`].
+    /// Looks up `name` in the directory `parent` and records the dentry. A missing entry yields
+    /// [`FsError::NotFound`], which the kernel may cache for [`Fs::negative_timeout`]. During the
+    /// kernel's retry after ESTALE, also holds a regular file open briefly. If another mount has
+    /// moved the directory found, arranges to invalidate its old dentry.
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         check_entry_name(name)?;
         self.invalidate_deferred_dentry(caller.pid);
@@ -118,8 +120,8 @@ impl Fs {
         outcome
     }
 
-    /// Registers a short-lived open of a file on the primary, so that the file is not freed before
-    /// the kernel has had time to open it.
+    /// Registers an open of a file on the primary and keeps it for about 500 ms. This keeps the
+    /// file from being freed between the kernel's lookup and its OPEN.
     fn hold_open(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         let session = self.session_of(gfid)?;
         let waiting = session.wait_policy(&caller);

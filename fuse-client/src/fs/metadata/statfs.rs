@@ -21,7 +21,8 @@ pub(in crate::fs) struct StatfsCache(Mutex<BTreeMap<SetIndex, StatFs>>);
 
 impl Fs {
     /// Returns the volume's capacity and usage: the sum over all replica sets, each counted by its
-    /// smallest replica.
+    /// smallest replica. With several sets, one that does not reply contributes its last known
+    /// figures, or nothing. Returns zeros to umount(8), which must not block.
     pub fn statfs(&self, caller: Caller) -> FsResult<StatFs> {
         if is_unmounting(caller.pid) {
             // umount(8) only needs the file system type, which the kernel fills in.
@@ -40,7 +41,7 @@ impl Fs {
     }
 
     /// Queries the capacity and usage of one replica set, with a one-second timeout, and caches the
-    /// result.
+    /// result. Fails immediately if the set is known to be down.
     pub(in crate::fs) fn statfs_of_set(&self, caller: Caller, set: SetIndex) -> FsResult<StatFs> {
         let session = self.router.session_with(set)?;
         if session.is_down() {

@@ -44,7 +44,9 @@ impl Fs {
     }
 
     /// Renames the entry `from` to `to`, each given as (parent directory, name), and updates the
-    /// dentry caches.
+    /// dentry caches. Fails once with ESTALE if another mount has replaced the source, so that the
+    /// kernel looks up both names again. Moving a directory in a volume of several replica sets
+    /// takes the volume-wide rename lock.
     pub fn rename(
         &self,
         caller: Caller,
@@ -143,10 +145,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Sends a rename. Across replica sets it also sends `target`, the gfid that it expects to
-    /// replace, so that a rename that completes late cannot overwrite a newer file. If other
-    /// clients keep replacing the target, retries a few times with the new gfid, and finally
-    /// without the check.
+    /// Sends a rename. If its two directories are in different replica sets, the request includes
+    /// `target`, the gfid expected at the new name (`None` = no entry). This keeps a rename that
+    /// completes late from overwriting a newer file. If the target has changed, retries a few times
+    /// with the new gfid, and finally without the check.
     fn send_rename(
         &self,
         caller: Caller,
@@ -187,12 +189,12 @@ impl Fs {
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
-    /// Determines the outcome of a rename across replica sets that failed with EIO because its
-    /// session was lost, and resends it if it was not applied. The rename may be half done, and
-    /// could otherwise complete later and overwrite a newer target.
+    /// Recovers a rename between directories in different replica sets that failed with EIO after a
+    /// session loss. It may be half done and could later overwrite a newer target.
     ///
-    /// Bricks finish a pending rename before any other change to its source entry. So the source is
-    /// first renamed to itself, which forces a definite outcome.
+    /// Renames the source to itself, which makes the bricks finish any pending rename of it, then
+    /// calls `resend`. If the source is gone, succeeds only if the target name now refers to the
+    /// renamed object, and otherwise fails with EIO.
     fn resolve_lost_rename(
         &self,
         caller: Caller,
@@ -309,8 +311,9 @@ impl Fs {
     }
 
     /// Sends an unlink or rmdir of the entry `name`, which succeeds only if the entry refers to
-    /// `gfid`. If this mount has closed the file but not yet told the primary, the same request
-    /// reports the close, so that the file is freed at once.
+    /// `gfid`. This mount may have closed the file without telling the primary yet. If so, and the
+    /// file is in its directory's replica set, the same request reports the close, so that the file
+    /// can be freed at once.
     fn remove_entry(
         &self,
         caller: Caller,
@@ -381,8 +384,9 @@ impl Fs {
         Ok(())
     }
 
-    /// Updates the inode table after `object` lost a link. If the object is stored in another
-    /// replica set, expires its attributes, so that the link count is fetched again.
+    /// Updates the inode table after an unlink, rmdir or rename removed a link to `object`. If the
+    /// object is in another replica set than the removed entry, expires its cached attributes
+    /// instead, so that the link count is fetched again.
     fn record_link_removed(&self, object: &Object) {
         match object.gfid.filter(|_| object.elsewhere) {
             Some(gfid) => self.inodes.expire(self.inodes.node(gfid)),

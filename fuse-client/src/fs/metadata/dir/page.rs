@@ -43,8 +43,9 @@ pub(super) struct Item {
 }
 
 impl DirCursor {
-    /// Loads the first page of a directory, if `page` is `Some`. If more pages follow, starts
-    /// collecting the entries for the listing cache.
+    /// Loads the first page of a directory's entries into the cursor; does nothing if `page` is
+    /// `None`. If more pages follow and the directory's version is nonzero, starts collecting the
+    /// entries for the listing cache.
     pub(super) fn load_first_page(
         &mut self,
         version: &DirVersion,
@@ -61,8 +62,9 @@ impl DirCursor {
         self.load_page(DOT_DOT, page, detail, version.sent_at);
     }
 
-    /// Replaces the current page with `page`, which follows the cookie `after`, and assigns cookies
-    /// to its entries.
+    /// Replaces the current page of directory entries with `page`, which follows the READDIR cookie
+    /// `after`, and assigns cookies to its entries. If a complete listing is being collected for
+    /// the cache, appends the entries, or abandons that listing if it grows too large.
     pub(super) fn load_page(
         &mut self,
         after: u64,
@@ -123,7 +125,8 @@ impl Item {
 }
 
 /// Returns the READDIR cookie for an entry with the name hash `hash`. `last` is the previous
-/// entry's cookie; entries whose hashes share the top 59 bits get consecutive cookies.
+/// entry's cookie. Up to 16 entries whose hashes share the top 59 bits get consecutive cookies;
+/// further ones repeat the last.
 fn cookie_after(last: u64, hash: u64) -> u64 {
     let first = (hash >> HASH_BITS_OMITTED << NUMBER_BITS).max(DOT_DOT + 1);
     if last > DOT_DOT && last >> NUMBER_BITS == first >> NUMBER_BITS {

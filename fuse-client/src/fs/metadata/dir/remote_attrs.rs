@@ -26,7 +26,9 @@ enum RemoteAttrs {
 
 impl Fs {
     /// Fills in the attributes of those entries in a READDIRPLUS `page` whose objects are stored in
-    /// other replica sets. Clears the gfid of an entry whose object was deleted.
+    /// other replica sets than the directory. Clears the gfid of an entry whose object was deleted.
+    /// An entry gets no attributes if its object's set is down or the object may have migrated.
+    /// Does nothing for a plain READDIR.
     ///
     /// # Errors
     /// If a replica set replies with an unexpected error or an empty result.
@@ -76,8 +78,9 @@ impl Fs {
         Ok(())
     }
 
-    /// Fetches the attributes of `gfids` from the replica set `set`. Returns one result per gfid,
-    /// in order.
+    /// Fetches the attributes of `gfids` from the replica set `set` and updates the inode cache.
+    /// Returns one result per gfid, in order. The result is `Unknown` if the set is down, or if a
+    /// missing object may have been migrated or lost rather than deleted.
     fn fetch_attrs_from_set(
         &self,
         caller: Caller,

@@ -66,7 +66,9 @@ enum Engine {
     Fuser(FuserLoop),
 }
 
-/// Completes the FUSE_INIT handshake on a new mount and returns the request loop, ready to run.
+/// Completes the FUSE_INIT handshake on a new mount, raises the mount's kernel read-ahead, and
+/// returns the request loop, ready to run. `options` selects the built-in loop or the fuser
+/// crate's.
 ///
 /// # Errors
 /// Fails if the loop cannot be initialized. The volume is then unmounted.
@@ -105,7 +107,9 @@ impl Loop {
         self.unmounter.clone()
     }
 
-    /// Serves FUSE requests until the volume is unmounted.
+    /// Serves FUSE requests and sends cache invalidations to the kernel until the volume is
+    /// unmounted. The unmount also stops the file system, which ends requests that are blocked on
+    /// an unavailable brick.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned or a worker thread fails.
@@ -135,8 +139,9 @@ impl Loop {
     }
 }
 
-/// Calls `run` (the request loop) while a background thread sends cache invalidations to the
-/// kernel, then stops `fs` and joins that thread.
+/// Calls `run` (the request loop) while a background thread sends cache invalidations to the kernel
+/// and evicts inodes through `pruner`. When `run` returns, stops `fs`, joins that thread and
+/// returns the result of `run`.
 fn run_with_invalidator(
     fs: &Fs,
     kernel: impl KernelCache + Send + 'static,

@@ -36,8 +36,10 @@ pub fn main() -> ExitCode {
     main_from(std::env::args_os())
 }
 
-/// Runs `mount.mortar` with `arguments`, the first of which is the program name, and returns its
-/// exit status. May fork, so it must be called before any thread is spawned.
+/// Runs `mount.mortar` with `arguments`, the first of which is the program name. Mounts, remounts
+/// or (`--fake`) only validates. Before a mount, removes dead Mortar mounts from the mount point.
+/// Returns 0, 1 for invalid arguments, or 32 for a failed mount. May fork, so it must be called
+/// before any thread is spawned.
 pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     nss::disable_modules_if_static();
     let line = match CommandLine::try_parse_from(arguments) {
@@ -89,8 +91,9 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Mounts the volume and serves FUSE requests until it is unmounted. Calls the given callback once
-/// the mount is ready.
+/// Starts logging, mounts the volume, and serves FUSE requests until it is unmounted. SIGTERM and
+/// SIGINT unmount it. Calls `mounted` just before serving begins; if that fails, unmounts again and
+/// returns the error.
 fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     start_log(options)?;
     cpu_latency::set_policy(options.cpu_latency);
@@ -189,8 +192,8 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
     Ok((router, volume))
 }
 
-/// Spawns a thread that unmounts the volume on SIGTERM or SIGINT and exits the process after a
-/// grace period, even if files are still open.
+/// Spawns a thread that unmounts the volume on SIGTERM or SIGINT. Three seconds later it exits the
+/// process with status 0, even if files are still open.
 fn unmount_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
     use signal_hook::consts::{SIGINT, SIGTERM};
     let describe =

@@ -327,8 +327,8 @@ impl MountOptions {
         Ok(())
     }
 
-    /// Sets or clears the mount(2) flag named by the option `key` (such as `ro` or `rw`). Returns
-    /// `false` if `key` is not such an option.
+    /// Sets or clears, in these options, the mount(2) flag that the mount option `key` names (such
+    /// as `ro` or `rw`). Returns `false` if `key` is not such an option.
     fn apply_flag(&mut self, key: &str) -> bool {
         let (flag, set) = match key {
             "ro" => (KernelFlag::ReadOnly, true),

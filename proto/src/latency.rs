@@ -56,8 +56,9 @@ impl OperationTimes {
         self.longest_us = self.longest_us.max(other.longest_us);
     }
 
-    /// Returns the histogram of the operations recorded since the earlier snapshot `before`. If the
-    /// counters were reset in between, returns the whole current histogram.
+    /// Returns the histogram of the operations recorded since the earlier snapshot `before`. Its
+    /// maximum latency is only an upper bound. Returns the whole current histogram if the counters
+    /// were reset in between or the number of buckets differs.
     pub fn since(&self, before: &Self) -> Self {
         let is_newer = self.count() >= before.count() && self.total_us >= before.total_us;
         if !is_newer || self.buckets.len() != before.buckets.len() {

@@ -15,15 +15,18 @@ impl Volume {
         self.set_with(brick).map_or(0, |set| set.index)
     }
 
-    /// Splits the brick ids of `set` into its original bricks and the new bricks that it is
-    /// migrating to. The second slice is empty if the set is not migrating.
+    /// Splits the brick ids of `set` into its original bricks (the first `replica` ids, one per
+    /// replica of the volume) and the new bricks that the set is migrating to. The second slice is
+    /// empty if the set is not migrating.
     pub fn old_and_new_bricks<'a>(&self, set: &'a ReplicaSet) -> (&'a [u64], &'a [u64]) {
         let replica = self.replica.max(1) as usize;
         set.bricks.split_at(replica.min(set.bricks.len()))
     }
 
-    /// Builds the volume's mapping of hash slots to replica sets, including its earlier layouts and
-    /// the objects recorded as stored in another set.
+    /// Builds the volume's layout, which maps hash slots to replica sets. It includes the earlier
+    /// layouts, the sets abandoned as lost, and the objects stored in another set than their slot
+    /// implies. It also notes whether a rebalance is recorded and whether object creation is
+    /// blocked for a layout change.
     ///
     /// # Errors
     /// Fails unless each layout covers every slot exactly once.
@@ -56,8 +59,8 @@ fn read_range(range: &registry::SlotRange) -> SlotRange {
 }
 
 impl ReplicaSet {
-    /// Returns whether the current epoch lists `brick` as in sync, so that it has all acknowledged
-    /// changes.
+    /// Returns whether the replica set's current epoch lists `brick` as in sync, so that it has all
+    /// acknowledged changes. Returns `false` if the set has no epoch yet.
     pub fn is_in_sync(&self, brick: u64) -> bool {
         self.epoch.as_ref().is_some_and(|epoch| epoch.lists(brick))
     }

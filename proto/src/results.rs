@@ -3,7 +3,8 @@
 use crate::data::{self, Object, result};
 
 impl data::Result {
-    /// Iterates mutably over all objects in the result, including those of readdir entries.
+    /// Iterates mutably over all objects (inode attribute records) in this operation result,
+    /// including those of readdir entries.
     pub fn objects_mut(&mut self) -> impl Iterator<Item = &mut Object> {
         let listed = match &mut self.ok {
             Some(result::Ok::Readdir(page)) => &mut page.entries[..],

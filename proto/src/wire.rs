@@ -95,12 +95,12 @@ impl VersionSupport {
     }
 }
 
-/// Negotiates the newest wire version that both sides support. Each side is given with a name for
-/// the error message.
+/// Returns the newest wire protocol version that both sides support. Each side is given as its
+/// name, for the error message, and its supported versions.
 ///
 /// # Errors
-/// If there is no common version, returns a message that names both releases and the host to
-/// upgrade.
+/// If there is no common version, or a side announced none, returns a message that names both
+/// releases and the host to upgrade.
 pub fn negotiate(
     one: (&str, &VersionSupport),
     other: (&str, &VersionSupport),

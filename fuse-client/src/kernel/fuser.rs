@@ -33,7 +33,8 @@ use adapter::Adapter;
 pub struct FuserLoop(Session<Adapter>);
 
 impl FuserLoop {
-    /// Creates the fuser session on `device` and completes the FUSE_INIT handshake.
+    /// Creates a session of the fuser crate on the /dev/fuse descriptor `device` and completes the
+    /// FUSE_INIT handshake. `listing` selects whether READDIRPLUS is enabled.
     ///
     /// # Errors
     /// Fails if the kernel's FUSE protocol is too old or the handshake fails.

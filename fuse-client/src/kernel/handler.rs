@@ -35,7 +35,8 @@ pub trait RequestHandler: Send + Sync + 'static {
     fn pending_releases(&self) -> &Arc<PendingReleases>;
 }
 
-/// Passes `request` to the handler, catching panics: a panic fails only this request, with EIO.
+/// Counts `request` as activity for the `cpu-latency` option and passes it to the handler `dest`. A
+/// panic in the handler is logged and fails only this request, with EIO.
 pub fn serve_guarded(dest: &impl RequestHandler, request: Request<'_>, response: impl Responder) {
     let (name, node, pid) = (request.op.name(), request.node, request.caller.pid);
     cpu_latency::count_request();
@@ -172,9 +173,9 @@ impl Handler {
         }
     }
 
-    /// Replies to an OPEN request. If the kernel's cached attributes or pages of `node` are stale,
-    /// the invalidation thread invalidates them first and then sends the reply, so that a read
-    /// through the new handle cannot stop at an outdated file size.
+    /// Replies to an OPEN request with `outcome`. If the kernel's cached attributes or pages of
+    /// `node` are stale, the reply is deferred: the invalidation thread sends it after invalidating
+    /// them. Otherwise a read through the new handle could stop at an outdated file size.
     fn finish_open(&self, node: NodeId, outcome: FsResult<OpenOutcome>, response: impl Responder) {
         let OpenOutcome {
             handle,
@@ -224,8 +225,10 @@ impl Handler {
         }
     }
 
-    /// Replies to a request that modified a file range on the server (fallocate, copy_file_range).
-    /// The kernel's cached pages of that range, if any is given, are invalidated before the reply.
+    /// Replies to a request that modified a file range on the bricks (fallocate, copy_file_range).
+    /// `outcome` may hold a guard that excludes the range from page writeback. If so, the
+    /// invalidation thread first invalidates the range's cached pages, then drops the guard and
+    /// replies.
     fn finish_range_change(
         &self,
         node: NodeId,

@@ -46,11 +46,13 @@ pub struct Unmounter {
     namespace: Namespace,
 }
 
-/// Opens /dev/fuse and mounts it on `options.mount_point`, which must be a canonical path
-/// (absolute, without symlinks). Requests are not served yet.
+/// Opens /dev/fuse and mounts it on `options.mount_point`, in the mount namespace that `options`
+/// selects. The mount point must be a canonical path (absolute, without symlinks). Creates
+/// /dev/fuse if it is missing. Requests are not served yet.
 ///
 /// # Errors
-/// Fails if /dev/fuse or the mount namespace cannot be opened, or if mount(2) fails.
+/// Fails if /dev/fuse or the namespace cannot be opened, if the mount point is not a directory, or
+/// if mount(2) fails.
 pub fn mount(options: &MountOptions) -> Result<Mounted, LoopError> {
     let device = open_device()?;
     let namespace = Namespace::open(options.namespace.as_deref()).map_err(LoopError)?;
@@ -119,9 +121,10 @@ fn mount_in_current_namespace(options: &MountOptions, device: &File) -> Result<(
     })
 }
 
-/// Blocks until the volume is unmounted or the FUSE connection is aborted.
+/// Blocks until the volume is unmounted or the FUSE connection is aborted. A poll error is logged
+/// and treated as an unmount.
 ///
-/// Checks `device` periodically instead of blocking in poll(2): a poller is woken by every request,
+/// Checks `device` every 200 ms instead of blocking in poll(2): a poller is woken by every request,
 /// which would add a context switch to each.
 pub(super) fn wait_for_unmount(device: &OwnedFd) {
     loop {
@@ -142,8 +145,8 @@ pub(super) fn wait_for_unmount(device: &OwnedFd) {
 }
 
 impl Unmounter {
-    /// Unmounts the volume. If it is busy, falls back to a lazy unmount (MNT_DETACH), which
-    /// completes when the last user is gone.
+    /// Unmounts the volume. If that fails, as when it is busy, falls back to a lazy unmount
+    /// (MNT_DETACH), which completes when the last user is gone. Failures are only logged.
     pub fn unmount(&self) {
         if let Err(problem) = self
             .namespace

@@ -58,7 +58,8 @@ struct Shared<S> {
 
 impl<S: RequestHandler> OwnLoop<S> {
     /// Completes the FUSE_INIT handshake on `device` and returns a loop that will dispatch requests
-    /// to the given handler. `listing` selects whether READDIRPLUS is enabled.
+    /// to `handler`. `listing` selects whether READDIRPLUS is enabled. Also gives the handler's
+    /// RELEASE tracker a way to wait for requests still queued in the kernel.
     ///
     /// # Errors
     /// Fails if the kernel's FUSE protocol is too old or the handshake fails.
@@ -90,7 +91,8 @@ impl<S: RequestHandler> OwnLoop<S> {
     /// Spawns the worker threads and serves FUSE requests until the volume is unmounted.
     ///
     /// # Errors
-    /// Fails if a worker thread fails. The remaining workers keep serving until the unmount.
+    /// Fails at once if a thread cannot be spawned. If a worker fails, the others keep serving, and
+    /// the error is returned after the unmount.
     pub fn run(self) -> io::Result<()> {
         let mut threads = Vec::with_capacity(THREADS);
         for number in 0..THREADS {

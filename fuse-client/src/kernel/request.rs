@@ -194,7 +194,8 @@ impl Operation<'_> {
         })
     }
 
-    /// Returns the FUSE opcode name of this operation, such as "LOOKUP", for log messages.
+    /// Returns a FUSE opcode name for this operation, such as "LOOKUP", for log messages. Related
+    /// opcodes share one name; for example, MKDIR is logged as "MKNOD".
     pub fn name(&self) -> &'static str {
         match self {
             Operation::Lookup { .. } => "LOOKUP",

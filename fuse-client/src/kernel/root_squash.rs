@@ -26,9 +26,9 @@ const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-/// Applies root squashing to `request`: maps uid 0 to `nobody`, checks permissions by uid and
-/// groups while ignoring capabilities, and makes the request clear setuid and setgid bits as for an
-/// unprivileged caller. Fails if permission is denied.
+/// Applies root squashing to `request` by mapping uid 0 to `nobody`. For every caller, root or not,
+/// checks permissions by uid and groups, ignoring capabilities, and fails if they are denied. Also
+/// makes the request clear setuid and setgid bits as for an unprivileged caller.
 pub fn apply_root_squash(fs: &Fs, request: &mut Request<'_>) -> FsResult<()> {
     let caller = match request.caller.uid {
         0 => Caller {
@@ -174,8 +174,10 @@ impl PermissionChecker<'_> {
         Ok(())
     }
 
-    /// Checks that the caller may create a hard link to the given inode, by the kernel's
-    /// `fs.protected_hardlinks` rules. Fails with EPERM otherwise.
+    /// Checks that the caller may create a hard link to the inode `of`, and fails with EPERM
+    /// otherwise. The owner always may. Others need a regular file that they can read and write and
+    /// that is neither setuid nor executable setgid. These are the `fs.protected_hardlinks` rules,
+    /// applied whatever that sysctl is set to.
     fn check_link(&self, of: NodeId) -> FsResult<()> {
         let attrs = self.attrs(of)?;
         let runs_as_group = libc::S_ISGID | libc::S_IXGRP;
@@ -226,8 +228,9 @@ impl PermissionChecker<'_> {
         }
     }
 
-    /// Checks that the caller may unlink or replace the entry `name`: this needs write and search
-    /// permission on the directory and, if that is sticky, ownership of the directory or the entry.
+    /// Checks that the caller may unlink or replace the entry `name` in `dir`. This needs write and
+    /// search permission on the directory. If the directory is sticky and belongs to someone else,
+    /// also looks up the entry, which must exist and belong to the caller.
     fn check_remove(&self, dir: NodeId, name: &[u8]) -> FsResult<()> {
         self.check_access(dir, WRITE | SEARCH)?;
         let attrs = self.attrs(dir)?;
@@ -280,7 +283,8 @@ impl PermissionChecker<'_> {
     }
 
     /// Returns the rwx bits that the POSIX access ACL `acl` (in xattr format) grants the caller,
-    /// who must not be the owner. Returns `None` if the ACL is malformed.
+    /// who must not be the owner. The rights of all matching group entries are combined. Returns
+    /// `None` if no entry applies, which means that the ACL is malformed.
     fn acl_permissions(&self, attrs: &Attrs, acl: &[u8]) -> Option<u32> {
         const USER: u32 = 0x02;
         const GROUP_OWNER: u32 = 0x04;

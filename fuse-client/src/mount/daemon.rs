@@ -13,14 +13,14 @@ const MOUNTED: &[u8] = b"+";
 /// Maximum length of an error message read from the child.
 const REASON_BYTES_MAX: u64 = 64 << 10;
 
-/// Forks a daemon in a new session that runs `work`. `work` receives a callback with which it
-/// reports a successful mount. The parent returns after that report, or when `work` fails. The
-/// child never returns.
+/// Forks a daemon that calls setsid(2) and runs `work`. `work` receives a callback that reports a
+/// successful mount and redirects the daemon's standard streams to /dev/null. The parent returns
+/// after that report, or when `work` fails. The child never returns.
 ///
 /// Must be called before any thread is spawned.
 ///
 /// # Errors
-/// The child's error message, or the failure of pipe(2) or fork(2).
+/// The child's error message, its exit without a report, or the failure of pipe(2) or fork(2).
 pub fn start(
     work: impl FnOnce(Box<dyn FnOnce() -> Result<(), String>>) -> Result<(), String>,
 ) -> Result<(), String> {

@@ -14,7 +14,8 @@ use crate::options::MountOptions;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Applies the mount(2) flags in `options` to the existing mount at the mount point. All other
+/// Applies the mount(2) flags in `options` to the existing mount at the mount point, with
+/// `relatime` unless `noatime` or `nodiratime` is given. Retries for 2 s on EBUSY. All other
 /// options (hosts, timeouts, logging) keep their original values.
 ///
 /// # Errors

@@ -72,7 +72,8 @@ impl Fs {
     }
 
     /// Returns an inode's extended attribute names, each NUL-terminated, or only the length of the
-    /// list if the buffer size is 0.
+    /// list if `buffer_size` is 0. Answers from the cache where possible. Omits security module
+    /// labels such as SELinux's and, for callers other than root, `trusted.*` names.
     pub fn listxattr(
         &self,
         caller: Caller,
@@ -118,8 +119,9 @@ impl Fs {
         fit_to_buffer(names, buffer_size)
     }
 
-    /// Sets an extended attribute, with `flags` as in setxattr(2). Setting an access ACL may clear
-    /// setgid.
+    /// Sets an extended attribute, with `flags` as in setxattr(2), and expires the inode's cached
+    /// attributes. Setting the access ACL also clears setgid if `kill_sgid` says so. If `kill_sgid`
+    /// is unspecified, it does so for a non-root caller outside the file's group.
     pub fn setxattr(
         &self,
         caller: Caller,
@@ -168,7 +170,9 @@ impl Fs {
         Ok(())
     }
 
-    /// Removes an extended attribute.
+    /// Removes an extended attribute and expires the inode's cached attributes. Removing a missing
+    /// ACL succeeds. So does removing a missing file capability, unless the cached attributes
+    /// already showed none: another mount may have just removed it.
     pub fn removexattr(&self, caller: Caller, node: NodeId, name: &[u8]) -> FsResult<()> {
         let gfid = self.inodes.gfid(node)?;
         let kind = presence_of(name)?;
@@ -200,8 +204,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Returns whether the request may have reached the inode through a stale dentry: the file is
-    /// not open on this mount, and the request is not a retry after ESTALE.
+    /// Returns whether a request may have reached the inode through a stale dentry, so that the
+    /// brick must check for one. True unless the file is open on this mount or the request is the
+    /// kernel's retry after ESTALE. If the file is not open, consumes the calling thread's retry
+    /// record.
     fn is_access_by_dentry(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
         !self.handles.is_open(gfid) && !self.retries.take_retry_of(caller.pid, node)
     }

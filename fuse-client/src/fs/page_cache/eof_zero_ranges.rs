@@ -60,22 +60,26 @@ impl EofZeroRanges {
     }
 
     /// Records that `thread` appends at `offset`, bypassing the page cache. Writeback uses this to
-    /// avoid overwriting the appended data with zeros from a cached page.
+    /// avoid overwriting the appended data with zeros from a cached page. Also forgets the file
+    /// size last reported to `thread`, because the kernel has finished processing that reply.
     pub fn record_append(&self, offset: u64, thread: u32) {
         let mut state = self.lock();
         state.reported_sizes.retain(|(_, of, _)| *of != thread);
         state.add_to_burst(offset, Instant::now());
     }
 
-    /// Records that the file size `size` is being reported to the kernel in a reply to `thread`.
+    /// Records that the file size `size` is being reported to the kernel in a reply to `thread`,
+    /// replacing that thread's earlier report. The kernel then zeroes its last cached page from
+    /// `size`. Writeback uses the record to keep those zeros from overwriting a concurrent append.
     pub fn record_reported_size(&self, size: u64, thread: u32) {
         let reported = &mut self.lock().reported_sizes;
         reported.retain(|(_, of, _)| *of != thread);
         push_bounded(reported, (size, thread, Instant::now()));
     }
 
-    /// Records that a read of `range` into the page cache returned `bytes_read` bytes. The kernel pads the
-    /// rest with zeros.
+    /// Records that a read of `range` into the page cache returned `bytes_read` bytes. The bytes
+    /// read no longer count as EOF padding. The rest of `range` does, because the kernel fills it
+    /// with zeros.
     pub fn record_read(&self, range: Range<u64>, bytes_read: u64) {
         let end = range.start.saturating_add(bytes_read).min(range.end);
         let ranges = &mut self.lock().ranges;
@@ -88,8 +92,10 @@ impl EofZeroRanges {
         self.lock().ranges.remove(range);
     }
 
-    /// Returns the file ranges to write for a writeback of `bytes` at `offset`, omitting zeros that
-    /// are only EOF padding. Updates the tracked padding.
+    /// Returns the file ranges to write for a page writeback of `bytes` at `offset`. Omits zeros
+    /// that the kernel added after an earlier EOF, including those that may hide a recent append.
+    /// Afterwards the returned ranges no longer count as padding, and the rest of the last page
+    /// does.
     pub fn filter_writeback(&self, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
         let end = offset.saturating_add(bytes.len() as u64);
         let mut state = self.lock();
@@ -133,10 +139,12 @@ impl State {
         push_bounded(&mut self.appends, burst);
     }
 
-    /// Returns the offset from which the trailing zeros in the writeback data `bytes` may hide a
-    /// recent append. The kernel zeroes its last page from a reported file size, and an append may
-    /// have started at that size meanwhile. `end` is the file offset at which `bytes` end. Returns
-    /// `None` if no append is affected.
+    /// Returns the file offset from which the kernel may have zeroed a recent append in the
+    /// writeback data `bytes`, or `None`. `bytes` end at file offset `end`.
+    ///
+    /// The kernel zeroes its last page from each file size reported to it. The result is the lowest
+    /// such size in the trailing zeros of `bytes` at which an append may have started. Records
+    /// older than 1 s are dropped first.
     fn erased_append_offset(&mut self, end: u64, bytes: &[u8]) -> Option<u64> {
         let zeros = bytes.iter().rev().take_while(|byte| **byte == 0);
         let lost = end - zeros.count() as u64..end;

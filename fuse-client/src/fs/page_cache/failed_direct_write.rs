@@ -57,7 +57,8 @@ impl FailedWrite {
     }
 
     /// Returns whether a truncation to `size` may be the kernel's rollback of a failed direct
-    /// write. A match consumes the recorded failure.
+    /// write. True if a write failed in the last 60 s and `size` is not below the recorded position
+    /// (the lower of its offset and the cached file size). A match consumes the record.
     fn consume_rollback(&self, size: u64) -> bool {
         self.with(|slot| {
             let expected = slot.filter(|failure| failure.at.elapsed() < ROLLBACK_TIMEOUT);
@@ -142,13 +143,13 @@ impl Fs {
     }
 
     /// Intercepts the truncation with which the kernel undoes a failed direct write, because it
-    /// could destroy data that another mount has appended. Returns `None` if the truncation is an
-    /// application's and should be sent. If its origin is unclear and the file already has `size`,
-    /// returns the attributes and TTL to reply with, without truncating.
+    /// could destroy data that another mount has appended. Returns `None` if the truncation to
+    /// `size` is not such a rollback and should be sent. If it may be one but the file already has
+    /// `size`, returns the attributes and TTL to reply with.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] if the truncation is the kernel's, or if its origin is unclear and
-    /// it would change the size.
+    /// [`FsError::Interrupted`] if the truncation is the kernel's. Also if its origin is unknown
+    /// and the caller is being killed, or it may be a rollback and would change the size.
     pub(in crate::fs) fn intercept_rollback_truncate(
         &self,
         caller: Caller,

@@ -111,7 +111,8 @@ impl State {
 }
 
 impl RangeChangeGuard {
-    /// Returns the range whose cached pages must be invalidated before the change is acknowledged.
+    /// Returns the byte range that this guard excludes from writeback. Its cached pages must be
+    /// invalidated before the guard is dropped.
     pub fn pages(&self) -> PageRange {
         PageRange {
             offset: self.range.start,

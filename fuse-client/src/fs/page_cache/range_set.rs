@@ -15,7 +15,8 @@ impl RangeSet {
         RangeSet(std::iter::once(range).collect())
     }
 
-    /// Adds `range` to the set. Discards the lowest range if the set grows beyond its limit.
+    /// Adds `range` to the set, trimming any ranges that it overlaps; ranges are not merged.
+    /// Ignores an empty range. Discards the lowest range if the set then has more than 64.
     pub fn add(&mut self, range: Range<u64>) {
         if range.is_empty() {
             return;

@@ -67,11 +67,10 @@ pub fn lock_args(
     })
 }
 
-/// Converts a setattr timestamp from fuser, correcting a bug with times before 1970.
+/// Converts a setattr timestamp from the fuser crate, correcting its bug with times before 1970.
 ///
-/// fuser 0.18 subtracts the nanoseconds of such a time instead of adding them: -1.2 s (-2 s plus
-/// 800 ms) arrives as -2.8 s. Its seconds and nanoseconds are therefore the kernel's original
-/// fields and are used unchanged.
+/// For such a time, fuser 0.18 subtracts the nanoseconds instead of adding them: -1.2 s (-2 s plus
+/// 800 ms) arrives as -2.8 s. This function recovers the kernel's original fields, -2 s and 800 ms.
 pub fn time_change(time: TimeOrNow) -> TimeChange {
     match time {
         TimeOrNow::Now => TimeChange::Now,

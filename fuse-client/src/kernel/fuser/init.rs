@@ -5,7 +5,9 @@ use fuser::{InitFlags, KernelConfig};
 use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
 use crate::options::ListingAttributes;
 
-/// Requests the FUSE capabilities that the mount needs, and sets the size limits.
+/// Requests the FUSE capabilities that the mount uses, and sets the limits on write size and
+/// background requests. Capabilities that the kernel lacks are logged and skipped. `listing`
+/// selects whether to request READDIRPLUS.
 pub fn negotiate(config: &mut KernelConfig, listing: ListingAttributes) {
     // No FUSE_ASYNC_DIO: the chunks of one append would arrive concurrently, and fuser does not
     // expose their order.

@@ -255,8 +255,8 @@ impl<'a> Fields<'a> {
         self.array().map(u64::from_ne_bytes)
     }
 
-    /// Consumes a NUL-terminated name and returns it without the NUL. Fails if the name is empty or
-    /// unterminated.
+    /// Consumes a NUL-terminated string from the FUSE message, such as a file name, and returns it
+    /// without the NUL. Fails if it is empty or unterminated.
     fn name(&mut self) -> Result<&'a [u8], DecodeError> {
         let end = self.0.iter().position(|byte| *byte == 0);
         let end = end.filter(|end| *end > 0).ok_or(DecodeError::Name)?;

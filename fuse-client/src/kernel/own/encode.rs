@@ -45,7 +45,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Creates an empty readdir reply with the size limit and format that the kernel requested.
+    /// Creates an empty readdir reply with the format and size limit that the kernel requested. The
+    /// size is capped at 1 MiB.
     pub fn new(buffer: ListingRoom) -> Self {
         let bytes = Vec::with_capacity((buffer.bytes as usize).min(LISTING_BYTES_MAX));
         Listing { buffer, bytes }

@@ -44,8 +44,9 @@ impl Interrupts {
         state.waiting.remove(&unique);
     }
 
-    /// Handles a FUSE_INTERRUPT: sets the interrupt flag of request `unique`, or remembers the
-    /// interrupt if that request is not registered yet.
+    /// Handles a FUSE_INTERRUPT: sets the interrupt flag of the request with ID `unique`. If that
+    /// request is not registered, remembers the interrupt for its registration; only the latest 256
+    /// are kept.
     pub fn interrupt(&self, unique: u64) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(interrupt) = state.waiting.get(&unique) {

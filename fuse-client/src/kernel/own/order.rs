@@ -93,8 +93,8 @@ pub struct AppendGuard {
 }
 
 impl RequestOrder {
-    /// Creates a request order tracker for `threads` reader threads. `is_asleep` tests whether a
-    /// thread is blocked reading /dev/fuse.
+    /// Creates the tracker that restores the kernel's order among FUSE requests read concurrently
+    /// by `threads` threads. `is_asleep` tests whether a thread is blocked reading /dev/fuse.
     pub fn new(threads: usize, is_asleep: IsAsleep) -> Self {
         RequestOrder {
             readers: (0..threads).map(|_| Reader::default()).collect(),
@@ -105,8 +105,8 @@ impl RequestOrder {
     }
 
     /// Records that the calling thread, with index `reader`, is about to read from /dev/fuse. Until
-    /// [`RequestOrder::end_read`], other threads must assume that it holds a request unknown to
-    /// them.
+    /// [`RequestOrder::end_read`], threads that wait for earlier requests assume that it may hold
+    /// one, unless it is asleep in the read.
     pub fn begin_read(&self, reader: usize) {
         let reader = &self.readers[reader];
         if reader.thread.load(Ordering::Relaxed) == 0 {
@@ -117,9 +117,10 @@ impl RequestOrder {
         reader.sequence.store((round + 1) | 1, Ordering::SeqCst);
     }
 
-    /// Records that thread `reader` has returned from reading /dev/fuse. `message` holds the
-    /// request ID and, for a direct O_APPEND write, its inode and byte range. `None` means that no
-    /// request was read.
+    /// Records that thread `reader` has returned from reading /dev/fuse, and wakes threads that
+    /// wait for its request. `message` holds the request ID, or is `None` if nothing was read. For
+    /// a direct O_APPEND write it also holds the inode and byte range, which are queued for
+    /// [`RequestOrder::acquire`].
     pub fn end_read(&self, reader: usize, message: Option<(u64, Option<AppendChunk>)>) {
         if let Some((unique, chunk)) = message {
             let mut state = self.lock();
@@ -139,9 +140,9 @@ impl RequestOrder {
         reader.sequence.store((round | 1) + 1, Ordering::SeqCst);
     }
 
-    /// Blocks until `chunk`, one WRITE request of a direct append, may run: all earlier chunks of
-    /// the same file must have completed. Returns a guard that holds back the later chunks. Request
-    /// `unique` must already have been passed to [`RequestOrder::end_read`].
+    /// Blocks until `chunk`, one WRITE request of a direct append, may run: no other chunk of the
+    /// file is running or waiting at a lower offset. Returns a guard that holds back the later
+    /// chunks. The request ID `unique` must already have been passed to [`RequestOrder::end_read`].
     ///
     /// # Errors
     /// The error of the immediately preceding chunk, if that chunk failed.
@@ -171,8 +172,9 @@ impl RequestOrder {
         }
     }
 
-    /// Blocks until every FUSE request that the kernel sent before request `unique` has been read
-    /// from /dev/fuse and registered in this tracker, or is known to be cancelled.
+    /// Blocks until every FUSE request with an ID below `unique` has been read from /dev/fuse and
+    /// registered here; it does not wait for them to complete. IDs that no reader thread turns out
+    /// to hold are treated as cancelled and forgotten.
     pub fn wait_for_earlier(&self, unique: u64) {
         drop(self.lock_after_earlier(unique));
     }
@@ -208,8 +210,8 @@ impl RequestOrder {
         }
     }
 
-    /// Blocks until every request that a thread had already read from /dev/fuse at the time of this
-    /// call is registered in this tracker.
+    /// Blocks until each thread that is reading /dev/fuse has either registered its request here or
+    /// is found asleep in the read. Afterwards every request read before this call is registered.
     pub fn wait_for_readers(&self) {
         for reader in &self.readers {
             let round = reader.sequence.load(Ordering::SeqCst);
@@ -223,12 +225,11 @@ impl RequestOrder {
         }
     }
 
-    /// Blocks until every FUSE request already queued in the kernel has been read and registered in
-    /// this tracker (best effort).
+    /// Blocks until every FUSE request already queued in the kernel has been read and registered
+    /// here (best effort).
     ///
-    /// A queued request always keeps some reader thread awake, so the queue is empty once all
-    /// readers are asleep. Under constant load they may never all sleep. The queue then drains
-    /// quickly, so the wait ends after a timeout.
+    /// The queue counts as empty once all reader threads are asleep in their reads. Under constant
+    /// load that may never happen. So after 100 ms it waits only for the reads in progress.
     pub fn wait_for_queued(&self) {
         let began = Instant::now();
         let rounds = || -> Vec<u64> {

@@ -24,7 +24,9 @@ pub struct PendingReply {
 }
 
 impl PendingReply {
-    /// Creates the pending reply to the request with ID `unique`, which arrived on `channel`.
+    /// Creates the pending reply to the FUSE request with ID `unique`, which arrived on `channel`.
+    /// If dropped without a reply, it sends EIO. `interrupts` is the table in which a blocking
+    /// request registers for FUSE_INTERRUPT.
     pub fn new(unique: u64, channel: &Arc<Channel>, interrupts: &Arc<Interrupts>) -> Self {
         PendingReply {
             unique,

@@ -13,8 +13,8 @@ use crate::fs::{ListingDetail, LockRange, LockRequest, OpenArgs};
 use crate::kernel::convert::{decode_write, lock_type_from_kernel};
 use crate::kernel::request::{Operation, Request};
 
-/// Decodes a request that opens a file or directory or operates on an open handle. Any other opcode
-/// yields [`Operation::Unsupported`].
+/// Decodes a FUSE request that opens a file or directory or operates on an open handle, except
+/// READDIR and READDIRPLUS (see [`read_dir`]). Any other opcode yields [`Operation::Unsupported`].
 pub(super) fn decode<'a>(
     opcode: u32,
     head: Header,

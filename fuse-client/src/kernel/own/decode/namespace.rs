@@ -12,8 +12,9 @@ use crate::kernel::request::{Operation, Request};
 /// `FUSE_GETATTR_FH` in `getattr_flags`.
 const GETATTR_FH: u32 = 1;
 
-/// Decodes a namespace, attribute, xattr, statfs or access request. Returns `None` for any other
-/// opcode.
+/// Decodes a FUSE request on directory entries (such as lookup, mkdir or rename, but not CREATE),
+/// attributes or xattrs, or a READLINK, STATFS or ACCESS. Returns `None`, without consuming any
+/// field, for other opcodes.
 pub(super) fn decode<'a>(
     opcode: u32,
     head: Header,

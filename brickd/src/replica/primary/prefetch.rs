@@ -23,8 +23,9 @@ pub struct PrefetchPredictor {
 }
 
 impl PrefetchPredictor {
-    /// Updates the predictor with a completed request. Returns the file to prefetch now and its
-    /// size in bytes, if any.
+    /// Updates the prefetch predictor with a completed request. If the request looked up a small
+    /// file and the client has recently opened files after looking them up, returns that file and
+    /// its size in bytes, to be prefetched.
     pub fn observe(&mut self, ops: &[Op], results: &[data::Result]) -> Option<(Gfid, u64)> {
         match ops.first()?.op.as_ref()? {
             OpKind::Lookup(_) => {

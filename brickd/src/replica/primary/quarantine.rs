@@ -83,23 +83,24 @@ impl PointerTarget {
 }
 
 impl Replica {
-    /// Records the sum of the epoch numbers of all the volume's replica sets. A new sum may mean
-    /// that a set was restored or lost, so it triggers an early scan for objects that have lost
-    /// their directory entry.
+    /// Records the sum of the epoch numbers of all the volume's replica sets. A changed sum may
+    /// mean that a set was restored or lost. It therefore triggers an early scan for local objects
+    /// whose directory entry in another set is gone.
     pub fn set_epochs_of_volume(&self, sum: u64) {
         lock(&self.quarantine.schedule).epochs(sum);
     }
 
-    /// Returns the number of objects in this replica set that have lost their directory entry in
-    /// another set, whether or not they could be moved into the quarantine directory.
+    /// Returns the number of local objects known to have lost their directory entry in another
+    /// replica set. Counts the entries of the quarantine directory as of the last pass, plus the
+    /// objects that could not be moved there.
     pub fn quarantined_count(&self) -> u64 {
         let stranded = lock(&self.quarantine.stranded).len() as u64;
         self.quarantine.visible_count.load(Ordering::Relaxed) + stranded
     }
 
-    /// Spawns the next background pass that finds, quarantines or counts objects that have lost
-    /// their directory entry in another replica set. Does nothing if no pass is due or one is
-    /// running.
+    /// Spawns the next background pass that finds, quarantines or counts local objects whose
+    /// directory entry in another replica set is gone. Does nothing if the volume has only one set,
+    /// no pass is due, or one is running.
     pub(in crate::replica) fn spawn_quarantine_pass(self: &Arc<Self>) {
         let (state, began_ms) = (&self.quarantine, now_ms());
         let Some(layout) = self
@@ -139,9 +140,11 @@ impl Replica {
         });
     }
 
-    /// Checks, for each local object whose directory entry is in another replica set, that the
-    /// entry still exists. Restores quarantined objects whose entry has reappeared. Returns the
-    /// names of the objects newly found without an entry, and whether the scan was complete.
+    /// Scans for non-empty local objects whose directory entry in another replica set is gone.
+    /// Returns the names of those not yet reported, and whether the scan was complete.
+    ///
+    /// Also restores quarantined objects whose entry has reappeared. Once per layout version,
+    /// registers the objects that the layout maps to the wrong set.
     fn scan_for_missing_pointers(
         &self,
         layout: &Layout,
@@ -191,8 +194,9 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Returns whether `remote` is a non-empty file or directory. Empty objects are not quarantined
-    /// or reported, because an interrupted create leaves them behind.
+    /// Returns whether the local object `remote`, whose directory entry belongs in another replica
+    /// set, is a non-empty file or directory. Empty objects are not quarantined or reported,
+    /// because an interrupted create leaves them behind.
     fn has_content(&self, remote: &PointerTarget) -> bool {
         let is_empty = |directory| match self.store.is_empty_dir(directory) {
             Ok(is_empty) => is_empty,
@@ -241,11 +245,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether clients would find `remote` by its gfid after a move to the quarantine
-    /// directory, or `None` if a replica set does not reply.
+    /// Returns whether clients could still find the local object `remote` by its gfid after a move
+    /// to the quarantine directory. Returns `None` if another replica set gives no definite reply.
     ///
-    /// They would not if they look for that gfid in another set, or if a set restored from a backup
-    /// has a duplicate of the object.
+    /// Clients could not if they look for that gfid in another set, or if a set restored from a
+    /// backup has a duplicate of the object.
     fn can_be_quarantined(&self, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
         let this = SetIndex(self.setting().set);
         if remote.is_directory || !layout.has_migrated() {
@@ -277,9 +281,9 @@ impl Replica {
         Ok(entries.filter_map(PointerTarget::from_entry).collect())
     }
 
-    /// Checks whether each of `remotes` still has its directory entry in another replica set. The
-    /// entry of a directory may have been renamed into any set, so it counts as missing only if no
-    /// set has it.
+    /// Asks other replica sets whether they still hold the directory entries of the local objects
+    /// `remotes`. Returns each object with the result. A directory's entry may have been renamed
+    /// into any set, so it counts as missing only if no set has it.
     fn check_pointers(
         &self,
         layout: &Layout,
@@ -314,6 +318,8 @@ impl Replica {
     }
 
     /// Queries replica set `set` and returns, for each of `gfids`, whether the object exists there.
+    /// The result is `Unknown` if that set does not reply or fails, or if this replica stops or is
+    /// no longer primary.
     fn query_existence(&self, set: SetIndex, gfids: &[Gfid]) -> Vec<Existence> {
         let mut found = Vec::new();
         while found.len() < gfids.len() && !self.is_stopped() && self.role().0 == Role::Primary {
@@ -339,9 +345,9 @@ impl Replica {
         found
     }
 
-    /// Looks up this set's quarantine directory. Returns `Ok` with its gfid if it exists, or `Err`
-    /// with an unused name to create it under. Returns `None` if the root's set does not reply or
-    /// all candidate names are taken.
+    /// Looks up this replica set's quarantine directory in the volume's root, and caches the
+    /// result. Returns `Ok` with its gfid, or `Err` with an unused name if it does not exist.
+    /// Returns `None` if the root's set does not reply or all candidate names are taken.
     fn find_quarantine_dir(&self) -> Option<Result<Gfid, Bytes>> {
         let mut name = format!("{QUARANTINE_DIR}{}", self.setting().set);
         for _ in 0..DIRECTORY_NAMES {
@@ -392,8 +398,9 @@ impl Replica {
         self.find_quarantine_dir()?.ok()
     }
 
-    /// Moves `remote` from directory `from` to directory `to` of this set, keeping its name.
-    /// Returns whether the rename succeeded.
+    /// Moves the local object `remote` from directory `from` to directory `to`, keeping its name.
+    /// Used to move it into or out of quarantine. Never overwrites, and returns whether the rename
+    /// succeeded.
     fn move_pointer_target(&self, remote: &PointerTarget, from: Gfid, to: Gfid) -> bool {
         let rename = Rename {
             from_parent: Some(from),

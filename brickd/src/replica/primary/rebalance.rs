@@ -131,6 +131,7 @@ impl From<FsError> for SkipReason {
 
 impl Replica {
     /// Enables rebalancing of this replica set with the given settings, or disables it with `None`.
+    /// New settings end the pause between rounds.
     pub fn set_rebalance(&self, settings: Option<Rebalance>) {
         let mut state = lock(&self.relocations.settings);
         if *state != settings && settings.is_some() {
@@ -146,7 +147,8 @@ impl Replica {
     }
 
     /// Spawns a rebalance round in the background if this replica is primary, rebalancing is
-    /// enabled, and a round is due.
+    /// enabled, and no round is running. A round that ends idle is followed by a pause, during
+    /// which this does nothing.
     pub(in crate::replica) fn spawn_rebalance_round(self: &Arc<Self>) {
         let state = &self.relocations;
         let is_paused = now_ms() < state.paused_until_ms.load(Ordering::Relaxed);
@@ -342,8 +344,9 @@ impl Replica {
         Round::Idle
     }
 
-    /// Queries the disk usage of all replica sets and returns how much this set should migrate, and
-    /// where. Returns `None` if a set does not reply or the volume has only one set.
+    /// Queries the disk usage of all replica sets and returns how many bytes this set should
+    /// migrate, and to which set. Returns `None` if a set does not reply or the volume has only one
+    /// set.
     fn rebalance_share(&self) -> Option<Share> {
         let layout = self.layout()?;
         let sets: BTreeSet<SetIndex> = layout.sets().collect();
@@ -354,8 +357,9 @@ impl Replica {
         Some(share_of(SetIndex(self.setting().set), &sizes))
     }
 
-    /// Walks the brick and returns the files to migrate, largest first: regular files with a single
-    /// link, between the configured minimum size and `bytes_max`.
+    /// Walks the brick and returns up to `CANDIDATES_MAX` files to migrate, largest first. Selects
+    /// regular files with a single link whose allocated size is between the configured minimum and
+    /// `bytes_max`. Returns no files if rebalancing stops meanwhile.
     fn largest_files(&self, bytes_max: u64) -> Result<Vec<Candidate>, BrickError> {
         let mut largest: BinaryHeap<Reverse<Candidate>> = BinaryHeap::new();
         let settings = *lock(&self.relocations.settings);
@@ -433,8 +437,9 @@ fn classify_entry(parent: Gfid, entry: DirEntry) -> EntryKind {
     }
 }
 
-/// Computes how many bytes set `this` should migrate to the emptiest set, given the disk usage of
-/// all sets in `sizes`.
+/// Computes how many bytes replica set `this` should migrate, given the disk usage of all sets in
+/// `sizes`. The target is the set furthest below its fair share, which is proportional to capacity.
+/// Returns `Fair` unless `this` exceeds its share by more than `TOLERANCE`.
 fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
     let used = |disk: &StatFs| {
         let blocks = disk.blocks.saturating_sub(disk.blocks_free);

@@ -33,8 +33,9 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Retains a change for retransmission after a failover. Drops the retained changes up to
-    /// number `complete`, which all in-sync replicas have applied.
+    /// Retains a change in memory for retransmission after a failover. Drops the changes up to
+    /// number `complete`, which all in-sync replicas have applied, and the oldest ones beyond
+    /// `KEPT_MAX`.
     pub fn push(&self, numbered: &Arc<OrderedChange>, complete: u64) {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes.insert(numbered.change.number, Arc::clone(numbered));
@@ -66,8 +67,8 @@ impl Tail {
     }
 
     /// Returns the changes on which an evicted replica may differ from this one: all changes
-    /// retained here, starting with the numbers in `named`, plus those that it has not acknowledged
-    /// (`unacked`). May contain duplicates.
+    /// retained here, plus `unacked`, which it has not acknowledged. Retained changes whose numbers
+    /// are in `named` are also listed first, so the result may contain duplicates.
     ///
     /// Acknowledged changes count too: the evicted replica may have applied one that this replica
     /// never applies because it crashes first.
@@ -84,11 +85,12 @@ impl Tail {
 }
 
 impl Replica {
-    /// Prepares this replica to serve as primary: applies every change that it or another in-sync
-    /// replica received from the old primary, then notifies the state machine.
+    /// Prepares this replica to serve as primary. Applies every change that it or another in-sync
+    /// replica received from the old primary, creates missing heal logs, and notifies the state
+    /// machine.
     ///
     /// Executes [`crate::replica::core::Command::Recover`] on a dedicated thread. Returns early if
-    /// the epoch changes, because a new recovery has then been started.
+    /// the replica stops, its disk fails, or a new epoch supersedes the recovery.
     pub(in crate::replica) fn recover(self: &Arc<Self>) {
         self.follower.disconnect();
         let (_, epoch) = self.role();

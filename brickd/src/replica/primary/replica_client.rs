@@ -38,11 +38,12 @@ impl ReplicaClient {
         self.brick
     }
 
-    /// Sends `ops` to the remote replica and returns their results, plus the data payload of any
-    /// read.
+    /// Sends `ops` to the remote replica, connecting if necessary. Returns their results, plus the
+    /// data payload of any read.
     ///
     /// # Errors
-    /// [`TargetLost`] if the remote replica does not reply or the local replica is stopped.
+    /// [`TargetLost`] if the remote replica refuses the connection or does not reply, or the local
+    /// replica is stopped.
     pub fn query(&self, ops: Vec<Op>) -> Result<(Vec<data::Result>, Bytes), TargetLost> {
         let replica = self.replica.upgrade().ok_or(TargetLost)?;
         if replica.is_stopped() {

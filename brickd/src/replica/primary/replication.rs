@@ -145,9 +145,10 @@ impl Replica {
         ended
     }
 
-    /// Handles the loss of the connection of replication stream `serial` to brick `to`, and returns
-    /// the resulting state machine commands. Keeps the stream table locked meanwhile, so that a
-    /// newer stream to that brick is not mistaken for the broken one.
+    /// Handles the lost connection of replication stream `serial` to brick `to`, and returns the
+    /// resulting state machine commands. If `to` is being healed, moves its unacknowledged changes
+    /// to its heal log. Does nothing if a newer stream has replaced this one; the stream table
+    /// stays locked to keep that check valid.
     fn detach_stream(
         &self,
         to: BrickId,
@@ -261,7 +262,9 @@ impl Replica {
         acks.release(reader);
     }
 
-    /// Reads one ack from a replication stream and reports it to the core.
+    /// Reads one ack from a replication stream and passes it to the replication state machine. Also
+    /// records how far the sender has applied and synced changes. An ack that only confirms a disk
+    /// sync does not reach the state machine.
     fn process_ack(
         self: &Arc<Self>,
         acks: &AckReader,
@@ -298,11 +301,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Handles an ack in which replica `from` reports that it failed to apply a change, and returns
-    /// the outcome for the state machine.
+    /// Handles an ack in which replica `from` reports that it failed to apply a change. Returns the
+    /// outcome for the state machine.
     ///
     /// If a heal target merely rejected the change, the heal covers it later and the outcome is
-    /// `Applied`. Otherwise the outcome is `Failed`, which evicts the replica or aborts its heal.
+    /// `Applied`. Otherwise it is `Failed`, which evicts the replica or aborts its heal. If `from`
+    /// was in sync, also checks whether this brick has lost files.
     fn handle_failed_ack(
         self: &Arc<Self>,
         from: BrickId,
@@ -343,7 +347,8 @@ impl Replica {
     }
 
     /// Moves the unacknowledged changes of a broken replication stream to the heal log of brick
-    /// `to`. Does nothing if that replica is in sync or joining the in-sync set.
+    /// `to`, and marks its session state as not sent. Does nothing if that replica is in sync or
+    /// joining the in-sync set.
     fn mark_unacked_dirty(&self, to: BrickId, stream: &mut OutgoingStream) {
         if stream.joined || self.is_in_sync(to) {
             return;
@@ -362,9 +367,9 @@ impl Replica {
             .any(|(listed, _)| *listed == brick)
     }
 
-    /// Builds the record of the eviction of `brick`: its last in-sync `epoch`, its `incarnation`
-    /// (id of its current run), and an id of its host's page cache (0 if unknown). The id later
-    /// shows whether unsynced writes may have been lost.
+    /// Builds the record of the eviction of `brick` from its last in-sync `epoch` and its
+    /// `incarnation` (the id of its current run). Adds the id of its host's page cache, or 0 if
+    /// unknown. A different id later shows that unsynced writes may have been lost.
     pub(in crate::replica) fn eviction_record(
         &self,
         brick: BrickId,
@@ -383,9 +388,10 @@ impl Replica {
         }
     }
 
-    /// Writes the changes that the evicted `brick` may have missed to its heal log: those in
-    /// `numbers`, those still retained in memory, and those it has not acknowledged. In a two-voter
-    /// pool, also starts the log of local changes that a split-brain merge would need.
+    /// Writes the changes that the evicted `brick` may have missed to its heal log: all that are
+    /// still retained in memory (including `numbers`) or unacknowledged. In a two-voter pool, also
+    /// starts the log of local changes that a split-brain merge would need. Takes this brick
+    /// offline if a log cannot be written.
     pub(in crate::replica) fn log_missed_changes(
         self: &Arc<Self>,
         brick: BrickId,
@@ -430,7 +436,8 @@ impl Replica {
         }
     }
 
-    /// Ensures that a heal log exists for every brick of the set that is not in the current epoch.
+    /// Ensures that a heal log exists for every brick of the replica set that is not in sync. In a
+    /// two-voter pool, also resumes the log of local changes that a split-brain merge would need.
     /// Called before this replica serves as primary.
     pub(in crate::replica) fn ensure_heal_logs(
         self: &Arc<Self>,
@@ -473,9 +480,9 @@ impl Replica {
         self.heal_tracker.retain_partners(|| self.ports.bricks());
     }
 
-    /// Discards the on-disk records of recently modified objects, which a heal needs after a crash,
-    /// once those changes are durable on every replica. Does nothing unless all replicas are in
-    /// sync.
+    /// Discards the on-disk records of recently modified objects once those changes are durable on
+    /// every replica. A heal needs these records only after a crash. Does nothing unless all
+    /// replicas are in sync. Takes the brick offline on a disk error.
     pub(in crate::replica) fn trim_dirty_spans(self: &Arc<Self>) {
         let (role, epoch) = self.role();
         let me = self.setting().me;
@@ -495,8 +502,8 @@ impl Replica {
     }
 
     /// Sends the session state (sessions, locks and reply cache) to the fully healed brick `to`, so
-    /// that it can join the epoch. If its heal log has new records because it rejected a change,
-    /// restarts the heal instead.
+    /// that it can join the epoch. Restarts the heal instead if the brick's heal log has new
+    /// records. Does nothing if the replication stream has broken meanwhile.
     pub(in crate::replica) fn transfer_session_state(self: &Arc<Self>, to: BrickId) {
         if !self.heal_tracker.is_heal_log_empty(to) {
             return self.event(|core, now| core.heal_failed(to, now));
@@ -513,7 +520,8 @@ impl Replica {
     }
 
     /// Flushes the local brick to disk and records the change number up to which it is now durable.
-    /// A replica other than the primary also reports that number to the primary.
+    /// A non-primary also reports that number to the primary. Confirms nothing if the disk is full,
+    /// and takes the brick offline on other errors.
     pub(in crate::replica) fn sync_and_confirm(self: &Arc<Self>) {
         let is_primary = matches!(self.role().0, crate::replica::core::Role::Primary);
         let up_to = if is_primary {

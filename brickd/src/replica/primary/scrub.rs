@@ -176,8 +176,9 @@ impl<'a> Scrubber<'a> {
         }
     }
 
-    /// Runs the scrub to completion, repeats it if requested meanwhile, and logs the outcome. If a
-    /// file differs and no replica is known to be correct, `versions` saves both versions.
+    /// Runs the scrub, repeats it if requested meanwhile, and logs the outcome. If a file differs
+    /// and no replica is known to be correct, `versions` saves both versions. Aborts if the epoch
+    /// changes or a replica does not reply; a local disk error also takes the brick offline.
     pub fn run(self, versions: &dyn KeepVersions) {
         let volume = &self.replica.setting().volume_name;
         info!(volume, "scrub started");
@@ -243,8 +244,9 @@ impl<'a> Scrubber<'a> {
     }
 
     /// Rechecks each `suspected` difference between the replicas of object `gfid`, with changes to
-    /// it blocked. Repairs data by majority vote, passes data without a majority to
-    /// `handle_mismatch`, and reports differing attributes and directory entries.
+    /// it blocked. Repairs data by majority vote and passes data without a majority to
+    /// `handle_mismatch`. Only reports differing attributes and directory entries. Skips a
+    /// difference if in-flight changes do not drain in time.
     fn recheck(
         &self,
         gfid: Gfid,
@@ -295,8 +297,9 @@ impl<'a> Scrubber<'a> {
     }
 
     /// Handles file ranges that differ between replicas when no replica is known to be correct.
-    /// Tries to keep both versions as a conflict for the administrator. Failing that, lists the
-    /// file as damaged and, if all peers support it, makes reads of the ranges return EIO.
+    /// With two replicas, tries to keep both versions for the administrator. Otherwise, or if that
+    /// fails, lists the file as damaged and, if all peers support it, makes reads of the ranges
+    /// return EIO.
     fn handle_mismatch(
         &self,
         mismatch: DataMismatch,
@@ -351,9 +354,9 @@ impl<'a> Scrubber<'a> {
         Ok(())
     }
 
-    /// Blocks new changes to the part of object `gfid` that `what` names, and waits until all
-    /// earlier changes are applied on every in-sync replica. Returns the lock guard, or `None` if
-    /// that wait times out.
+    /// Blocks new changes to object `gfid`, or only to one of its entries if `what` is a name. Then
+    /// waits until all earlier changes are applied on every in-sync replica. Returns the lock
+    /// guard, or `None` if that wait times out. Fails if the scrub is aborted meanwhile.
     fn lock_and_drain(
         &self,
         gfid: Gfid,
@@ -434,8 +437,8 @@ impl<'a> Scrubber<'a> {
         })
     }
 
-    /// Looks up `name` in directory `parent` on each replica, the primary first. An element is
-    /// `None` if that replica has no such entry.
+    /// Looks up `name` in directory `parent` on each replica and returns the gfids found, the
+    /// primary's first. An element is `None` if that replica has no such entry.
     fn lookup_on_all(&self, parent: Gfid, name: &[u8]) -> Result<Vec<Option<Gfid>>, ScrubError> {
         let local = if_exists(self.replica.store().lookup(parent, name))?;
         let lookup = Lookup {

@@ -90,12 +90,12 @@ struct RequestContext<'a> {
 }
 
 impl Replica {
-    /// Completes the handshake with a client, or with a peer that only reads, and serves its
-    /// requests until the connection closes.
+    /// Completes the handshake with a client, or with another replica that sends heal and scrub
+    /// queries. Then serves its requests until the connection closes or this replica stops. Refuses
+    /// the connection during shutdown, or if the client is too old for the volume's layout.
     ///
     /// The connection is registered before the handshake, so a clean shutdown either waits for it
-    /// or refuses it. Otherwise a client could be accepted, get no reply, and not know whether its
-    /// request was executed.
+    /// or refuses it. Otherwise a client could get no reply and not know whether its request ran.
     pub fn serve(self: &Arc<Self>, connection: TcpStream, hello: &Hello) -> Result<(), FrameError> {
         let served = self.connections.register(connection);
         let mut connection = served.socket();
@@ -174,9 +174,9 @@ impl Replica {
         }
     }
 
-    /// Returns the reason to refuse a connection, or an empty string to accept it. Refuses a client
-    /// of a release that does not support layout changes if the layout has changed or files have
-    /// migrated, because it would miss files.
+    /// Returns the reason to refuse a connection, or an empty string to accept it. Refuses only
+    /// clients that are too old to support added replica sets, once the layout has changed or files
+    /// have migrated. Such a client would miss files.
     fn connection_refusal(&self, hello: &Hello) -> &'static str {
         let layout = self.layout();
         let has_grown = layout.is_some_and(|it| it.has_changed() || it.has_migrated());
@@ -313,12 +313,12 @@ impl Replica {
         Ok(results)
     }
 
-    /// Executes the operations of a request in order, stopping at the first failure. Returns their
-    /// results, and whether the primary must check its lease before replying, because a result was
-    /// read from local state.
+    /// Executes the operations of a request in order, stopping at the first failure. A mutating
+    /// request records that failure in the reply cache. Returns the results, and whether one was
+    /// read from local state, so that the primary must check its lease before replying.
     ///
-    /// `failed_at` is the index and errno of the operation at which an earlier transmission of the
-    /// request failed.
+    /// `failed_at` is the index and errno of the operation at which an earlier transmission failed.
+    /// That operation returns the same errno without running again.
     fn execute_ops(
         self: &Arc<Self>,
         req: &RequestContext<'_>,
@@ -455,9 +455,9 @@ impl Replica {
         }
     }
 
-    /// Builds the basic context for planning an operation of `caller`, without information about
-    /// other replica sets or split-brain merges. `held` is the conflict keys (the primary's locks
-    /// on objects and names) that the operation has acquired.
+    /// Builds the context for planning an operation of `caller`, without information about other
+    /// replica sets or split-brain merges. `held` lists the locks on objects and names (conflict
+    /// keys) that the operation has acquired.
     pub(super) fn base_plan_context<'a>(
         &'a self,
         caller: &'a Caller,

@@ -76,11 +76,11 @@ impl RemoteRequest {
         }
     }
 
-    /// Returns the object that the sender must lock while this request is in flight, or `None` if
-    /// no lock is needed.
+    /// Returns the object that the sender must lock while this request is in flight. Rename, rmdir
+    /// and stat requests need a lock; the others return `None`.
     ///
-    /// Removing a directory in another replica set leaves its local entry dangling for a moment.
-    /// The lock keeps other operations from renaming or cleaning up that entry meanwhile.
+    /// The lock keeps other operations from renaming or cleaning up the object's local directory
+    /// entry, which may dangle for a moment.
     pub fn object_to_lock(&self) -> Option<Gfid> {
         match self {
             RemoteRequest::Rename(arrive) => arrive.gfid,

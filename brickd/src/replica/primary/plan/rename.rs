@@ -71,8 +71,11 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     resolved.build_plan(touched, context)
 }
 
-/// Plans a rename whose source entry points to another replica set, or whose destination directory
-/// is in another set. Returns `None` if neither applies and the local rename path should handle it.
+/// Plans a rename if the source object or the destination directory is in another replica set.
+/// Otherwise returns `None`, and the caller plans a local rename.
+///
+/// In both cases, may first return a `Prerequisite` error, which makes the caller complete an
+/// unfinished rename or remove a leftover entry, and plan again.
 fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     let from_parent = context.gfid_or_previous(op.from_parent)?;
@@ -154,8 +157,8 @@ fn resolve<'a>(op: &'a Rename, context: &Context<'_>) -> Result<ResolvedRename<'
 }
 
 impl ResolvedRename<'_> {
-    /// Returns whether the rename moves a directory to a different parent, which changes the shape
-    /// of the tree.
+    /// Returns whether the rename moves a directory to a different parent. In an exchange, the
+    /// directory may be the source or the target.
     fn moves_directory(&self) -> bool {
         let target_moves = self.how == RenameMode::RenameExchange
             && self
@@ -187,7 +190,8 @@ impl ResolvedRename<'_> {
     }
 
     /// Checks that the source and target file types are compatible, that a replaced directory is
-    /// empty, and that no parent exceeds the link limit.
+    /// empty, and that no parent exceeds the link limit. For an exchange, checks only the link
+    /// limit.
     fn check_types(&self, context: &Context<'_>) -> Result<(), PlanError> {
         let source_is_dir = is_dir(&self.source);
         let target_is_dir = self.target.as_ref().map(|(_, target)| is_dir(target));
@@ -279,7 +283,8 @@ impl ResolvedRename<'_> {
     }
 }
 
-/// Returns whether the directory `below` is `above` or one of its descendants.
+/// Returns whether the directory `below` is `above` or one of its descendants, by following parents
+/// on this brick. Fails with ELOOP after `ANCESTORS_MAX` levels.
 fn is_in_subtree(below: Gfid, above: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
     let mut at = below;
     for _ in 0..ANCESTORS_MAX {

@@ -17,8 +17,9 @@ use super::remote_request::{RemoteObject, RemoteRequest};
 use super::rename_pointer::move_pointer;
 use super::{Context, Plan, PlanError, Planned, PlannedReply, Work};
 
-/// Plans the destination half of a cross-set rename: creates the new directory entry in this
-/// replica set.
+/// Plans the destination half of a rename between replica sets: creates the new directory entry in
+/// this set. If the rename is refused, undoes its preparation. Fails with EAGAIN instead of waiting
+/// for another unfinished rename, which could deadlock.
 pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanError> {
     let object = context.gfid_or_previous(op.gfid)?;
     let pointer_id = context.gfid_or_previous(op.pointer)?;
@@ -42,8 +43,10 @@ pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Pla
     Ok(planned.into())
 }
 
-/// Fails with ESTALE if the rename would overwrite an object other than the one that its client saw
-/// at the destination name (`op.replaces`). `existing` is the object that is there now.
+/// Fails with ESTALE if the rename would overwrite an object other than `op.replaces`, which the
+/// client saw at the destination name. `existing` is the object that is there now. Passes if
+/// `existing` is the renamed object itself, if `op.replaces` is unset, or if the rename mode is not
+/// a plain replace.
 fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsError> {
     let is_other = existing.is_some() && existing != op.gfid && existing != op.replaces;
     match is_other && op.replaces.is_some() && op.how() == RenameMode::RenameReplace {
@@ -52,12 +55,12 @@ fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsEr
     }
 }
 
-/// Fails an incoming cross-set rename with `error` and undoes its preparation. `staged` is the new
-/// entry, if it was already created in the staging directory.
+/// Fails a rename from another replica set with `error`. `staged` is the new entry, if it was
+/// already prepared in the staging directory; the returned plan then removes it and replies with
+/// `error`.
 ///
-/// The extra link in the object's own replica set is removed first, not in the background. A
-/// background unlink would keep `staged` on disk, and a retry would mistake that for a completed
-/// rename.
+/// The hard link that was added for `staged` in the object's set is removed first. A background
+/// unlink would keep `staged` on disk, and a retry would mistake that for a completed rename.
 fn abort_rename(
     error: FsError,
     staged: Option<&PointerEntry>,
@@ -84,9 +87,9 @@ fn abort_rename(
     Ok(planned)
 }
 
-/// Plans an incoming cross-set rename of an object that this replica set already stores. Moves the
-/// object from [`Gfid::REMOTE`], the directory for objects whose entry is in another set, to the
-/// destination directory.
+/// Plans a rename whose old entry is in another replica set, while the object and the destination
+/// directory are here. Moves the object out of [`Gfid::REMOTE`], the internal directory for such
+/// objects. Succeeds without a change if the object has already been moved.
 fn rename_local_object(
     op: &Arrive,
     object: Gfid,
@@ -191,8 +194,9 @@ fn create_pointer(
     Ok(planned.created().into())
 }
 
-/// Plans the last step of an incoming cross-set rename that overwrites a name: moves `staged`, the
-/// new entry prepared in the staging directory, over the existing entry in `parent`.
+/// Plans the last step of a rename from another replica set that overwrites a name in `parent`.
+/// Moves `staged`, the new entry prepared in the staging directory, over that name. If the name
+/// already links to the same object, discards `staged` instead.
 fn replace_with_staged(
     op: &Arrive,
     parent: Gfid,

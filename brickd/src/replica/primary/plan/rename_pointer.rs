@@ -10,8 +10,9 @@ use super::remote_request::RemoteObject;
 use super::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local};
 use super::{CommitPoint, Context, Plan, PlanError, Planned, Work};
 
-/// Plans renaming `at`, an entry that points to another replica set, between directories of this
-/// set. Replaces any existing destination entry if `how` allows it.
+/// Plans renaming the entry `at`. The entry and both directories are in this replica set; the
+/// object is in another. Replaces an existing destination if `how` allows it, and changes nothing
+/// if both names link to the same object. Fails with EXDEV for exchange and whiteout renames.
 pub(super) fn move_pointer(
     op: &Rename,
     how: RenameMode,
@@ -77,8 +78,9 @@ pub(super) fn check_cross_set_mode(how: RenameMode) -> Result<(), PlanError> {
     }
 }
 
-/// Checks that a rename may overwrite `old`, an entry that points to another replica set. If `old`
-/// is a directory and the checks pass, has that set remove the directory first.
+/// Checks that a rename may overwrite the local entry `old`, whose object is in another replica
+/// set. Fails if the file types are incompatible or `how` forbids replacing; in the latter case, a
+/// dangling `old` is removed instead. If `old` is a directory, has the other set remove it first.
 pub(super) fn check_replaced(
     op: &Rename,
     how: RenameMode,
@@ -129,8 +131,8 @@ fn rename(
     Planned::disk(Step::Rename(step), Vec::new())
 }
 
-/// Returns the step that removes the old name of `at`, an entry that points to another replica set,
-/// after a rename has linked it under the new name.
+/// Returns the step that removes the old name of the entry `at`, once a rename has linked it under
+/// the new name. The entry is in this replica set; its object is in another.
 fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
     Step::Unlink(UnlinkStep {
         parent: Some(at.dir),
@@ -141,10 +143,12 @@ fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
     })
 }
 
-/// Plans renaming `at`, an entry that points to another replica set, over a local object.
+/// Plans renaming the entry `at`, whose object is in another replica set, over an object in this
+/// set.
 ///
-/// The entry is first linked under the new name, where the local object hides it. Removing the
-/// object then reveals the entry atomically. The old name is removed last.
+/// A `Prerequisite` error first makes the caller link the entry under the new name, where the local
+/// object hides it. The plan then removes that object, which reveals the entry atomically, and
+/// finally the old name.
 fn replace_local(
     op: &Rename,
     how: RenameMode,

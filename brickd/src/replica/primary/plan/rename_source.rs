@@ -90,7 +90,7 @@ impl RenameIntent {
         self.rename.gfid.unwrap_or_default()
     }
 
-    /// Returns the gfid of the symlink that stores this intent.
+    /// Returns the gfid of the symlink in which this rename intent is stored on the brick.
     fn record_gfid(&self) -> Gfid {
         self.object().pointer(!self.origin.stable_hash())
     }
@@ -143,8 +143,10 @@ impl Context<'_> {
     }
 }
 
-/// Plans the source half of a cross-set rename: writes the rename intent, or resumes the rename if
-/// its intent already exists.
+/// Plans the source half of a rename into a directory of another replica set. At first returns a
+/// `Prerequisite` error, which makes the caller write an intent record and plan again. Once that
+/// record exists, carries out the rename. A different unfinished rename of the object is completed
+/// first.
 pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     check_cross_set_mode(how)?;
@@ -232,8 +234,8 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     Ok(planned.into())
 }
 
-/// Adds the attributes that the rename's destination set returned in `arrived` to the client's
-/// reply, with the renamed `object` first.
+/// Copies the attributes in `arrived`, the reply of a rename's destination replica set, into the
+/// planned reply to the client. Puts the renamed `object` first.
 fn add_remote_objects(planned: &mut Planned, object: Gfid, arrived: Answered) {
     planned.remote_objects = arrived.objects;
     planned
@@ -241,8 +243,8 @@ fn add_remote_objects(planned: &mut Planned, object: Gfid, arrived: Answered) {
         .sort_by_key(|remote| remote.gfid != Some(object));
 }
 
-/// Builds the request that makes the destination set create the new entry. `dentry` is the source
-/// entry.
+/// Builds the request that makes the destination replica set of a rename create the new directory
+/// entry. `dentry` is the old entry, in this set.
 fn destination_request(
     intent: &RenameIntent,
     dentry: &Dentry,
@@ -296,9 +298,9 @@ fn with_remote_name(pointer: Gfid, name: &[u8], set: u32) -> (Gfid, Bytes) {
     )
 }
 
-/// Plans removing the source entry of a cross-set rename, once the destination entry exists. A
-/// directory stored in this set cannot be unlinked, so it is moved to the internal directory
-/// [`Gfid::REMOTE`] as `remote_name`.
+/// Plans removing the old entry of a rename, once another replica set has created the new entry. If
+/// the renamed object is a directory stored here, it is not unlinked but moved into the internal
+/// directory [`Gfid::REMOTE`] as `remote_name`.
 fn remove_source_entry(
     op: &Rename,
     object: Gfid,
@@ -337,9 +339,9 @@ impl Context<'_> {
         self.ensure_pointers_subdir("leaving", Gfid::RENAME_INTENTS)
     }
 
-    /// Checks that the staging directory exists, in which a cross-set rename prepares a new entry
-    /// before it overwrites an existing one. If not, returns a `Prerequisite` error, which makes
-    /// the caller create it and plan again.
+    /// Checks that the staging directory exists. If not, returns a `Prerequisite` error, which
+    /// makes the caller create it and plan again. A rename from another replica set prepares its
+    /// new entry there before it overwrites an existing name.
     pub(super) fn ensure_staging_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("arriving", Gfid::STAGED_POINTERS)
     }

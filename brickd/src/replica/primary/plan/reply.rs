@@ -10,8 +10,9 @@ use super::remote::read_pointer;
 use super::{PlanError, Planned, PlannedReply};
 use crate::brick::store::Store;
 
-/// Builds the reply to a planned operation after its step, if any, has been applied. The reply
-/// carries the objects' current attributes; a deleted object has nlink 0.
+/// Builds the reply to a planned operation after its change, if any, has been applied. The reply
+/// carries the objects' current attributes (nlink 0 if deleted), or only the errno if the plan
+/// refused the operation.
 ///
 /// # Errors
 /// [`PlanError::Brick`] if the brick fails. The change has been applied, and the next primary
@@ -46,8 +47,9 @@ pub fn build_reply(planned: &Planned, store: &dyn Store) -> Result<Answered, Pla
     })
 }
 
-/// Rebuilds the reply to a retransmitted operation from its reply cache entry `recorded`.
-/// `previous` is the object returned by the request's preceding operation.
+/// Rebuilds the reply to a retransmitted operation from its reply cache entry `recorded`, with the
+/// objects' current attributes. `previous` is the object returned by the request's preceding
+/// operation.
 ///
 /// # Errors
 /// As for [`build_reply`].
@@ -89,9 +91,9 @@ pub fn returned_gfid(reply: &Answered) -> Option<Gfid> {
     reply.objects.first().and_then(|object| object.gfid)
 }
 
-/// Returns the gfids of the objects whose attributes belong in the reply to a retransmitted
-/// operation: the object in its reply cache entry `recorded`, then the parent directories or the
-/// copy source that `op` names.
+/// Returns the objects whose attributes belong in the reply to the retransmitted `op`. First comes
+/// the object in the reply cache entry `recorded`, then the parent directories or the copy source.
+/// `previous` stands in for a gfid that `op` omits.
 fn touched_by(op: &Op, previous: Option<Gfid>, recorded: &Recorded) -> Vec<Gfid> {
     let mut touched = Vec::from_iter(recorded.gfid);
     match &op.op {

@@ -67,7 +67,8 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
     Ok(planned)
 }
 
-/// Plans an open with `O_TRUNC` as one step that both truncates the file and registers the open.
+/// Plans an open with `O_TRUNC` as one step that truncates the file, updates its mtime and
+/// registers the open. With `kill_suidgid`, also clears setuid, setgid and file capabilities.
 pub(super) fn truncate_and_open(
     object: &Object,
     kill_suidgid: bool,
@@ -111,7 +112,7 @@ fn check_size(size: Option<u64>, object: &Object, context: &Context<'_>) -> Resu
 }
 
 /// Decodes a requested timestamp update. Returns the explicit time, if any, and whether to use the
-/// time of the change instead (`UTIME_NOW`).
+/// current time instead (`UTIME_NOW`). Fails with EINVAL if the nanoseconds are out of range.
 fn time_of(requested: Option<&SetTime>) -> Result<(Option<Time>, bool), PlanError> {
     match requested.and_then(|requested| requested.when.as_ref()) {
         None | Some(set_time::When::Now(false)) => Ok((None, false)),

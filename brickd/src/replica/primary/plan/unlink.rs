@@ -31,6 +31,7 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
 
 /// Checks that the object of `dentry` has no unfinished rename into another replica set. If it has,
 /// returns a `Prerequisite` error, which makes the caller complete that rename and plan again.
+/// Skips the check if `parent` is an internal directory.
 fn check_removable(parent: Gfid, dentry: &Dentry, context: &Context<'_>) -> Result<(), PlanError> {
     match dentry.object().filter(|_| !is_internal(parent)) {
         Some(object) => context.check_no_pending_rename(object),
@@ -86,10 +87,11 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(rmdir_local(parent, &op.name, gfid, object))
 }
 
-/// Lets rmdir remove dangling entries, which point to objects that no longer exist in another
-/// replica set. Mounts do not show them, so users cannot. If `directory` has no local entries and
-/// its first remote entry is dangling, returns a `Prerequisite` error, which makes the caller
-/// unlink that entry and plan again.
+/// Removes a dangling entry that would make an rmdir of `directory` fail. Such an entry points to
+/// an object that another replica set no longer has, and users cannot see it.
+///
+/// Checks only the first entry, and only if none refers to a local object. The removal is returned
+/// as a `Prerequisite` error, which the caller executes before it plans again.
 fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
         return Ok(());
@@ -140,9 +142,9 @@ fn unlink_pointer(op: &Unlink, at: &PointerEntry, parent: Gfid) -> Result<Planne
     Ok(planned)
 }
 
-/// Plans an rmdir of a directory that is stored in another replica set. That set removes the
-/// directory first, if it is empty, so that nothing can be created in it meanwhile. Then the local
-/// entry `at` is unlinked.
+/// Plans an rmdir whose entry `at` is in this replica set, while the directory is in another. That
+/// set removes the directory first, if it is empty, so that nothing can be created in it meanwhile.
+/// Then `at` is unlinked.
 fn rmdir_pointer(
     op: &RmDir,
     at: &PointerEntry,
@@ -174,9 +176,11 @@ pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(
     }
 }
 
-/// Fails with ENOTEMPTY if the local directory `gfid` has any entries, including ones that point to
-/// other replica sets. If the internal directory for such entries is empty but still exists,
-/// returns a `Prerequisite` error, which makes the caller remove it and plan again.
+/// Fails with ENOTEMPTY if the local directory `gfid` has any entries, including those whose
+/// objects are in other replica sets.
+///
+/// The latter are kept in a separate internal directory. If that is empty but still exists, returns
+/// a `Prerequisite` error, which makes the caller remove it and plan again.
 pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());

@@ -185,7 +185,7 @@ fn set_acl(
 }
 
 /// Plans removing an access or default ACL, leaving the mode unchanged. Removing a missing ACL
-/// succeeds.
+/// succeeds. Fails with EOPNOTSUPP on a symlink.
 fn remove_acl(
     name: &Bytes,
     class: XattrClass,
@@ -230,7 +230,7 @@ fn step(
 }
 
 /// Fails with ENOSPC if setting the xattr `name` to a value of `value_bytes` bytes would take the
-/// object's total xattr size above the volume's limit.
+/// object's total xattr size above the volume's limit. A limit of 0 disables the check.
 fn check_total_size(
     gfid: Gfid,
     object: &Object,

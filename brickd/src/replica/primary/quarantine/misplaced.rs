@@ -18,9 +18,9 @@ use crate::replica::Replica;
 use crate::replica::primary::plan::is_internal;
 
 impl Replica {
-    /// Searches the brick for objects that clients cannot find because, through clock skew during
-    /// add-brick, the layout maps them to another replica set. Records their real location in the
-    /// cluster registry. Returns `Partial` if the search must be repeated.
+    /// Finds local objects that the layout maps to another replica set, because of clock skew
+    /// during add-brick. Records their real location in the cluster registry, up to its capacity,
+    /// so that clients can reach them. Returns `Partial` if the search must be repeated.
     pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
         // Read the version first: if the layout changes in between, the registry rejects the stale
         // version.
@@ -101,9 +101,9 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Returns whether the directory entry of `file`, which is in another replica set, exists and
-    /// does not record which set stores the file. Clients then locate the file by the layout.
-    /// Returns `None` if the entry's set does not reply.
+    /// Returns whether clients locate `file` by the layout alone, because its directory entry does
+    /// not record which replica set stores it. The file is here; the entry is in another set.
+    /// Returns `Some(false)` if the entry is missing, and `None` if its set does not reply.
     fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
         let text = self.request_one_op(set, OpKind::Readlink(ReadLink { gfid }))?;

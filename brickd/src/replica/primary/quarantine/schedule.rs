@@ -52,9 +52,10 @@ impl Schedule {
         }
     }
 
-    /// Returns the quarantine pass that is due at `now_ms`, if any. No scan starts until the
-    /// objects that the previous one found without a directory entry have been rechecked.
-    /// `quarantined` is the current number of quarantined objects.
+    /// Returns the quarantine pass that is due at `now_ms`, if any, and advances the schedule. If
+    /// the last scan found objects without a directory entry, no other pass runs until they are
+    /// rechecked. A count is due only if `quarantined`, the number of quarantined objects, is above
+    /// 0.
     pub fn next_pass(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;
@@ -69,8 +70,9 @@ impl Schedule {
         (quarantined > 0 && now_ms >= self.count_ms).then_some(QuarantinePass::Count)
     }
 
-    /// Records a finished scan and schedules the next passes. `suspects` names the objects found
-    /// without a directory entry, which are rechecked before they are quarantined.
+    /// Records a finished scan for objects without a directory entry, and sets the earliest time of
+    /// the next scan. A partial scan is retried soon. Schedules a recheck of `suspects`, the names
+    /// of the objects found, which precedes their quarantine.
     pub fn scan_finished(
         &mut self,
         (began_ms, now_ms): (u64, u64),

@@ -35,8 +35,8 @@ impl DirtyRanges {
         }
     }
 
-    /// Adds `range`, rounded out to whole blocks, and merges it with ranges that it overlaps or
-    /// touches.
+    /// Marks `range` dirty, rounded out to whole blocks, and merges it with ranges that it overlaps
+    /// or touches. Beyond `RANGES_MAX` ranges, marks the whole file dirty.
     fn add(&mut self, range: &Range<u64>) {
         let mut start = range.start - range.start % BLOCK_BYTES;
         let end = range.end.div_ceil(BLOCK_BYTES);
@@ -77,7 +77,7 @@ impl DirtyRanges {
 }
 
 impl DirtyTracker {
-    /// Starts tracking writes to file `gfid`.
+    /// Starts tracking writes to file `gfid`, with no ranges dirty.
     pub fn track(&self, gfid: Gfid) {
         self.lock().insert(gfid, DirtyRanges::default());
         self.is_tracking.store(true, Ordering::SeqCst);
@@ -113,7 +113,8 @@ impl DirtyTracker {
         }
     }
 
-    /// Returns and clears the dirty ranges of file `gfid`.
+    /// Returns and clears the dirty ranges of file `gfid`. The result is empty if the file is not
+    /// tracked.
     pub fn take(&self, gfid: Gfid) -> DirtyRanges {
         self.lock()
             .get_mut(&gfid)
@@ -122,6 +123,7 @@ impl DirtyTracker {
     }
 
     /// Marks the `taken` ranges of file `gfid` dirty again, because they still have to be copied.
+    /// Does nothing if the file is no longer tracked.
     pub fn put_back(&self, gfid: Gfid, taken: DirtyRanges) {
         if let Some(changed) = self.lock().get_mut(&gfid) {
             changed.append(taken);

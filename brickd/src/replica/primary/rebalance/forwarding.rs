@@ -23,25 +23,28 @@ type PointerUpdate = (Repoint, [Box<Step>; 2]);
 const REPOINT_BATCH: usize = 64;
 
 impl Replica {
-    /// Schedules a background pass that updates the directory entries, held by other replica sets,
-    /// of files that have migrated out of this set.
+    /// Sets the flag that makes a background pass process the forwarding records. Each record holds
+    /// the new location of a file that migrated out of this replica set, for the other set that
+    /// holds the file's directory entry.
     pub(in crate::replica::primary) fn schedule_forwarding(&self) {
         self.relocations
             .has_forwarding_records
             .store(true, Ordering::Release);
     }
 
-    /// Returns whether a file that migrated out of this replica set may still need its directory
-    /// entry in another set updated, or its aborted migration cleaned up.
+    /// Returns whether forwarding records may be waiting to be processed. Such a record tracks the
+    /// migration of a file out of this replica set, when the file's directory entry is in another
+    /// set.
     pub(in crate::replica::primary) fn has_forwarding_records(&self) -> bool {
         self.relocations
             .has_forwarding_records
             .load(Ordering::Acquire)
     }
 
-    /// Tells other replica sets the new location of files that migrated out of this set and whose
-    /// directory entries they hold. Each such file has a forwarding record here; records that
-    /// cannot be resolved yet are retried later. Only one thread at a time runs this.
+    /// Tells other replica sets the new location of migrated files whose directory entries they
+    /// hold, and cleans up aborted migrations. Does nothing unless `schedule_forwarding` was called
+    /// since the last run. Reschedules itself if a file is still migrating or an update fails. Only
+    /// one thread at a time runs this.
     pub(in crate::replica::primary) fn process_forwarding_records(self: &Arc<Self>) {
         if !self
             .relocations

@@ -192,9 +192,9 @@ impl Replica {
         is_sound()
     }
 
-    /// Returns whether the directory entry of `file`, which another replica set holds, points to
-    /// this set. If not, the local file is an incomplete migration copy, or the entry has not been
-    /// updated yet.
+    /// Returns whether the directory entry of the local `file`, which another replica set holds,
+    /// points to this very copy. Returns `false` if the entry is missing or outdated, or if the
+    /// file's migration to this set has not finished. Fails if the entry's set does not reply.
     fn pointer_resolves_here(&self, file: &Candidate) -> Result<bool, SkipReason> {
         let internal_name = pointer::pointer_to(file.gfid, &file.name);
         let (pointer_id, set) = internal_name.ok_or(SkipReason::Transient(FsError::Stale))?;
@@ -224,9 +224,10 @@ impl Replica {
         Ok(is_here && name_matches && has_left)
     }
 
-    /// Asks each client that has the file open for the id of its session with the migration's
-    /// target replica set, so that its opens and locks can be transferred. Adds the replies to
-    /// `target_sessions`. Fails with `Busy` if a client reports none.
+    /// Tells each client that has the file open about the migration, and asks for its session id
+    /// with the target replica set. Adds the ids to `target_sessions`, for the transfer of opens
+    /// and locks. Fails with `Busy` if a client reports none, or if the file is open and a peer is
+    /// too old to migrate open files.
     fn collect_target_sessions(
         &self,
         file: &Migration,
@@ -275,8 +276,9 @@ impl Replica {
         self.copy_range(file, 0..END_OF_FILE, CopyMode::Throttled, is_new)
     }
 
-    /// Copies dirty ranges until few are left, then cuts the file over to the target set. Retries
-    /// if a new client opens the file meanwhile.
+    /// Copies the ranges written during the migration until few are left, then switches the file
+    /// over to the target replica set. Retries if a new client opens the file meanwhile, and fails
+    /// with `Busy` after `CUTOVER_ATTEMPTS_MAX` attempts.
     fn catch_up_and_cut_over(
         self: &Arc<Self>,
         file: &Migration,
@@ -320,8 +322,9 @@ impl Replica {
         }
     }
 
-    /// Sends the target set the last dirty ranges and the file's attributes, opens and locks, and
-    /// makes the copy durable. Runs during the cutover, while access to the file is blocked.
+    /// Sends the target replica set the migrating file's last dirty ranges, attributes, opens and
+    /// locks, and fsyncs the copy. `left` holds the ranges not yet copied. Access to the file is
+    /// blocked meanwhile, so this fails after `CUTOVER_TIMEOUT`.
     fn send_final_state(
         &self,
         file: &Migration,
@@ -371,8 +374,9 @@ impl Replica {
         ranges.try_for_each(|range| self.copy_range(file, range, mode, is_new))
     }
 
-    /// Copies a byte range of the file to the target set, preserving holes. `is_new` says that the
-    /// target file is still empty, so holes need not be punched.
+    /// Copies a byte range of a migrating file to the target replica set, preserving holes. `mode`
+    /// selects throttling or a deadline. `is_new` means that the target file is still empty, so
+    /// holes need not be punched.
     fn copy_range(
         &self,
         file: &Migration,
@@ -534,8 +538,8 @@ impl Replica {
 }
 
 /// Rewrites a migrating file's opens and locks (`holders`) to use each client's session with the
-/// target replica set. Returns the sessions that have the file open, and the locks. Fails if
-/// `target_sessions` lacks a session, or if there are too many locks.
+/// target replica set. Returns those sessions and the locks. Fails if `target_sessions` lacks a
+/// session, or if there are more than `LOCKS_MAX` locks.
 fn translate_holders(
     holders: Holders,
     target_sessions: &TargetSessions,

@@ -53,9 +53,10 @@ impl MigrationQueue {
         }
     }
 
-    /// Returns the next file to migrate, blocking while too many bytes are in flight. Skips files
-    /// that exceed the remaining budget. Returns `None` if the queue is empty or closed. The caller
-    /// must call [`MigrationQueue::finish`] for the file.
+    /// Takes the next file to migrate and charges its size to the byte budget. Blocks while too
+    /// many bytes are in flight, and discards files that exceed the remaining budget. Returns
+    /// `None` if the queue is empty or closed. The caller must call [`MigrationQueue::finish`] for
+    /// the file.
     pub fn next(&self) -> Option<Candidate> {
         let mut state = lock(&self.state);
         loop {
@@ -77,8 +78,9 @@ impl MigrationQueue {
         }
     }
 
-    /// Records that the migration of `file` has ended, and refunds its size to the budget if it was
-    /// skipped. Returns the remaining budget plus the bytes in flight.
+    /// Records that the migration of `file` has ended, and wakes blocked workers. Refunds the
+    /// file's size to the byte budget if it was skipped. Returns the remaining budget plus the
+    /// bytes in flight.
     pub fn finish(&self, file: &Candidate, outcome: FileOutcome) -> u64 {
         let mut state = lock(&self.state);
         state.bytes_in_flight -= file.bytes;

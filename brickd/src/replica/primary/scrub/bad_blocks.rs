@@ -37,12 +37,13 @@ pub struct BadBlocks {
 }
 
 impl Replica {
-    /// Reads a file range for which the local disk returned EIO from the other in-sync replicas,
-    /// and rewrites the bad blocks. Returns `None` if some block is unreadable on all replicas.
-    /// Locks the file, so the caller must hold no lock (conflict key).
+    /// Recovers a file range after a local read returned EIO. Fetches the bad blocks from other
+    /// in-sync replicas, rewrites them, and returns the data. Returns `None` if some block is
+    /// unreadable on all replicas. Locks the file, so the caller must hold no lock (conflict key).
     ///
     /// # Errors
-    /// Fails if the replica set has changed or this brick has failed.
+    /// Fails if the epoch changes or a replica does not reply. A local disk failure also takes the
+    /// brick offline.
     pub(in crate::replica) fn read_and_repair(
         self: &Arc<Self>,
         gfid: Gfid,
@@ -68,8 +69,10 @@ impl Replica {
 }
 
 impl Scrubber<'_> {
-    /// Rewrites the unreadable blocks of a file range on all replicas, from a replica that can read
-    /// them. Returns the data of the range, or `None` if some block is unreadable everywhere.
+    /// Repairs the unreadable blocks of a file range: reads each from a replica that can, and
+    /// rewrites it on all. `search` selects the replicas to check. Returns the range's data up to
+    /// EOF, or `None` if some block is unreadable everywhere. Lists the file as damaged if a bad
+    /// block remains.
     pub(super) fn repair_blocks(
         &self,
         gfid: Gfid,
@@ -115,7 +118,8 @@ impl Scrubber<'_> {
     }
 
     /// Returns the data of `block` from the first replica that can read it, if any, and whether
-    /// some replica failed to read it.
+    /// some replica failed to read it. Tries the primary first. With `Search::Primary`, stops at
+    /// the first good read. Fails once this brick has had more than `FETCHED_MAX` bad blocks.
     fn find_good_block(
         &self,
         gfid: Gfid,
@@ -164,8 +168,8 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Syncs the file and reads back the local blocks at the `rewritten` offsets. If one is still
-    /// unreadable, the whole disk counts as failed.
+    /// Syncs the file and reads back the local blocks at the `rewritten` offsets. Returns a disk
+    /// failure if one is still unreadable. Otherwise logs and counts the repair.
     fn verify_rewritten(&self, gfid: Gfid, rewritten: &[u64]) -> Result<(), ScrubError> {
         self.sync(gfid)?;
         self.check_running()?;

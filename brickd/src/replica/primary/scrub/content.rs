@@ -52,10 +52,10 @@ impl Scrubber<'_> {
         self.recheck(gfid, suspected, findings, versions)
     }
 
-    /// Tries to repair a file range (`piece`) that differs between replicas or is unreadable.
-    /// Rewrites its bad blocks, or else copies it from a replica that matches the stored checksum;
-    /// the out-of-sync replica `donor` may be that source. Returns the subranges left for a
-    /// majority vote.
+    /// Tries to repair the file range `piece`, which differs between replicas or is unreadable.
+    /// First rewrites bad blocks. Failing that, copies the range from a replica that matches the
+    /// stored checksum, possibly the out-of-sync replica `donor`. Returns the readable subranges
+    /// left for a majority vote, none if repaired.
     pub(super) fn repair_piece(
         &self,
         gfid: Gfid,
@@ -83,8 +83,9 @@ impl Scrubber<'_> {
     }
 
     /// Repairs the file range `piece` from the first replica whose data matches the stored
-    /// checksum. Tries the in-sync replicas, then the out-of-sync replica `donor`. Returns whether
-    /// the range was repaired.
+    /// checksum. Tries the in-sync replicas, then the out-of-sync replica `donor`. Returns `false`
+    /// if none matches, the checksum is missing or outdated, or in-flight changes do not drain in
+    /// time.
     fn repair_by_checksum(
         &self,
         gfid: Gfid,
@@ -125,9 +126,10 @@ impl Scrubber<'_> {
         Ok(false)
     }
 
-    /// Decides which checksums to store for a compared object, and lists it as damaged if no
-    /// replica matches its stored checksums. `version` is the object's version at the start of the
-    /// comparison.
+    /// Returns the checksums to store for a scrubbed object: the old ones if it was faulty, none if
+    /// it changed or was suspect during the scrub, otherwise the new ones. `version` is the
+    /// object's version when its scrub began. Lists the file as damaged if the replicas agree but
+    /// contradict valid stored checksums.
     pub(super) fn checksums_to_store(
         &self,
         gfid: Gfid,

@@ -101,9 +101,9 @@ impl Replica {
         files.into_iter().zip(damaged).map(entry).collect()
     }
 
-    /// Returns whether file `gfid` is on the list of damaged files. First removes it from the list
-    /// if it has been modified or deleted since, unless it still has a range marked as lost (reads
-    /// return EIO).
+    /// Returns whether file `gfid` is on the list of damaged files. A file that has since been
+    /// modified or deleted is dropped from the list, unless reads of some range still return EIO
+    /// because it is marked as lost.
     pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
         let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
             return false;
@@ -138,7 +138,8 @@ impl Replica {
     }
 
     /// Stores the list of damaged files on all in-sync replicas in the background, if the list or
-    /// the epoch has changed. Called every second.
+    /// the epoch has changed. Does nothing on a non-primary or while a store is running. Stores
+    /// only locally if a peer is too old for the list. Called every second.
     pub(in crate::replica) fn store_damaged_files(self: &Arc<Self>) {
         let list = (self.role().1.id, self.still_damaged());
         let is_stored = {
@@ -190,9 +191,9 @@ impl Replica {
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
 
-    /// Loads the list of damaged files from the brick. A crash increments a file's data version
-    /// counter without modifying the file, so a record whose size and mtime still match is updated
-    /// to the current counter.
+    /// Loads the list of damaged files from the brick, omitting deleted files, and marks it to be
+    /// stored again. If a file's size and mtime are unchanged, refreshes the data version counter
+    /// in its record, because a crash also increments that counter.
     fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
         let records = self.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.

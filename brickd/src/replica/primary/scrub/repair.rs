@@ -122,8 +122,9 @@ impl Scrubber<'_> {
         self.check_running()
     }
 
-    /// Marks the ranges that still differ between replicas as lost on all of them, so that reads
-    /// return EIO instead of either version.
+    /// Marks the ranges of `mismatch` as lost on all replicas, so that reads return EIO instead of
+    /// either version. Rechecks each range under a lock, and skips the parts on which a majority
+    /// now agrees. Preserves the file's mtime.
     pub(super) fn mark_lost(&self, mismatch: &DataMismatch) -> Result<(), ScrubError> {
         let gfid = mismatch.gfid;
         for range in &mismatch.ranges {
@@ -166,7 +167,8 @@ impl Scrubber<'_> {
     }
 
     /// Writes `bytes` to `range` of the file on all replicas, preserving its mtime and
-    /// capabilities. The caller must hold the file's lock (conflict key).
+    /// capabilities. Does nothing if the file is gone or its size no longer fits `bytes`. The
+    /// caller must hold the file's lock (conflict key).
     ///
     /// Uses an ordinary replicated write, which invalidates client caches and is recorded in heal
     /// logs. With a cheaper heal write, a replica evicted meanwhile could rejoin with the old data.

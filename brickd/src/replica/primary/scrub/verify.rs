@@ -108,8 +108,8 @@ impl Verifier {
         }
     }
 
-    /// Returns whether the local data of `piece` matches its stored checksum. Also returns `true`
-    /// if the file's current version has no checksum.
+    /// Returns whether the local data in the file range `piece` matches the checksum stored by a
+    /// scrub. Also returns `true` if the file's current version has no checksum for that range.
     fn matches_checksum(
         &mut self,
         replica: &Replica,

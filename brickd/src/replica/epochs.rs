@@ -12,7 +12,7 @@ use super::core::{ProposalOutcome, Role};
 impl Replica {
     /// Durably stores `epoch`, its ancestors (`history`) and whether it was created without quorum
     /// (`standalone`), then notifies the state machine. Does nothing if a newer epoch is already
-    /// stored.
+    /// stored. Blocks while the disk is full; any other disk error stops the replica.
     pub(super) fn store_epoch(
         self: &Arc<Self>,
         epoch: Epoch,
@@ -49,7 +49,9 @@ impl Replica {
     }
 
     /// Records in `.mortar/volume` that all changes up to number `up_to` are durable on this
-    /// replica. Also stores the corresponding numbers reported by the other replicas.
+    /// replica. Also stores the corresponding numbers reported by the other replicas, and the last
+    /// change number. An in-sync replica also clears the flag that marks its brick as a
+    /// file-by-file copy.
     pub(super) fn store_synced(&self, up_to: u64) -> Result<(), crate::brick::BrickError> {
         let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
         let _one_at_a_time = self
@@ -72,8 +74,9 @@ impl Replica {
         self.recorded_sync.load(Ordering::Relaxed)
     }
 
-    /// Stores the change number up to which each other replica has synced its disk, if any has
-    /// changed. The numbers later reveal a replica whose disk was rolled back.
+    /// Stores in `.mortar/volume` the change number up to which each other replica has synced, if
+    /// any has changed. The numbers later reveal a replica whose disk was rolled back. A write
+    /// error stops this replica, unless it is a lack of resources such as free space.
     pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
         if self.store.stored_state().recorded == self.heal_tracker.recorded_syncs() {
             return;

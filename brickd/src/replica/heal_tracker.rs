@@ -97,7 +97,9 @@ struct Partner {
 }
 
 impl HealTracker {
-    /// Creates the tracker for replica `me`, whose brick is in the directory `brick_dir`.
+    /// Creates the tracker of the changes that the other replicas of the set may be missing. `me`
+    /// is the local replica, and `brick_dir` its brick directory. If the boot id or mount id cannot
+    /// be read, heal logs will count as incomplete after a restart.
     pub fn new(store: Arc<dyn HealSource>, me: BrickId, brick_dir: &Path) -> Self {
         let writer = PageCacheId::current(brick_dir).unwrap_or_else(|error| {
             warn!(%error, "cannot determine the boot id or the brick's mount id: after a restart, heal \
@@ -118,14 +120,15 @@ impl HealTracker {
         }
     }
 
-    /// Returns this brick's boot id and mount id. While they are unchanged, writes that were not
-    /// synced are still in the page cache.
+    /// Returns the identity of this brick's page cache: the host's boot id and an id of the mount
+    /// that holds the brick. While it is unchanged, writes that were not synced have not been lost.
     pub fn page_cache_id(&self) -> &PageCacheId {
         &self.page_cache_id
     }
 
-    /// Creates the heal tracker for replica `me`, using the boot id and mount id in `writer`
-    /// instead of reading them from the system.
+    /// Creates the tracker of the changes that other replicas may be missing, like [`Self::new`].
+    /// The identity of the local page cache (boot id and mount id) is given as `writer` instead of
+    /// being read from the system.
     pub fn with_page_cache(store: Arc<dyn HealSource>, me: BrickId, writer: PageCacheId) -> Self {
         HealTracker {
             me,
@@ -141,9 +144,11 @@ impl HealTracker {
     }
 
     /// Records a change that this replica is about to apply, so that any replica that misses it can
-    /// be healed. Updates the brick's coarse write-intent log, the list of changes that in-sync
-    /// replicas have not synced, and the logs for offline replicas. Those logs are synced if the
-    /// change promises durability, as an fsync does.
+    /// be healed.
+    ///
+    /// Every change goes into the brick's coarse write-intent log. Except for a heal's own writes,
+    /// it also goes into the list of unsynced changes and the logs for offline replicas. Those logs
+    /// are synced if the change promises durability, as an fsync does.
     pub fn record_change(&self, change: &Change) -> Result<(), BrickError> {
         self.dirty_spans.mark_before_apply(change, now_ms())?;
         if is_heal(change) {
@@ -216,12 +221,12 @@ impl HealTracker {
         }
     }
 
-    /// Updates the heal logs after this replica, running as process instance `incarnation`, has
-    /// taken `role` in `epoch`. `last` is the highest known change number.
+    /// Updates the heal logs after this replica has taken `role` in `epoch`. `incarnation`
+    /// identifies its current run, and `last` is the highest known change number.
     ///
-    /// If the epoch lists this replica as in sync, deletes the heal logs of the other in-sync
-    /// replicas and starts tracking their unsynced changes. If this replica is being healed,
-    /// discards its heal logs for all `bricks`, because they lack the changes that it missed.
+    /// An in-sync replica deletes the heal logs of the other in-sync replicas and starts tracking
+    /// their unsynced changes. A replica being healed discards its heal logs for all `bricks`,
+    /// because they lack the changes that it missed.
     pub fn on_role_change(
         &self,
         role: &Role,
@@ -249,9 +254,9 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Discards the heal logs and unsynced-change lists for all other replicas, in memory and on
-    /// disk. Keeps the records of this replica's own changes, including those made without quorum
-    /// while `healer`, its heal source, was unreachable.
+    /// Discards the heal logs and unsynced-change lists that this replica keeps for other replicas,
+    /// and deletes the heal log files for `bricks`. The logs of changes made here without quorum
+    /// are kept. The one for `healer`, the heal source, is first loaded or built from its heal log.
     fn discard_heal_logs(&self, bricks: &[BrickId], healer: BrickId) -> Result<(), BrickError> {
         let mut inner = self.lock();
         self.load_standalone_log(inner.partners.entry(healer).or_default(), healer)?;
@@ -271,8 +276,8 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Starts tracking the changes after `number` for the in-sync partner `brick_id`, unless they are
-    /// already tracked.
+    /// Starts tracking which changes after `number` the in-sync replica `brick_id` has not synced
+    /// to disk, so that it can be healed if it is evicted. Does nothing if it is already tracked.
     pub(super) fn track_partner(&self, brick_id: BrickId, number: u64) {
         let mut inner = self.lock();
         let partner = inner.partners.entry(brick_id).or_default();
@@ -297,9 +302,10 @@ impl HealTracker {
     }
 
     /// Creates or extends the heal log of the replica `brick_id`, which was evicted from `epoch`.
-    /// Logs the changes that it has not synced and the unacknowledged changes `unacked`. If the
-    /// former are not all known, the heal will also compare the recently modified objects of both
-    /// replicas.
+    /// Logs the changes that it has not synced, and the unacknowledged changes `unacked`.
+    ///
+    /// If the log is new and the unsynced changes are not all known, the heal will also compare the
+    /// recently modified objects of both replicas.
     pub fn on_partner_evicted<'a>(
         &self,
         brick_id: BrickId,
@@ -429,8 +435,9 @@ impl HealTracker {
         self.heal_log(brick_id).is_some_and(|log| log.is_empty())
     }
 
-    /// Records that the heal of the partner `brick_id` ended before it came in sync, and moves its
-    /// unsynced changes back into its heal log.
+    /// Records that the heal of replica `brick_id` ended before it came in sync, and moves its
+    /// unsynced changes back into its heal log. Does nothing if it is not being healed. A write
+    /// error is only logged.
     pub fn on_heal_aborted(&self, brick_id: BrickId) {
         let mut inner = self.lock();
         let begun = |partner: &mut Partner| partner.healing_after.take().is_some();
@@ -467,9 +474,9 @@ impl HealTracker {
             .collect()
     }
 
-    /// Removes from the brick's coarse write-intent log the entries that are idle and whose changes
-    /// are durable on all replicas. `others` are all other bricks of the set; does nothing unless
-    /// all of them are in sync.
+    /// Trims the brick's coarse write-intent log, which records the time spans in which changes
+    /// were made. Removes the idle spans whose changes are durable on all replicas. Does nothing
+    /// unless this replica and all `others` (the rest of the set) are in sync.
     pub fn trim_dirty_spans(&self, others: &[BrickId]) -> Result<(), BrickError> {
         let (number, in_sync_from) = {
             let inner = self.lock();
@@ -491,8 +498,8 @@ impl HealTracker {
     }
 
     /// Returns the dirty records from which the replica `brick_id` would be healed if it rejoined
-    /// now, or `None` if the changes that it may be missing are not fully tracked. Clones all
-    /// records, so it is meant for consistency checks only.
+    /// now. Returns `None` if it has no heal log and its unsynced changes are not fully tracked.
+    /// Clones all records, so it is meant for consistency checks only.
     pub fn possibly_missing(&self, brick_id: BrickId) -> Option<DirtyRecords> {
         let inner = self.lock();
         let partner = inner.partners.get(&brick_id)?;

@@ -16,8 +16,12 @@ const RANGED_EPOCHS: u64 = 1 << 23;
 const RANGE_BITS: u32 = 40;
 
 impl Core {
-    /// Handles `view`, the registry's record of this replica set. Adopts the registry's epoch if it
-    /// is newer, and fences this replica if the two epoch histories have diverged (split-brain).
+    /// Handles `view`, the registry's record of this replica set, and returns the resulting
+    /// commands. Adopts the registry's epoch if it is newer, and stops healing bricks that left the
+    /// set.
+    ///
+    /// If the two epoch histories have diverged (split-brain), fences this replica, unless the view
+    /// is merely stale or this replica is the only member of both epochs.
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.registry_read_done |= view.linearizable;
@@ -67,8 +71,9 @@ impl Core {
         out
     }
 
-    /// Handles the outcome of the proposal to replace epoch `expect`. Ignores the outcome if that
-    /// proposal is no longer in flight.
+    /// Handles the registry's reply to this replica's proposal to replace epoch `expect`. A
+    /// committed epoch is stored and then entered; after a refusal, the registry is read again.
+    /// Ignores the reply if that proposal is no longer in flight.
     pub fn on_proposal_outcome(
         &mut self,
         expect: EpochRef,
@@ -95,7 +100,9 @@ impl Core {
         out
     }
 
-    /// Enters `epoch` after the driver has made it durable in `.mortar/volume`.
+    /// Enters `epoch`, which the caller has made durable in `.mortar/volume`, and assumes the role
+    /// that it assigns to this replica. The epoch is ignored unless it is the latest one requested
+    /// by a [`Command::Store`].
     pub fn on_epoch_stored(&mut self, epoch: EpochRef, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         let ours = |storing: &mut StoringEpoch| epoch_ref(&storing.epoch) == epoch;
@@ -106,10 +113,11 @@ impl Core {
         out
     }
 
-    /// Completes a new primary's recovery and starts serving.
+    /// Completes a new primary's recovery and starts serving. Does nothing if this replica is no
+    /// longer recovering or knows of a newer epoch.
     ///
-    /// Call it after applying all changes that this or any other in-sync replica received from the
-    /// old primary. `last_number` is the highest number among them.
+    /// Call it after applying all changes that any in-sync replica received from the old primary.
+    /// `last_number` is the highest change number among them; numbering resumes after a gap.
     pub fn on_recovered(&mut self, last_number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if self.role != Role::Recovering || self.newer.is_some() {
@@ -136,8 +144,9 @@ impl Core {
         out
     }
 
-    /// Starts storing a newer epoch from the registry; it is entered once durable. A primary that
-    /// the epoch replaces steps down immediately.
+    /// Starts storing `epoch`, read from the registry, if it is newer than this replica's; it is
+    /// entered once durable. A primary that the epoch replaces steps down immediately. Fences this
+    /// replica instead if another replica is known to have diverged from `epoch`.
     pub(super) fn adopt(&mut self, epoch: Epoch, history: Vec<EpochRef>, out: &mut Vec<Command>) {
         let newest = self
             .storing
@@ -193,7 +202,9 @@ impl Core {
         })
     }
 
-    /// Handles the commit of this replica's proposal by starting to store the proposed epoch.
+    /// Handles the registry's commit of this replica's proposal: starts storing the proposed epoch,
+    /// or only rereads the registry if that epoch is already current. Fences this replica instead
+    /// if another replica is known to have diverged from it.
     fn on_committed(&mut self, out: &mut Vec<Command>) {
         let Some(proposal) = self.proposal.take() else {
             return;
@@ -239,9 +250,9 @@ impl Core {
         epoch.in_sync == [me] && epoch.primary == self.me.0
     }
 
-    /// Resolves a harmless divergence: the current epoch and the registry's epoch differ, but this
-    /// replica is the only member of both. Creates, without quorum, an epoch that descends from
-    /// both.
+    /// Resolves a harmless divergence from the registry's epoch by storing, without quorum, a new
+    /// epoch that descends from both. This replica must be the only member of both. Does nothing
+    /// while another epoch is being stored.
     ///
     /// This happens if the old primary handed over to this replica while this replica was already
     /// taking over without quorum. No change was made in the registry's epoch, so nothing is lost.
@@ -303,9 +314,9 @@ impl Core {
         self.read_registry(now_ms, out);
     }
 
-    /// Handles the registry's confirmation of the current epoch, which then no longer counts as
-    /// created without quorum. If this replica is that epoch's primary but was fenced by a
-    /// split-brain, it has won and starts primary recovery.
+    /// Handles the registry's confirmation of the current epoch, and clears the stored flag that
+    /// says it was created without quorum. If this replica is that epoch's primary and was fenced
+    /// by a split-brain, it has won, and starts recovering as primary.
     fn on_epoch_confirmed(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         self.unregistered = false;
         self.unregistered_ancestors.clear();
@@ -325,9 +336,9 @@ impl Core {
 
     /// Returns whether this replica, rather than `other`, keeps serving after a split-brain.
     ///
-    /// A decision for the whole volume (`is_survivor_by_siblings`) takes precedence. Otherwise this
-    /// replica wins if the registry still holds an ancestor of its epoch, and it was primary in
-    /// that ancestor.
+    /// A decision made for all replica sets of the volume takes precedence. Otherwise this replica
+    /// wins if the registry still holds an ancestor of its epoch, and it was primary in that
+    /// ancestor.
     pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => StandaloneChanges::None,
@@ -344,8 +355,8 @@ impl Core {
         })
     }
 
-    /// Fences this replica because its epoch history has diverged from the registry's or from
-    /// another replica's (split-brain).
+    /// Fences this replica after a split-brain: it steps down if primary, drops its epoch proposal
+    /// and stops accepting replicated changes. Does nothing if it is already fenced or stopped.
     pub(super) fn fence_on_split_brain(&mut self, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Split | Role::Stopped(_)) {
             return;
@@ -368,7 +379,8 @@ impl Core {
     }
 
     /// Makes a durably stored epoch the current one, and assumes the role that it assigns to this
-    /// replica.
+    /// replica. An in-sync replica also starts heal logs for the replicas that the epoch evicts. A
+    /// stopped replica stays stopped.
     fn enter(&mut self, storing: StoringEpoch, now_ms: u64, out: &mut Vec<Command>) {
         let old = std::mem::replace(&mut self.epoch, storing.epoch);
         self.history = storing.history;
@@ -434,8 +446,9 @@ impl Core {
         });
     }
 
-    /// Applies the membership change from epoch `old` on a replica that remains primary: starts a
-    /// heal log for each evicted replica, and ends the heals of the replicas that joined.
+    /// Applies the membership change from epoch `old` on a replica that remains primary. Starts a
+    /// heal log for each evicted replica and stops waiting for its acks. Ends the heals of the
+    /// replicas that joined, and restarts an unfinished recovery.
     fn change_members(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
         for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
             let stays = history::member_incarnation(&self.epoch, brick) == Some(incarnation);
@@ -532,9 +545,8 @@ impl Core {
     /// relying on the heal log alone. The brick may hold changes from epoch `old` that this replica
     /// never received.
     ///
-    /// Skipped if `brick` was the primary of `old` and the changes it inherited from its
-    /// predecessor have arrived here. A primary applies any other change only after all replicas
-    /// have received it.
+    /// Skipped if `brick` was the primary of `old`, and either inherited no changes (epoch 1) or
+    /// has forwarded them here. A primary applies other changes only after all replicas have them.
     fn suspect_divergence(
         &self,
         brick: BrickId,

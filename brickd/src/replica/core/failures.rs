@@ -3,7 +3,7 @@
 //! When a brick is replaced, a running core learns the new brick list from the registry view. It
 //! queries the new brick's state and stops healing the removed one (`is_removed`). A replica that
 //! was never in an epoch is marked entirely dirty. The old replica's heal log is dropped a second
-//! later (`Absent::retain_partners`).
+//! later (`HealTracker::retain_partners`).
 //!
 //! If the old brick's host returns later, the brick's id is in no volume, so it is not opened.
 
@@ -34,10 +34,11 @@ impl Core {
         out
     }
 
-    /// Handles proof that the brickd `process` that hosted replica `brick` has ended.
+    /// Handles proof that the brickd `process` that hosted replica `brick` has ended. This may
+    /// trigger the replica's eviction or a failover.
     ///
-    /// Marks only the replica's instances in that process as dead, because it may already be
-    /// running again in a newer process.
+    /// Only the replica's runs in that process are marked dead, because it may already be running
+    /// again in a newer process.
     pub fn on_process_gone(
         &mut self,
         brick: BrickId,
@@ -110,9 +111,9 @@ impl Core {
 
     /// Stops this replica until it is restarted, because its disk has failed.
     ///
-    /// A primary proposes another replica as its successor, except in a two-voter pool. There the
-    /// caller should send a shutdown notice (`Goodbye`), so that the other replica takes over
-    /// immediately.
+    /// A primary proposes a backup as its successor, unless the set has two in-sync replicas and
+    /// the registry two voters. The caller should then send a shutdown notice (`Goodbye`), so that
+    /// the backup takes over immediately.
     pub fn disk_failed(&mut self, reason: String, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail(reason, &mut out);
@@ -132,9 +133,9 @@ impl Core {
         out
     }
 
-    /// Moves this replica to the final `Stopped` role. A primary also schedules a handover to a
-    /// backup, unless it is one of two in-sync replicas in a two-voter pool, where the backup takes
-    /// over by itself.
+    /// Stops this replica until it is restarted. A primary abandons its pending changes and
+    /// schedules a handover to a backup. With two in-sync replicas and two registry voters there is
+    /// no handover: the backup takes over by itself.
     pub(super) fn fail(&mut self, reason: String, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Stopped(_)) {
             return;
@@ -202,8 +203,9 @@ impl Core {
         }
     }
 
-    /// Suspends the heal of `brick` after its stream broke. The replica remains a heal target, so
-    /// the stream is reopened later.
+    /// Suspends the heal of `brick` after its stream broke: returns its unacknowledged changes to
+    /// its heal log, and cancels its pending join into the in-sync set. The replica remains a heal
+    /// target, so the stream is reopened later.
     pub(super) fn pause_syncing(&mut self, brick: BrickId, now_ms: u64, out: &mut Vec<Command>) {
         let Some(replica) = self.syncing.remove(&brick) else {
             return;

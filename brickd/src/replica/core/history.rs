@@ -56,7 +56,8 @@ pub struct EpochLineage<'a> {
 }
 
 impl EpochLineage<'_> {
-    /// Returns whether the epoch of `older` is this epoch or one of its ancestors.
+    /// Returns whether the epoch of `older` is this epoch or one of its ancestors. Epoch 0 always
+    /// is.
     ///
     /// If the history is truncated, any epoch older than its oldest entry counts as an ancestor. An
     /// epoch created without quorum does not, because it may hold changes that exist nowhere else.
@@ -72,8 +73,8 @@ impl EpochLineage<'_> {
     }
 }
 
-/// Returns whether `past` is `epoch` itself or one of its ancestors. `history` is the history of
-/// `epoch`; if truncated, it is assumed to include all older epochs.
+/// Returns whether `past` is `epoch` itself or one of its ancestors, which `history` lists. Epoch 0
+/// always counts. If `history` is full, so do all epochs older than its oldest entry.
 pub fn descends_from(epoch: EpochRef, history: &[EpochRef], past: EpochRef) -> bool {
     let lineage = |epoch, history| EpochLineage {
         epoch,

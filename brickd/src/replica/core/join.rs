@@ -95,7 +95,9 @@ impl Core {
     /// heal target. `joined` is whether the sender considers this replica in sync.
     ///
     /// # Errors
-    /// The reason for refusing the stream. The primary retries.
+    /// The reason for refusing, such as a mismatch of epoch, primary or `joined`. The primary
+    /// retries. If `epoch` is newer than its own, this replica also stops serving until it has
+    /// learned it.
     pub fn accept_stream(
         &mut self,
         from: BrickId,
@@ -176,10 +178,11 @@ impl Core {
     }
 
     /// Validates and records change `number`, received on the primary's replication stream.
-    /// `complete` is the number up to which all in-sync replicas have applied every change.
+    /// `complete` is the number up to which all in-sync replicas have applied every change. A
+    /// change from an unknown newer `epoch` is accepted and triggers a registry read.
     ///
     /// # Errors
-    /// The reason for rejecting the change. The driver must not apply it, and closes the stream.
+    /// The reason for rejecting the change. The caller must not apply it, and closes the stream.
     pub fn received(
         &mut self,
         from: BrickId,
@@ -233,8 +236,8 @@ impl Core {
         Ok(out)
     }
 
-    /// Records that the heal log of replica `brick` is empty, so that the replica can be added to
-    /// the in-sync set.
+    /// Records that the heal log of replica `brick` is empty, and starts adding the replica to the
+    /// in-sync set if possible. Ignored unless `brick` is a connected heal target.
     pub fn on_heal_complete(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(replica) = self.syncing.get_mut(&brick) {
@@ -251,8 +254,9 @@ impl Core {
         out
     }
 
-    /// Begins the join of a fully healed replica into the epoch, unless another join is in
-    /// progress.
+    /// Picks a fully healed replica and starts adding it to the in-sync set, which blocks new
+    /// changes. Does nothing unless this replica is the primary, no other join is in progress and
+    /// no change is waiting for free space.
     pub(super) fn begin_join(&mut self, now_ms: u64) {
         // A change that waits for free space could keep ordering paused for a long time.
         let waits = |pending: &PendingChange| pending.waits_for_space && !pending.applied_here;
@@ -277,8 +281,9 @@ impl Core {
             .is_some_and(|join| join.brick == brick && join.stage == JoinStage::SendingSessionState)
     }
 
-    /// Handles the joining replica's ack of the session state. From now on its acks are required,
-    /// and an epoch that includes it can be proposed.
+    /// Handles the ack with which the healed replica `brick` confirms that it has the sessions,
+    /// locks and reply cache. From now on changes wait for its acks, and an epoch that includes it
+    /// can be proposed. Ignored if its join has been aborted.
     pub fn on_session_state_acked(&mut self, brick: BrickId, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(join) = &mut self.join
@@ -343,8 +348,8 @@ impl Core {
         }
     }
 
-    /// Requests a replication stream to each backup or heal target whose stream is down. Runs only
-    /// on the primary, at most once per retry interval.
+    /// Updates the set of replicas to heal, and requests a replication stream to each backup or
+    /// heal target whose stream is down. Runs only on the primary, at most once per retry interval.
     pub(super) fn open_streams(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         if self.role != Role::Primary || now_ms < self.next_open_ms {
             return;
@@ -372,7 +377,8 @@ impl Core {
     }
 
     /// Updates the set of replicas to heal. A replica qualifies if it is out of sync, has replied
-    /// recently, and is in the current epoch or an ancestor of it (no split-brain).
+    /// recently, and is in the current epoch or an ancestor of it (no split-brain). Also raises the
+    /// last assigned change number to that of each new heal target.
     fn find_heal_targets(&mut self, now_ms: u64) {
         let bricks = self
             .view
@@ -414,8 +420,8 @@ impl Core {
         }
     }
 
-    /// Requires every backup to acknowledge the previous primary's changes up to `number` before
-    /// reads are served.
+    /// Blocks reads until every backup has acknowledged the previous primary's changes up to
+    /// `number`. Also marks all replication streams as down, so that they are reopened.
     pub(super) fn expect_tail(&mut self, number: u64, now_ms: u64) {
         for link in self.links.values_mut() {
             link.unacked_tail = Some(InheritedTail {

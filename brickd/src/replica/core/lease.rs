@@ -13,7 +13,8 @@ impl Core {
     /// it just before sending a read reply.
     ///
     /// # Errors
-    /// [`NotServing`] if this replica is not the primary or has no lease.
+    /// [`NotServing`] if this replica is not the primary, knows of a newer epoch or lacks a lease,
+    /// or if a backup still lacks changes of the previous primary.
     pub fn may_read(&self, now_ms: u64) -> Result<(), NotServing> {
         if self.role != Role::Primary || self.newer.is_some() {
             return Err(self.not_serving_reason());
@@ -35,10 +36,10 @@ impl Core {
         self.client_heard_ms = Some(now_ms);
     }
 
-    /// Records a request or keepalive from a client with a session.
+    /// Records the time of a request or keepalive from a client with a session.
     ///
-    /// In a two-voter pool, the first request after an idle period restarts the liveness timeouts
-    /// of the other replicas: this host's own network may just have come back.
+    /// If the registry has two voters, the first request after an idle period restarts the liveness
+    /// timeouts of the other replicas: this host's own network may just have come back.
     pub fn note_client_request(&mut self, now_ms: u64) {
         let recent = self
             .client_request_ms
@@ -63,8 +64,11 @@ impl Core {
             .max(self.longest_lease_ms * 5 / 3)
     }
 
-    /// Handles a heartbeat that replica `from` sent in `epoch` at time `sent`. A reply in the same
-    /// epoch renews the sender's read lease.
+    /// Handles a heartbeat that replica `from` sent in `epoch` at time `sent`. A newer `epoch`
+    /// makes this replica step down and read the registry.
+    ///
+    /// A reply in the current epoch renews the sender's read lease. It is therefore sent only to
+    /// the primary, and only while no epoch change is pending. A stopped replica never replies.
     pub fn on_heartbeat(
         &mut self,
         from: BrickId,
@@ -110,9 +114,11 @@ impl Core {
         out
     }
 
-    /// Handles a heartbeat reply from replica `from`, which is in `epoch`. If that is the current
-    /// epoch, or one that this replica is proposing or storing, renews the read lease starting at
-    /// `sent`, the heartbeat's send time.
+    /// Handles a heartbeat reply from replica `from`, which is in `epoch`. `sent` is the
+    /// heartbeat's send time.
+    ///
+    /// Renews the read lease from `sent` if `epoch` is current, or is being proposed or stored
+    /// here. Any other newer epoch makes this replica step down and read the registry.
     pub fn on_heartbeat_reply(
         &mut self,
         from: BrickId,
@@ -151,8 +157,9 @@ impl Core {
         out
     }
 
-    /// Handles evidence that a newer epoch exists: steps down as primary and reads the registry.
-    /// The replica cannot continue until it has learned that epoch.
+    /// Handles evidence that the newer `epoch` exists: steps down as primary and reads the
+    /// registry. Does nothing if an epoch at least as new is already known, or if this primary
+    /// itself proposed `epoch`.
     pub(super) fn note_newer_epoch(
         &mut self,
         epoch: EpochRef,
@@ -227,8 +234,9 @@ impl Core {
     /// Returns whether the backup described by `link` has timed out: it has not replied, or its
     /// replication stream has been down, for the ping timeout.
     ///
-    /// For two replicas in a two-voter pool, the stream may be down for the stall timeout instead.
-    /// An eviction could otherwise be committed after that backup has taken over without quorum.
+    /// With two in-sync replicas and two registry voters, the stream gets the stall timeout
+    /// instead. An eviction could otherwise be committed after that backup has taken over without
+    /// quorum.
     pub(super) fn is_silent(&self, link: &Link, now_ms: u64) -> bool {
         let timeout_ms = self.timing.ping_timeout_ms;
         let stream_ms = if self.is_two_voter_pair() {

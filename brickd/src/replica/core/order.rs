@@ -11,8 +11,9 @@ use super::{ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, 
 pub const IN_FLIGHT_MAX: usize = 4096;
 
 impl Core {
-    /// Assigns the next sequence number to a change, and returns it with the replicas to send the
-    /// change to. `wait` selects which acks the change needs.
+    /// Assigns the next sequence number to a change and starts tracking its acks; `wait` selects
+    /// which acks it needs. Returns the number, the replicas to send the change to, and commands to
+    /// execute now.
     ///
     /// # Errors
     /// [`NotServing`] if this replica is not the primary or cannot order changes at the moment.
@@ -56,8 +57,9 @@ impl Core {
         })
     }
 
-    /// Handles the ack of change `number` from replica `from`. Returns commands to apply, or to
-    /// reply to, the changes that were waiting for this ack.
+    /// Handles the ack of change `number` from replica `from`; ignored unless this replica is the
+    /// primary. Returns commands to apply, or to reply to, the changes that were waiting for it. An
+    /// ack that reports a failure evicts the backup, or aborts the heal of a heal target.
     pub fn on_ack(
         &mut self,
         from: BrickId,
@@ -117,8 +119,8 @@ impl Core {
         out
     }
 
-    /// Records that the driver has applied change `number` locally, and replies to the client if
-    /// all backups have applied it too.
+    /// Records that the primary has applied change `number` locally. Returns a command to reply to
+    /// the client if all backups have applied it too.
     pub fn on_applied(&mut self, number: u64, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if let Some(pending) = self.pending.get_mut(&number) {
@@ -131,8 +133,8 @@ impl Core {
         out
     }
 
-    /// Returns whether an in-sync backup has applied the pending change `number`, and could
-    /// therefore continue without this replica.
+    /// Returns whether change `number` is still pending and at least one in-sync backup has applied
+    /// it. A backup also counts if the change does not wait for its ack.
     pub fn is_applied_elsewhere(&self, number: u64) -> bool {
         let has_applied = |pending: &PendingChange| {
             let mut others = self.links.keys();

@@ -28,7 +28,9 @@ const QUERY_MS: u64 = 500;
 const PAUSE_MS: u64 = 1_000;
 
 impl Core {
-    /// Runs the timers: heartbeats, timeouts, state queries and retries. Call it about every 50 ms.
+    /// Runs the timers and returns the commands that are due: heartbeats, evictions, failover,
+    /// state queries and retries. Stops a primary whose own disk has stalled. Call it about every
+    /// 50 ms.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.compensate_for_pause(now_ms);
@@ -111,7 +113,9 @@ impl Core {
         }
     }
 
-    /// Emits the commands that the current state calls for, such as a new epoch proposal.
+    /// Re-evaluates the replica set's membership after an event, and appends the resulting commands
+    /// to `out`. Depending on its role, this replica may evict or add a replica, take over as
+    /// primary, or continue without quorum. Takes no action while an epoch is being stored.
     pub(super) fn reconcile(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         // Any event can be the first after a pause; none may act on timeouts caused by it.
         self.compensate_for_pause(now_ms);
@@ -204,8 +208,9 @@ impl Core {
         }
     }
 
-    /// Cancels the pending join of the healed replica `brick` into the in-sync set, and returns its
-    /// unacknowledged changes to its heal log. Does nothing if the current epoch already lists it.
+    /// Cancels the pending join of the healed replica `brick` into the in-sync set. Stops its heal,
+    /// closes its stream, and returns its unacknowledged changes to its heal log. Does nothing if
+    /// the current epoch lists it, or if changes do not wait for its acks yet.
     pub(super) fn abort_join(&mut self, brick: BrickId, out: &mut Vec<Command>) {
         if history::member_incarnation(&self.epoch, brick).is_none()
             && let Some(link) = self.links.remove(&brick)
@@ -256,8 +261,8 @@ impl Core {
     }
 
     /// Returns whether this backup should take over now, because the primary is dead or has timed
-    /// out. Backups wait for staggered delays. For two replicas in a two-voter pool, only proof of
-    /// death counts here, not a timeout.
+    /// out. Backups wait for staggered delays. With two in-sync replicas and two registry voters, a
+    /// timeout does not count: the primary must be proven dead and have sent a heartbeat recently.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
         let Some(incarnation) = history::member_incarnation(&self.epoch, primary) else {
@@ -284,14 +289,14 @@ impl Core {
     }
 
     /// Returns whether the registry has exactly two voters and the epoch has exactly two in-sync
-    /// replicas. In that case, a replica continues without quorum when the other one times out.
+    /// replicas. Only then may a backup take over without quorum.
     pub(super) fn is_two_voter_pair(&self) -> bool {
         self.votes() == VotingMode::Two && self.epoch.in_sync.len() == 2
     }
 
-    /// Returns whether this backup may treat the primary as lost in a two-voter pool: its
-    /// heartbeats have timed out, no client has reached it recently, and the volume's other replica
-    /// sets allow a takeover.
+    /// Returns whether this backup may take over without quorum from a primary that is not proven
+    /// dead. The primary's heartbeats must have timed out, and no client may have reached it
+    /// recently. The volume's other replica sets must also allow the takeover.
     fn primary_is_silent(&self, now_ms: u64) -> bool {
         let silent_ms = self.primary_timeout_ms() + self.timing.client_activity_ms;
         now_ms >= self.last_heartbeat_ms + silent_ms
@@ -329,9 +334,9 @@ impl Core {
         }
     }
 
-    /// Proposes the current epoch to the registry if the registry still holds an older one, for
-    /// example after running without quorum. Fences this replica instead if it is the losing side
-    /// of a split-brain.
+    /// Proposes the current epoch to the registry if the registry still holds an ancestor of it,
+    /// for example after running without quorum. Fences this replica instead if it has lost a
+    /// split-brain. Does nothing while it must wait for the volume's other replica sets.
     fn register_current_epoch(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(expect) = self.stale_registry_epoch() else {
             return;
@@ -380,11 +385,12 @@ impl Core {
             .collect()
     }
 
-    /// Returns the ancestors of the current epoch that are newer than `expect`, the epoch of a
-    /// registry restored from an older state. Skips those in `unregistered_ancestors`.
+    /// Returns the epochs in this replica's history that are newer than `expect`, the registry's
+    /// epoch. A registry restored from a backup lacks them, and without them a replica still in one
+    /// would assume a split-brain.
     ///
-    /// The registry must learn them, or a replica that is still in one of them would assume a
-    /// split-brain.
+    /// Only number and id are filled in. Epochs already listed in `unregistered_ancestors` are
+    /// skipped.
     pub(super) fn ancestors_after(&self, expect: EpochRef) -> impl Iterator<Item = Epoch> + '_ {
         let is_unregistered = |past: &EpochRef| {
             self.unregistered_ancestors

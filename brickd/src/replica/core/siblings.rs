@@ -81,8 +81,8 @@ pub enum Siblings {
 }
 
 impl Siblings {
-    /// Summarizes this host's state for the lead set, the replica set that picks the side of a
-    /// network partition for the whole volume. `others` are the states of the host's replicas of
+    /// Summarizes this host's replicas of a volume for the lead set, the replica set that picks the
+    /// side of a network partition for the whole volume. `others` are the states of the replicas in
     /// the other sets. `changed` is whether the host made changes without quorum.
     pub fn for_lead(others: impl Iterator<Item = Pairing>, changed: StandaloneChanges) -> Self {
         let (mut all_in_sync, mut all_followed) = (true, true);
@@ -142,26 +142,26 @@ impl Core {
         out
     }
 
-    /// Returns whether this replica, a primary fenced after a split-brain, can resume serving
-    /// because the registry still holds an ancestor of its epoch.
+    /// Returns whether this replica is a primary that was fenced after a split-brain but can resume
+    /// serving. It can if the registry still holds an ancestor of its epoch.
     fn can_unfence(&self) -> bool {
         let serves = self.is_member() && self.epoch.primary == self.me.0;
         self.role == Role::Split && serves && self.stale_registry_epoch().is_some()
     }
 
-    /// Returns whether, in a two-voter pool, this replica may continue without the other replica,
-    /// which has timed out but is not proven dead. A client must be active, and the volume's other
-    /// replica sets must be able to continue on this host too.
+    /// Returns whether this replica may continue without quorum after the other replica has timed
+    /// out, with no proof of its death. A client must be active, and the volume's other replica
+    /// sets must be able to continue on this host too.
     pub(super) fn may_evict_on_timeout(&self, now_ms: u64) -> bool {
         self.siblings_allow_timeout(now_ms) && self.has_active_client(now_ms)
     }
 
-    /// Returns whether the volume's other replica sets allow this replica to continue alone after a
-    /// timeout in a two-voter pool. Always `true` if this set decides independently.
+    /// Returns whether the volume's other replica sets (siblings) let this replica continue without
+    /// quorum after a timeout. Always `true` if this set is not coordinated with others.
     ///
-    /// Otherwise a client must be active. In addition, the set that decides for the volume needs
-    /// all other sets to be in sync on this host. Any other set needs the deciding set to have only
-    /// this host in sync.
+    /// Otherwise a client must be active. The lead set, which decides for the volume, needs all
+    /// other sets to be in sync on this host. Any other set needs this host to hold the lead set's
+    /// only in-sync replica, in an epoch that the registry has committed.
     pub(super) fn siblings_allow_timeout(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
@@ -170,9 +170,9 @@ impl Core {
         }
     }
 
-    /// Returns whether this replica must continue without quorum because this host's replica of the
-    /// lead set has done so. The lead set picks the side of a network partition for all replica
-    /// sets of the volume.
+    /// Returns whether this replica must leave its in-sync partner and continue without quorum,
+    /// because this host's replica of the lead set has done so. The lead set picks the side of a
+    /// network partition for the whole volume. Always `false` for a fenced or stopped replica.
     pub(super) fn must_follow_lead_standalone(&self) -> bool {
         self.siblings == Siblings::Follow(Pairing::Standalone)
             && self.votes() == VotingMode::Two

@@ -99,8 +99,9 @@ impl Core {
         (core, vec![Command::ReadRegistry])
     }
 
-    /// Handles another replica's reply to a state query, detecting restarts, rollbacks, newer
-    /// epochs and split-brain. Pass only the reply to the most recent query.
+    /// Records `state`, another replica's reply to a state query. From it, detects that replica's
+    /// restart, a rollback of the local disk, a newer epoch or a split-brain. This replica may step
+    /// down or be fenced as a result. Pass only the reply to the most recent query.
     pub fn on_partner_state(&mut self, state: PartnerState, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         let brick = BrickId(state.brick);
@@ -154,8 +155,8 @@ impl Core {
     }
 
     /// Handles the administrator's choice of this replica's data as authoritative (`volume start V
-    /// force BRICK`). On a primary, this discards the changes that other replicas made during a
-    /// split-brain.
+    /// force BRICK`). The replica will propose itself as primary, which discards the changes that
+    /// other replicas made during a split-brain. Ignored if this replica is stopped.
     pub fn choose_as_survivor(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         if !matches!(self.role, Role::Stopped(_)) {
@@ -170,10 +171,10 @@ impl Core {
     }
 
     /// Records that the changes `brick` made during a split-brain, up to `epoch`, are merged into
-    /// this replica. This replica then proposes the epoch that ends the split-brain.
+    /// this replica. At its next event, this replica proposes the epoch that ends the split-brain.
     ///
-    /// Returns `false` if `brick` has since moved to another epoch or this replica is no longer
-    /// primary.
+    /// Returns `false`, recording nothing, unless this replica is primary and `epoch` is the one
+    /// that `brick` last reported.
     pub fn on_merged(&mut self, brick: BrickId, epoch: EpochRef) -> bool {
         let at_this_epoch = |reported: &&ReportedState| reported.state.epoch == Some(epoch);
         let known = self.states.get(&brick).filter(at_this_epoch);
@@ -205,7 +206,8 @@ impl Core {
 
     /// Ends a split-brain in favour of this replica, as chosen by the administrator or after a
     /// merge. Proposes an epoch with this replica as primary and all known diverged epochs as
-    /// ancestors. Postponed while another proposal is in flight.
+    /// ancestors. Postponed while another proposal is in flight, until the registry has been read,
+    /// and briefly for the other replicas to report their epochs.
     pub(super) fn reconcile_survivor_choice(
         &mut self,
         choice: SurvivorChoice,
@@ -344,7 +346,8 @@ impl Core {
         self.take_over(now_ms, out);
     }
 
-    /// Returns whether this replica's disk is known to have lost changes that it had synced.
+    /// Returns whether this replica's disk was emptied, or rolled back to before changes that it
+    /// had synced, as far as is known.
     pub fn is_rolled_back(&self) -> bool {
         self.rolled_back
     }
@@ -383,8 +386,9 @@ impl Core {
         self.states.iter().find(is_better).map(|(brick, _)| *brick)
     }
 
-    /// Sets the role of a replica that is not in the newest epoch: `Out` if the primary is alive to
-    /// heal it, otherwise waiting for that primary.
+    /// Sets the role of a replica that is not in the newest epoch. It becomes `Out` (awaiting a
+    /// heal) if the primary is alive. Otherwise it reports, after a short startup delay, that it
+    /// waits for that primary.
     fn reconcile_evicted(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let primary = BrickId(self.epoch.primary);
         if self.is_known_alive(primary, now_ms) {
@@ -393,9 +397,9 @@ impl Core {
         self.report_waiting(now_ms, Awaited::Newer(primary), out);
     }
 
-    /// Returns the other members of the epoch that may hold newer data: those not proven dead. In a
-    /// two-voter pool, a dead member may have continued without quorum, so it is included until it
-    /// restarts and reports a compatible epoch.
+    /// Returns the other members of the epoch that may hold newer data: those not proven dead. If
+    /// the registry has two voters, a dead member may have continued without quorum. It is then
+    /// included until it restarts and reports this replica's epoch or an ancestor.
     fn members_not_known_dead(&self) -> Vec<BrickId> {
         let others = self
             .epoch
@@ -429,8 +433,8 @@ impl Core {
         })
     }
 
-    /// Returns whether the dead replica `brick` may have continued without quorum before it died,
-    /// which only a two-voter pool allows.
+    /// Returns whether the dead replica `brick` may have continued without quorum before it died.
+    /// Always `false` unless there are two in-sync replicas and two registry voters.
     ///
     /// That is possible if it was last heard from (`heard_ms`) at least a ping timeout before its
     /// death. It is ruled out once the replica restarts and reports a compatible epoch.
@@ -458,9 +462,10 @@ impl Core {
         })
     }
 
-    /// Returns whether this restarted replica may serve although a two-voter registry has had no
-    /// quorum for the ping timeout. That is allowed if it already ran without quorum before the
-    /// restart, or if this host's replica of the set that decides for the volume does so now.
+    /// Returns whether this restarted member of the epoch may serve without quorum. The registry
+    /// must have two voters, and no quorum within a ping timeout of the start. Also, either this
+    /// replica ran without quorum before the restart, or this host's replica of the lead set (which
+    /// decides for the volume) does so now.
     fn may_resume_standalone(&self, now_ms: u64) -> bool {
         let lead_is_standalone = self.siblings == Siblings::Follow(Pairing::Standalone);
         self.votes() == VotingMode::Two
@@ -472,8 +477,8 @@ impl Core {
     }
 
     /// Proposes an epoch with this restarted replica as its only member, after all members of the
-    /// current epoch have died or restarted. The members' attempts are staggered, with the former
-    /// primary first.
+    /// current epoch have died or restarted. Does nothing until this replica's turn (the former
+    /// primary goes first), or while it must wait for the volume's other replica sets.
     fn take_over(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let listed: Vec<u64> = self
             .epoch
@@ -503,9 +508,9 @@ impl Core {
         self.propose_members(vec![me], self.me, now_ms, out);
     }
 
-    /// Proposes epoch 1 of a new replica set, with this brick and all bricks that have replied to a
-    /// state query. The set's first brick proposes as soon as all have replied. Otherwise each
-    /// brick proposes after a staggered timeout.
+    /// Proposes epoch 1 of a new replica set, with this brick as primary. The other members are the
+    /// bricks that recently reported having no epoch yet. The set's first brick proposes as soon as
+    /// all have reported; otherwise each brick proposes after a staggered timeout.
     fn reconcile_first_start(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(view) = &self.view else { return };
         let Some(turn) = view.bricks.iter().position(|brick| *brick == self.me) else {
@@ -559,9 +564,10 @@ impl Core {
         }
     }
 
-    /// Moves a starting replica, or a backup whose primary has timed out, to the `Waiting` role
-    /// while it knows of a newer epoch but not its members. The role names the replica that
-    /// reported that epoch, if any, because the registry may not have it.
+    /// Reports that this replica is blocked by a newer epoch whose members it does not know yet.
+    /// Applies only to a replica that is starting or waiting, or to a backup whose primary has
+    /// timed out. Its role becomes `Waiting`, and names the replica that reported the epoch, if
+    /// any.
     pub(super) fn await_newer(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(newer) = self.newer else { return };
         let silent_ms = self.timing.ping_timeout_ms + self.timing.client_activity_ms;

@@ -95,8 +95,8 @@ pub enum Role {
 /// An action for the driver. Commands must be executed in the order returned.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Command {
-    /// Apply the change with this number locally, then call [`super::Core::applied`]. Every in-sync
-    /// backup holds it.
+    /// Apply the change with this number locally, then call [`super::Core::on_applied`]. Every
+    /// in-sync backup holds it.
     Apply(u64),
     /// Reply to the client: every in-sync replica has applied the change with this number.
     Reply(u64),
@@ -129,12 +129,12 @@ pub enum Command {
         /// The send time, echoed from the heartbeat.
         sent: u64,
     },
-    /// Query this replica's state, and pass the reply to [`super::Core::copy_state`].
+    /// Query this replica's state, and pass the reply to [`super::Core::on_partner_state`].
     Query(BrickId),
     /// Perform a linearizable registry read, then call [`super::Core::view`] with `linearizable`
     /// set.
     ReadRegistry,
-    /// Compare-and-set the epoch in the registry, then call [`super::Core::proposed`].
+    /// Compare-and-set the epoch in the registry, then call [`super::Core::on_proposal_outcome`].
     Propose {
         /// The epoch that the registry is expected to hold.
         expect: EpochRef,
@@ -145,7 +145,7 @@ pub enum Command {
         unregistered_ancestors: Vec<Epoch>,
     },
     /// Durably store the epoch, its history and the standalone flag, then call
-    /// [`super::Core::stored`].
+    /// [`super::Core::on_epoch_stored`].
     Store {
         /// The epoch to store.
         epoch: Epoch,
@@ -187,11 +187,11 @@ pub enum Command {
     /// primary.
     StopHeal(BrickId),
     /// Send this replica the session state (sessions, opens, locks and reply cache), after all
-    /// changes ordered so far and before any later one. Call [`super::Core::on_session_state_acked`] when it
-    /// acknowledges.
+    /// changes ordered so far and before any later one. Call
+    /// [`super::Core::on_session_state_acked`] when it acknowledges.
     SendSessionState(BrickId),
     /// Recover as the new primary: apply all received changes, fetch the longest tail from the
-    /// other in-sync replicas, then call [`super::Core::recovered`].
+    /// other in-sync replicas, then call [`super::Core::on_recovered`].
     ///
     /// Those replicas reply only once they are in this epoch, and from then on reject the old
     /// primary. The command is repeated if the epoch changes meanwhile; the newest epoch's members

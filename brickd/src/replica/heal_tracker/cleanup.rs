@@ -10,8 +10,8 @@ use crate::heal::HealLog;
 
 impl HealTracker {
     /// Deletes both logs kept for the replica `brick_id`: its heal log and the log of changes made
-    /// here without quorum. Also deletes files left from before a restart, which would otherwise be
-    /// trusted at that replica's next eviction.
+    /// here without quorum. `log` holds those that are open. Files from before a restart are
+    /// deleted too, or they would be trusted at the next eviction. Errors are only logged.
     ///
     /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
     pub(super) fn delete_logs(&self, brick_id: BrickId, log: [Option<Arc<HealLog>>; 2]) {
@@ -27,8 +27,9 @@ impl HealTracker {
         }
     }
 
-    /// Stops tracking all partners that are no longer in the replica set, and deletes their logs.
-    /// Does nothing if this replica itself has left the set.
+    /// Stops tracking all replicas that are no longer in the replica set, and deletes their heal
+    /// logs. Once in sync, also deletes the log files of replicas removed before a restart. Does
+    /// nothing if this replica itself has left the set.
     ///
     /// `bricks` returns the set's members. It is called under the tracker's lock, so that a newly
     /// added replica is not mistaken for a removed one.

@@ -54,9 +54,11 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Cancels the heal scans that were scheduled because an evicted replica might hold changes
-    /// from the primary `from` that never arrived here. Called on receiving a change of `from` in
-    /// `epoch`: if that epoch is later than the eviction, all earlier changes have arrived.
+    /// Cancels heal scans that are no longer needed, after a change ordered in `epoch` arrived from
+    /// the primary `from`.
+    ///
+    /// A scan is scheduled when an evicted replica may hold changes of `from` that never arrived
+    /// here. If `epoch` is later than that eviction, all those changes have now arrived.
     pub fn clear_suspected_divergence(
         &self,
         from: BrickId,

@@ -40,9 +40,10 @@ pub(super) struct RetriedRequests {
 }
 
 impl RetriedRequests {
-    /// Tracks a change that was in flight when the partner replica was evicted; `ordered` says
-    /// which of the two was its primary. Returns `false`, without tracking it, if too many
-    /// unacknowledged changes are tracked already.
+    /// Remembers a change that was in flight when the other replica was evicted, because both
+    /// replicas may have applied it. `ordered` says which of the two was the primary for it.
+    /// Returns `false`, without remembering it, if it was ordered here and `UNACKED_MAX` such
+    /// changes are already held.
     pub(super) fn track_in_flight(&mut self, change: &Change, ordered: Ordered) -> bool {
         match ordered {
             Ordered::There => {
@@ -57,10 +58,12 @@ impl RetriedRequests {
         }
     }
 
-    /// Records a change that is about to be applied here. The first request on each session slot
-    /// (as in NFSv4.1) since the partner's eviction is remembered, because it may be a retry of one
-    /// that the partner executed too. Returns whether the change was sent to the partner and never
-    /// acknowledged.
+    /// Returns whether `change`, which is about to be applied here, was sent to the evicted replica
+    /// and never acknowledged.
+    ///
+    /// Otherwise remembers the change if it belongs to the first client request on its session slot
+    /// (as in NFSv4.1) since the eviction. That request may be a retry of one that both replicas
+    /// executed.
     pub(super) fn record_change(&mut self, change: &Change) -> bool {
         if self.unacked.contains_key(&change.number) {
             return true;

@@ -30,9 +30,9 @@ pub(super) fn standalone_log_id(partner: BrickId) -> BrickId {
 }
 
 impl HealTracker {
-    /// Remembers the hash of boot id and mount id that a partner replica sent when it opened a
-    /// replication connection. A different hash later means that the partner may have lost unsynced
-    /// writes.
+    /// Remembers the page cache identity (a hash of boot id and mount id) that another replica sent
+    /// in its replication handshake, unless it is 0 (unknown). A different hash later means that
+    /// the replica may have lost unsynced writes.
     ///
     /// The handshake is used because a backup may receive the hash from its primary in no other
     /// way.
@@ -52,10 +52,11 @@ impl HealTracker {
         (reported_by == incarnation).then_some(page_cache)
     }
 
-    /// Durably starts the log of the changes that this replica makes without `partner`, for a later
-    /// split-brain merge. Call when `partner` is being evicted, before its heal log is created. The
-    /// log begins with the changes `in_flight`; `ordered` says which of the two replicas was their
-    /// primary.
+    /// Starts the log of the changes that this replica makes without `partner`, for a later
+    /// split-brain merge. Call when `partner` is being evicted, before its heal log is created. An
+    /// open log is reused; a new one is created durably.
+    ///
+    /// Adds the changes `in_flight`; `ordered` says which of the two replicas was their primary.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -105,8 +106,8 @@ impl HealTracker {
     }
 
     /// Returns the log of the changes made here since `partner` was evicted, loading it from disk
-    /// if needed. Returns `None` if there is no log because this replica has not served without
-    /// `partner`.
+    /// if needed. A missing log is created as a copy of the heal log for `partner`. Returns `None`
+    /// if neither exists.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -215,16 +216,15 @@ impl HealTracker {
         state.map_or_else(Vec::new, |state| state.retried.applied(ids))
     }
 
-    /// Corrects, before a split-brain merge, the log of the changes that only this replica has.
-    /// `partner` reported the other arguments: its process instance `incarnation`, the hash of its
-    /// boot and mount ids (`page_cache`, 0 if unknown), and the unacknowledged changes that it did
-    /// apply (`applied_ids`).
+    /// Corrects the log of the changes made here without `partner`, before a split-brain merge.
+    /// Does nothing if there is no such log.
     ///
-    /// If the partner has restarted and its page cache may be lost, it may lack its unsynced
-    /// changes, so its whole heal log is added to the log.
+    /// `partner` reported the other arguments. `applied_ids` are the unacknowledged changes that it
+    /// did apply. If `incarnation` shows a restart, and `page_cache` (a hash of its boot and mount
+    /// ids) is new or 0, it may have lost unsynced changes: its whole heal log is then added.
     ///
-    /// This is skipped if its page cache survived. Once a merge has started, the heal log also
-    /// lists the merged changes, which did not originate here.
+    /// The heal log is not added needlessly, because once a merge has started, it also lists the
+    /// merged changes, which did not originate here.
     ///
     /// # Errors
     /// Fails on a disk error.

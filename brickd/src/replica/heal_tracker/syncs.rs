@@ -9,9 +9,10 @@ use crate::brick::BrickError;
 use crate::heal::CompareScope;
 
 impl HealTracker {
-    /// Detects whether the heal target `brick` was rolled back, as by a snapshot restore. `synced`
-    /// is the last change number that it reports as durable. If it confirmed a higher one earlier,
-    /// its heal must compare the whole brick.
+    /// Schedules a comparison of the whole brick if the heal target `brick` was rolled back, as by
+    /// a snapshot restore. That is the case if `synced`, the last change number that it reports as
+    /// durable, is lower than one it confirmed earlier. Does nothing if no heal log is loaded for
+    /// it.
     pub fn check_rollback(&self, brick: BrickId, synced: u64) -> Result<(), BrickError> {
         let (known, heal_log) = {
             let inner = self.lock();
@@ -37,7 +38,8 @@ impl HealTracker {
     }
 
     /// Makes the heal of `brick` compare all of its objects with this replica's, because `brick`
-    /// reported that it was emptied, copied or rolled back.
+    /// reported that it was emptied, copied or rolled back. Does nothing if no heal log is loaded
+    /// for it.
     pub fn require_full_comparison(&self, brick: BrickId) -> Result<(), BrickError> {
         let heal_log = self.heal_log(brick);
         heal_log.map_or(Ok(()), |heal_log| {
@@ -70,22 +72,22 @@ impl HealTracker {
         }
     }
 
-    /// Starts tracking `change` if it is an fsync, when this primary sends it or this backup
-    /// receives it.
+    /// Remembers `change` if it is an fsync, so that the writes it covers count as durable on each
+    /// replica that applies it. Called when the primary sends, or a backup receives, the change.
     pub fn fsync_ordered(&self, change: &Change) {
         if let Some(Step::Fsync(step)) = &change.step {
             self.lock().unsynced.fsync_ordered(change.number, step);
         }
     }
 
-    /// Records that replica `brick` has applied change `number`; only has an effect if that change
-    /// is a tracked fsync.
+    /// Records that replica `brick` has applied change `number`. If that change is an fsync, the
+    /// writes it covers now count as durable on `brick`; otherwise nothing happens.
     pub fn applied_by(&self, brick: BrickId, number: u64) {
         self.lock().unsynced.fsync_done(brick, number);
     }
 
-    /// Records that replica `brick` has applied every change up to `number`, which completes the
-    /// tracked fsyncs among them.
+    /// Records that replica `brick` has applied every change up to `number`. The writes covered by
+    /// fsyncs among those changes now count as durable on `brick`.
     pub fn applied_by_up_to(&self, brick: BrickId, number: u64) {
         self.lock().unsynced.fsyncs_done(brick, number);
     }

@@ -7,9 +7,12 @@ use crate::replica::core::history::{self, epoch_ref, extended};
 use crate::replica::core::{Command, Core, Role, StoringEpoch, VotingMode};
 
 impl Core {
-    /// Returns whether this replica may continue alone, without registry quorum. Only a two-voter
-    /// pool allows that: if the other replica is dead or has timed out, or if this replica was
-    /// chosen to resolve a split-brain and that proposal found no quorum.
+    /// Returns whether this replica may now start serving alone, without registry quorum. Always
+    /// `false` unless the registry has two voters and is not known to lack the current epoch.
+    ///
+    /// The other replica must be dead, failed or timed out; a timeout also depends on client
+    /// activity. A replica chosen to resolve a split-brain qualifies once that proposal has found
+    /// no quorum.
     pub(super) fn may_go_standalone(&self, now_ms: u64) -> bool {
         if self.votes() != VotingMode::Two || self.newer.is_some() || self.unregistered {
             return false;
@@ -56,8 +59,9 @@ impl Core {
         }
     }
 
-    /// Creates and stores a new epoch with this replica as its only member, without waiting for
-    /// registry quorum.
+    /// Starts storing a new epoch with this replica as its only member, without waiting for
+    /// registry quorum. A proposal in flight may still be committed, so its epoch is reused if it
+    /// lists only this replica, and otherwise becomes an ancestor.
     pub(in crate::replica::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,

@@ -94,9 +94,9 @@ pub fn versions(store: &dyn Store) -> Result<Vec<Version>, BrickError> {
 }
 
 impl Replica {
-    /// Returns whether `request` must wait for a split-brain merge. A client that last used the
-    /// replica that is now fenced would otherwise not see its own writes. Returns `false` if
-    /// automatic merging is off or the wait has timed out.
+    /// Returns whether `request` must wait for a split-brain merge, because its client last used
+    /// the replica that is now fenced and would not see its own writes. Returns `false` for merge
+    /// and resolution requests, if automatic merging is off, or once the wait has timed out.
     pub(super) fn waits_for_merge(&self, request: &Request) -> bool {
         let Some(served) = request.epoch.filter(|_| !is_merge_or_resolution(request)) else {
             return false;
@@ -114,7 +114,8 @@ impl Replica {
 
     /// Handles the start and end of a split-brain merge on the surviving replica. The first request
     /// of a merge session queries the other replicas' state and registers the session. A `MergeEnd`
-    /// request completes the merge.
+    /// request completes the merge. Any merge or resolution request counts as progress for waiting
+    /// clients.
     ///
     /// Returns the reply if `request` is finished here (EAGAIN if the state query timed out), or
     /// `None` if it must be executed normally.
@@ -278,9 +279,9 @@ impl Replica {
         }
     }
 
-    /// Serves the heal source's request for the log of changes that this replica made during a
-    /// split-brain. Returns the next batch of records with the gfid to continue from, or an empty
-    /// result if none remain.
+    /// Serves another replica's request for the log of changes that this replica made during a
+    /// split-brain. First adds to that log the changes that the partner never acknowledged. Returns
+    /// the next batch of records with the gfid to continue from, or an empty result if none remain.
     pub(super) fn serve_standalone_log(&self, request: &AloneMarks) -> data::Result {
         let log = match self.heal_tracker.standalone_log(BrickId(request.of_brick)) {
             Ok(log) => log,
@@ -305,7 +306,8 @@ impl Replica {
 
     /// Returns this replica's entries for `volume heal V info split-brain`. A fenced replica lists
     /// the objects that it changed during the split-brain. Any other lists the files in conflict,
-    /// each with the path of its other version.
+    /// each with the path of its other version. The list is capped by `REPORT_ENTRIES_MAX`, and is
+    /// empty on a disk error.
     pub fn split_entries(&self) -> Vec<HealEntry> {
         let listed = if self.is_fenced_by_split_brain() {
             let others = self.partner_bricks().into_iter();
@@ -376,8 +378,8 @@ impl Replica {
     }
 
     /// Records that a split-brain merge is about to read the changes that this fenced replica made
-    /// while partitioned. The merge may miss changes still in flight, so these are no longer
-    /// acknowledged to clients.
+    /// while partitioned. The merge may miss changes that are still in flight, so from now on
+    /// clients are not told that those succeeded.
     pub fn on_merge_read_started(&self) {
         let epoch = self.lock_core().epoch_ref().number;
         self.merge_read_epoch.store(epoch, Ordering::SeqCst);
@@ -392,7 +394,8 @@ impl Replica {
             && self.merge_read_epoch.load(Ordering::SeqCst) < core.epoch_ref().number
     }
 
-    /// Returns whether a client may have had file `gfid` open when this replica last served it.
+    /// Returns whether this replica's session state lists file `gfid` as open. On a fenced replica,
+    /// that state dates from when it last served clients.
     pub fn may_be_open(&self, gfid: Gfid) -> bool {
         self.lock_session_state().is_open(gfid)
     }

@@ -63,9 +63,10 @@ impl SyncSchedule {
         }
     }
 
-    /// Returns whether the brick should be flushed to disk now: changes have paused for
-    /// `SYNC_QUIET`, `SYNC_EVERY` has elapsed, or `SYNC_BYTES` were written since the last flush.
-    /// `number` is the newest change number and `written_bytes` the total written so far.
+    /// Returns whether the brick should be flushed to disk now. A flush is due `SYNC_EVERY` after
+    /// the last one, after `SYNC_BYTES` of writes, or when unflushed changes have paused for
+    /// `SYNC_QUIET`. `number` is the newest change number, recorded here to detect pauses.
+    /// `written_bytes` is the total written so far.
     fn is_due(&mut self, number: u64, written_bytes: u64) -> bool {
         if number != self.newest_number {
             self.newest_number = number;

@@ -143,8 +143,9 @@ impl<'a> Merger<'a> {
         Merger { is_open, ..self }
     }
 
-    /// Applies all changes that the fenced replica made during the split-brain to the surviving
-    /// replica, and returns statistics.
+    /// Applies the changes that the fenced replica made during the split-brain to the surviving
+    /// replica, and returns statistics. Conflicting versions go to `/.split-brain`, unless the
+    /// policy picks a winner.
     ///
     /// # Errors
     /// Returns the reason why the merge was aborted. It is safe to run it again.
@@ -291,9 +292,9 @@ impl<'a> Merger<'a> {
         }
     }
 
-    /// Returns the surviving replica's counterpart of the fenced replica's directory `gfid`: the
-    /// same directory, an existing one of the same name to merge into, or a newly created one.
-    /// `depth` bounds the recursion through missing ancestors.
+    /// Returns the surviving replica's counterpart of the fenced replica's directory `gfid`. If it
+    /// is missing there, uses an existing directory of the same name, or creates it and its
+    /// ancestors, at most `depth` levels. A file with that name is removed, or causes a conflict.
     fn survivor_directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
         if let Some(known) = self.directories.get(&gfid) {
             return Ok(*known);
@@ -357,8 +358,8 @@ impl<'a> Merger<'a> {
     }
 
     /// Handles a split-brain conflict in which the fenced replica has the directory `gfid` where
-    /// the surviving replica has a file. Creates the directory under `/.split-brain` instead, and
-    /// returns its gfid there.
+    /// the surviving replica has the file `survivor_object`. Creates the directory under
+    /// `/.split-brain` instead, unless it is already there, and returns its gfid.
     fn save_directory_as_conflict(
         &mut self,
         gfid: Gfid,
@@ -485,8 +486,8 @@ impl<'a> Merger<'a> {
     }
 
     /// Returns whether the surviving replica has an object with the gfid of the fenced replica's
-    /// `entry`. Also records whether the object needs no copy, because it is identical there or an
-    /// earlier attempt already copied it.
+    /// `entry`. Also records whether the object needs no copy, because it is unchanged, identical
+    /// there or already copied. For an identical file, copies its preallocation.
     fn probe_survivor_object(&mut self, entry: FencedEntry) -> Result<bool, MergeError> {
         let survivor_object = self.survivor.getattr(entry.gfid)?;
         if self.copied.contains_key(&entry.gfid) || self.differing.contains(&entry.gfid) {

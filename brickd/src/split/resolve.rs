@@ -50,12 +50,13 @@ struct ConflictedFile {
 /// Returns the current path of a gfid, if a local brick knows it.
 pub type PathResolver<'a> = &'a dyn Fn(Gfid) -> Option<String>;
 
-/// Resolves the split-brain conflict of one file by keeping the version that `choice` selects.
-/// `file` is an absolute path within the volume, or `gfid:UUID`.
+/// Resolves the split-brain conflict of one file by keeping the version that `choice` selects and
+/// deleting the others. `file` is an absolute path within the volume, or `gfid:UUID`.
+/// `path_resolver` finds a renamed file by its gfid.
 ///
 /// # Errors
 /// Fails if a request to the volume fails. Also fails, without changing anything, if the file is
-/// not in conflict or `choice` selects no version.
+/// not in conflict, either version is a directory, or `choice` ends in a tie.
 pub fn resolve(
     survivor: &dyn Survivor,
     path_resolver: PathResolver<'_>,
@@ -71,11 +72,12 @@ pub fn resolve(
     apply_resolution(survivor, &found, choice)
 }
 
-/// Resolves all split-brain conflicts in favour of `brick` and returns the number resolved.
+/// Resolves all split-brain conflicts in favour of `brick` and returns the number resolved. Where
+/// `/.split-brain` has no version from `brick`, the file in place wins.
 ///
 /// # Errors
-/// If some conflicts cannot be resolved this way, resolves all others and returns an error that
-/// names the first.
+/// Stops if a request to the volume fails. If some conflicts cannot be resolved this way, resolves
+/// all others and returns an error that names the first.
 pub fn resolve_all(
     survivor: &dyn Survivor,
     path_resolver: PathResolver<'_>,
@@ -203,8 +205,9 @@ fn lookup_path(survivor: SurvivorOps<'_>, path: &str) -> Result<(Dentry, Object)
     }
 }
 
-/// Resolves a conflict: renames the version that `choice` selects over the file, unless the current
-/// file wins, and then unlinks the other versions. Fails if either side is a directory.
+/// Resolves a split-brain conflict. Renames the version that `choice` selects over the file, unless
+/// the file in place wins. Then unlinks the other versions, and removes `/.split-brain` if it is
+/// empty. Fails on a tie or if either side is a directory.
 fn apply_resolution(
     survivor: SurvivorOps<'_>,
     found: &ConflictedFile,

@@ -22,7 +22,8 @@ const BLOCK_BYTES: u64 = 512;
 const SPACE_CHECK_BLOCKS_MIN: u64 = 2_048;
 
 /// Copies the object `source_gfid` (data and metadata) from the fenced brick `source` to the
-/// surviving replica, as a new object `gfid` at `dentry`, and syncs it.
+/// surviving replica, as a new object `gfid` at `dentry`, and syncs it. First unlinks any leftover
+/// at `dentry`. Fails early with ENOSPC if a file above 1 MiB does not fit.
 pub(super) fn stage_object(
     source: &dyn HealSource,
     survivor: SurvivorOps<'_>,
@@ -315,7 +316,9 @@ pub(super) fn compare_objects(
 }
 
 /// Merges an append: copies the bytes of the fenced replica's file `gfid` that lie beyond the end
-/// of the surviving replica's file `existing`. Then sets mtime and syncs. Open handles stay valid.
+/// of the surviving replica's file `existing`. Then copies the preallocation and mtime, and syncs.
+/// Open handles stay valid. Fails early with ENOSPC if more than 1 MiB must be copied and does not
+/// fit.
 pub(super) fn append_tail(
     source: &dyn HealSource,
     survivor: SurvivorOps<'_>,

@@ -356,7 +356,8 @@ impl<'a> SurvivorOps<'a> {
 }
 
 impl SurvivorOps<'_> {
-    /// Removes the versions directory (`/.split-brain`) if it exists and is empty.
+    /// Removes the versions directory (`/.split-brain`) if it exists and is empty. Also succeeds if
+    /// the surviving replica refuses the removal as conflicting with its own changes.
     pub fn remove_versions_dir_if_empty(&self) -> OpResult {
         match self.rmdir(&Dentry::new(Gfid::ROOT, SPLIT_DIR), Gfid::SPLIT) {
             Ok(()) | Err(FsError::NotEmpty | FsError::NotFound | FsError::ChangedByBoth) => Ok(()),

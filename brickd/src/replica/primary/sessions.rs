@@ -31,9 +31,8 @@ impl Replica {
     /// Initializes a new primary: resets all session timeouts and starts the grace period in which
     /// clients reclaim their opens.
     ///
-    /// In the background, loads the orphans (unlinked files) and cleans up after a crash: removes
-    /// each entry that points to another replica set but is hidden by a local object of the same
-    /// name.
+    /// A background task then loads the orphans (unlinked files). It also removes crash leftovers:
+    /// entries for objects of other replica sets that a local object of the same name hides.
     pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
         self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
         let mut session_state = self.lock_session_state();
@@ -49,9 +48,10 @@ impl Replica {
         });
     }
 
-    /// Runs the primary's periodic maintenance: expires timed-out sessions and frees unlinked files
-    /// that are no longer open. Also starts the background tasks that unlink objects in other
-    /// replica sets and that quarantine objects without a directory entry.
+    /// Runs the primary's periodic maintenance; does nothing in other roles. Expires timed-out
+    /// sessions, not counting time in which clients could not renew them, and starts pending
+    /// unlinks in other replica sets. After a new primary's grace period, also frees unlinked files
+    /// that are no longer open and starts any due quarantine pass.
     pub(in crate::replica) fn maintain_sessions(self: &Arc<Self>) {
         if self.role().0 != Role::Primary {
             return;
@@ -134,7 +134,8 @@ impl Replica {
         self.complete_change(&numbered, &waiter, Some(guard))
     }
 
-    /// Returns whether object `gfid` still exists on the local brick.
+    /// Returns whether object `gfid` still exists on the local brick. A disk error counts as
+    /// existing.
     ///
     /// Call this with the object locked before replicating an fsync. An fsync of a deleted object
     /// would fail on every replica, and each would treat that as its own failure.

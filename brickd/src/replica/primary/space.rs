@@ -111,7 +111,9 @@ impl SpaceTracker {
         }
     }
 
-    /// Returns the minimum free space across the local disk and the `in_sync` replicas.
+    /// Returns the minimum free bytes and inodes across the local disk and the `in_sync` replicas,
+    /// plus the latter's `statfs` figures. Ignores replicas that have never reported. Calls
+    /// `measure` if the cached local measurement has expired.
     fn min_free(&self, measure: Measure<'_>, in_sync: &[BrickId]) -> Space {
         let own = self.local_free(measure, MEASUREMENT_TTL);
         let inner = self.lock();
@@ -128,7 +130,8 @@ impl SpaceTracker {
         }
     }
 
-    /// Returns whether the local disk or that of any `in_sync` replica is nearly full.
+    /// Returns whether the local disk or that of any `in_sync` replica is nearly full, judging by
+    /// the last reports. Calls `measure` if the cached local measurement has expired.
     fn is_nearly_full(&self, measure: Measure<'_>, in_sync: &[BrickId]) -> bool {
         self.local_free(measure, MEASUREMENT_TTL);
         let inner = self.lock();
@@ -170,15 +173,16 @@ impl SpaceTracker {
 }
 
 impl Replica {
-    /// Measures the local disk, bypassing and refreshing the cache, because the caller may be
-    /// waiting for space to be freed.
+    /// Returns a fresh `statfs` of the local brick and updates the cached measurement. Bypasses the
+    /// cache because the caller may be waiting for space to be freed.
     pub(in crate::replica) fn refresh_local_disk(&self) -> StatFs {
         let disk = self.measure_disk();
         self.space.local_free(&|| disk, Duration::ZERO);
         disk
     }
 
-    /// Returns the minimum free space (bytes and inodes) across all in-sync replicas.
+    /// Returns the minimum free space (bytes and inodes) across all in-sync replicas. Uses cached
+    /// measurements, minus the changes ordered since.
     pub(in crate::replica) fn space_left(&self) -> Space {
         let measure = || self.measure_disk();
         self.space.min_free(&measure, &self.in_sync_bricks())
@@ -192,7 +196,8 @@ impl Replica {
 
     /// Waits for up-to-date free space figures before a change fails with ENOSPC. Returns once
     /// every in-sync replica has applied all earlier changes, freed unused orphans and reported its
-    /// space again, or on timeout.
+    /// space again. Gives up on timeout, on shutdown, or if a change is already blocked on the full
+    /// local disk.
     pub(in crate::replica) fn wait_for_fresh_space_reports(self: &Arc<Self>) {
         let begin = Instant::now();
         // Fixed only once no orphans remain to be freed, because those frees are ordered too.

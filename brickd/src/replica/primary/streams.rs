@@ -87,13 +87,13 @@ impl Streams {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a replication stream to brick `to` in its run `incarnation`, closing any stream to
-    /// another run of it. Changes are queued until the stream connects. `joined` is whether changes
-    /// must wait for the brick's acks.
+    /// Registers a replication stream to brick `to`, replacing any stream to another `incarnation`
+    /// (run) of that brick. `joined` is whether changes must wait for the brick's acks. Returns the
+    /// new stream's serial; the caller must spawn the thread that connects it.
     ///
-    /// Returns the new stream's serial, for which the caller must spawn the stream thread. Returns
-    /// `None` if the stream already exists, or if `is_wanted`, called with the stream table locked,
-    /// returns false.
+    /// Returns `None` if `is_wanted`, called with the stream table locked, returns false. Also
+    /// returns `None` if the stream already exists, but still marks it as joined if `joined` is
+    /// set.
     pub fn register(
         &self,
         to: BrickId,
@@ -236,11 +236,11 @@ impl Streams {
 }
 
 impl OutgoingStream {
-    /// Sends one change and retains it until it is acknowledged. If the stream is disconnected, the
-    /// change is sent on reconnect.
+    /// Sends one change to brick `to` and retains it until it is acknowledged. If the stream is
+    /// disconnected, the change is sent on reconnect. `flush` selects whether it may stay buffered.
     ///
-    /// The message also carries `complete`, the change number up to which all in-sync replicas have
-    /// applied, and `synced`, the number up to which each has synced its disk.
+    /// The message also carries two watermarks. All in-sync replicas have applied the changes up to
+    /// `complete`, and `synced` lists how far each has synced its disk.
     pub fn send(
         &mut self,
         to: BrickId,
@@ -262,8 +262,9 @@ impl OutgoingStream {
         }
     }
 
-    /// Sends the session state (sessions, opens, locks and reply cache), already split into
-    /// `parts`, and flushes the stream.
+    /// Sends the session state (sessions, opens, locks and reply cache) to brick `to`, already
+    /// split into `parts`, and flushes the stream. Marks the stream as having that state, so that
+    /// it also gets memory-only changes from now on.
     pub fn send_session_state(&mut self, to: BrickId, parts: &[Ordered]) {
         self.has_session_state = true;
         for part in parts {

@@ -14,8 +14,8 @@ pub struct ChangeClock {
 }
 
 impl ChangeClock {
-    /// Returns the timestamp for the next change: the wall clock `wall_ns` (ns since 1970), or 1 ns
-    /// after the latest known timestamp if that is later.
+    /// Advances the clock and returns the timestamp for the next change. That is the wall clock
+    /// `wall_ns` (ns since 1970), or 1 ns after the latest known timestamp if that is later.
     pub fn next(&mut self, wall_ns: i128) -> Time {
         self.last_ns = wall_ns.max(self.last_ns + 1);
         Time {
@@ -24,8 +24,8 @@ impl ChangeClock {
         }
     }
 
-    /// Advances the clock to the timestamp of an observed change, so that later changes get later
-    /// timestamps.
+    /// Advances the clock to `time`, the timestamp of an observed change, so that later changes get
+    /// later timestamps. Never moves the clock back.
     pub fn observe(&mut self, time: Time) {
         let seen_ns = i128::from(time.secs) * NS_PER_SEC + i128::from(time.nanos);
         self.last_ns = seen_ns.max(self.last_ns);

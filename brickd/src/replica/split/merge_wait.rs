@@ -21,7 +21,8 @@ pub struct MergeWait {
 }
 
 impl MergeWait {
-    /// Counts the start of a merge attempt, including a retry.
+    /// Counts the start of a split-brain merge attempt, including a retry. Clients stop waiting for
+    /// the merge after more than `ATTEMPTS_MAX` attempts.
     pub fn on_merge_started(&mut self) {
         self.attempts += 1;
     }

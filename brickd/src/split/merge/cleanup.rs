@@ -32,9 +32,9 @@ impl Merger<'_> {
         }
     }
 
-    /// Scans `/.split-brain` for directories left by an earlier merge attempt, and remembers them.
-    /// They are either the fenced replica's side of a conflict, or were moved there temporarily
-    /// during a rename.
+    /// Scans `/.split-brain` on the surviving replica for directories left by an earlier merge
+    /// attempt. Those parked there during a rename are remembered as rename sources. All others,
+    /// with their subdirectories, are remembered as conflict versions.
     pub(super) fn find_leftover_directories(&mut self) -> Result<(), MergeError> {
         let mut remaining = vec![Gfid::SPLIT];
         while let Some(gfid) = remaining.pop() {
@@ -67,8 +67,10 @@ impl Merger<'_> {
         Ok(())
     }
 
-    /// Replays the fenced replica's unlinks and rmdirs on the surviving replica, except for objects
-    /// that the surviving replica changed during the split-brain.
+    /// Replays the fenced replica's unlinks and rmdirs on the surviving replica. Keeps objects that
+    /// the surviving replica changed during the split-brain, and directories that are not empty.
+    /// Also keeps the only link of a file that the fenced replica still has and that was not
+    /// copied.
     pub(super) fn apply_deletions(&mut self) -> Result<(), MergeError> {
         let mut directories = Vec::new();
         for (parent, name) in self.standalone_changes.dirty_entries() {

@@ -18,8 +18,8 @@ const VERSION_SEED: u64 = 1;
 
 impl Merger<'_> {
     /// Gives the object `gfid`, which already exists on the surviving replica, the name `dentry`.
-    /// If it still has a name there that the fenced replica removed, renames that entry. Otherwise
-    /// creates a hard link.
+    /// If it still has a name there that the fenced replica removed, tries to rename that entry.
+    /// Otherwise, or if the rename is rejected, creates a hard link.
     pub(super) fn link_or_rename(&mut self, gfid: Gfid, dentry: &Dentry) -> Result<(), MergeError> {
         if let Some(from) = self.old_dentries.get(&gfid) {
             let how = RenameMode::RenameNoreplace;
@@ -128,13 +128,13 @@ impl Merger<'_> {
         }
     }
 
-    /// Puts the fenced replica's object under a temporary name in `/.split-brain` on the surviving
-    /// replica, by copying it or by linking an earlier copy. Returns its gfid there and the
-    /// temporary entry.
+    /// Stages the fenced replica's object `fenced_gfid` under a temporary name in `/.split-brain`
+    /// on the surviving replica. Hard-links the object if it or a copy is already usable there;
+    /// otherwise copies it. Returns the staged gfid and the temporary entry.
     ///
     /// `survivor_gfid`, the object that currently has the final name, becomes part of the temporary
-    /// name. `survivor_has_object` means that `fenced_gfid` is already in use there, so a new copy
-    /// needs another gfid.
+    /// name. `survivor_has_object` means that `fenced_gfid` is in use there, so a new copy needs
+    /// another gfid.
     pub(super) fn stage_temporary(
         &mut self,
         fenced_gfid: Gfid,
@@ -200,7 +200,8 @@ impl Merger<'_> {
     }
 
     /// Records a split-brain conflict by durably renaming the staged file `gfid` from its temporary
-    /// name to the name of `version` in `/.split-brain`.
+    /// name to the name of `version` in `/.split-brain`. Stores the file's original path in an
+    /// xattr, and counts the conflict.
     pub(super) fn save_as_conflict(
         &mut self,
         version: Version,

@@ -57,9 +57,11 @@ impl Merger<'_> {
     }
 
     /// Tries to free the name `from` on the surviving replica for `new`, a directory of the fenced
-    /// replica. The directory `survivor_gfid` has that name now; if the fenced replica renamed it,
-    /// that rename is replayed first. Otherwise the contents of `new` would be merged into it and
-    /// later move with it.
+    /// replica. Returns whether the name is free now, later or never.
+    ///
+    /// The directory `survivor_gfid` has that name now. If the fenced replica renamed it, that
+    /// rename is replayed or queued, so that the contents of `new` are not merged into it and moved
+    /// away with it.
     pub(super) fn vacate_name(
         &mut self,
         from: &Dentry,
@@ -112,9 +114,10 @@ impl Merger<'_> {
         Ok(NameAvailability::Later)
     }
 
-    /// Tries to free the name of the fenced replica's new directory `new` on the surviving replica.
-    /// Returns `true` if `new` must be postponed, because the directory that has the name cannot be
-    /// renamed yet.
+    /// Tries to free `name` in `parent` on the surviving replica for `new`, a directory that the
+    /// fenced replica created. Returns `true` if `new` must be postponed, because the directory
+    /// that has the name cannot be renamed yet. Returns `false` at once if `new` already has a
+    /// counterpart there.
     pub(super) fn must_postpone_directory(
         &mut self,
         parent: Gfid,
@@ -195,8 +198,8 @@ impl Merger<'_> {
         Ok(false)
     }
 
-    /// Abandons the remaining directory renames, and moves directories with a temporary name in
-    /// `/.split-brain` back to their original names.
+    /// Abandons the remaining directory renames. Tries to move the directories that were parked in
+    /// `/.split-brain` back to their original names; one whose rename is rejected stays parked.
     fn restore_parked_directories(&mut self) -> Result<(), MergeError> {
         for it in std::mem::take(&mut self.pending_moves) {
             if let Some(was) = it.original {

@@ -18,8 +18,8 @@ impl Merger<'_> {
         survivor_gfid != fenced_gfid && known.is_ok_and(|known| known.nlink > 0)
     }
 
-    /// Returns whether the fenced replica's object `gfid` is represented on the surviving replica
-    /// by a copy with a different gfid.
+    /// Returns whether the merge has mapped the fenced replica's object `gfid` to a copy with a
+    /// different gfid on the surviving replica.
     pub(super) fn is_copied(&self, gfid: Gfid) -> bool {
         self.copied.get(&gfid).is_some_and(|copy| *copy != gfid)
     }
@@ -52,10 +52,10 @@ impl Merger<'_> {
         Ok(found)
     }
 
-    /// Returns whether `survivor_gfid`, the object at `dentry` on the surviving replica, is a file
-    /// that this merge put there for a file other than `fenced_gfid`. It must then not be
-    /// overwritten. This happens when two directories that contain the same name are merged into
-    /// one.
+    /// Returns whether the name `dentry` on the surviving replica is taken by a different file of
+    /// the fenced replica than `fenced_gfid`. `survivor_gfid` is the file that has the name; it
+    /// must then not be overwritten. This happens when two directories that contain the same name
+    /// are merged into one.
     pub(super) fn is_taken_by_other_merged_file(
         &self,
         survivor_gfid: Gfid,

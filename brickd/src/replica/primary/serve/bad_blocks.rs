@@ -14,9 +14,11 @@ use crate::steps::{BLOCK_BYTES, partial_blocks};
 const PIECE_BYTES: u64 = 1 << 20;
 
 impl Replica {
-    /// Looks for a bad block in the data that the brick must read to apply `step`: a partially
-    /// overwritten block, or the source of a range copy. Returns the file and the unreadable range,
-    /// or `None` if it finds none.
+    /// Looks for a bad block in the data that the brick must read to apply `step`. Returns the file
+    /// and the unreadable range, if any.
+    ///
+    /// Checks partially overwritten blocks. Checks the source of a range copy only if this is the
+    /// sole in-sync replica or the source has a range marked as lost.
     pub(super) fn unreadable_input(&self, step: &Step) -> Option<(Gfid, Range<u64>)> {
         let store = &*self.store;
         let is_bad = |gfid, range: &Range<u64>| {

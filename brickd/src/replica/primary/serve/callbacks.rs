@@ -65,9 +65,9 @@ struct Callback {
 }
 
 impl CallbackChannels {
-    /// Serves the long poll through which a client receives callbacks. Blocks until there is a new
-    /// callback, `timeout` elapses or `keep_waiting` returns false, and returns the latest
-    /// callback.
+    /// Serves the long poll through which a client receives callbacks. Records the client's
+    /// acknowledgement, then blocks until there is a new callback, `timeout` elapses or
+    /// `keep_waiting` returns false. Returns the latest callback, even if it is not new.
     ///
     /// `acked` is the last callback that the client has handled. If that announced a file
     /// migration, `target_session` is the client's session with the target replica set.
@@ -114,7 +114,8 @@ impl CallbackChannels {
     }
 
     /// Calls back the client of `session` so that it flushes its pending closes, which may release
-    /// locks. Returns whether it replied in time.
+    /// locks. Returns whether it replied in time. Returns `false` at once if the client is not
+    /// polling for callbacks.
     fn flush_closes(&self, session: SessionId) -> bool {
         let mut state = self.lock();
         let Some(channel) = live_channel(&mut state, session) else {
@@ -126,8 +127,10 @@ impl CallbackChannels {
             .is_some()
     }
 
-    /// Notifies the client of `session` that file `gfid` may migrate to set `to`. Returns the
-    /// client's session with that set, or `None` if it has none yet or does not reply.
+    /// Notifies the client of `session` that file `gfid` may migrate to replica set `to`, and waits
+    /// for its reply. First waits for any earlier notice to that client to finish. Returns the
+    /// client's session with `to`, or `None` if it has none, is not polling, or does not reply in
+    /// time.
     fn notify_migration(&self, session: SessionId, gfid: Gfid, to: SetIndex) -> Option<SessionId> {
         let state = self.lock();
         let mut state = self.wait(state, session, |channel| channel.migration.is_none())?;
@@ -196,7 +199,8 @@ fn live_channel(
 
 impl Replica {
     /// Returns the reply to a keepalive. A plain keepalive is answered at once. One that long-polls
-    /// for callbacks blocks until there is a callback for the client or the poll times out.
+    /// blocks until there is a callback for the client, the poll times out or the brick shuts down.
+    /// Its reply carries the latest callback number and any file migration notice.
     pub(super) fn serve_keepalive(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
         if alive.attend_ms == 0 {
             return data::Result::default();
@@ -234,7 +238,8 @@ impl Replica {
 
     /// Calls back the client whose lock conflicts with the lock request `op`, so that it sends its
     /// pending closes, which may release the lock. Returns whether `op` is worth retrying: the
-    /// conflict is gone, or that client has replied.
+    /// conflict is gone, or that client has replied. Returns `false` if `op` is not a lock request
+    /// or the holder is in the requester's own session.
     pub(super) fn call_back_lock_holder(
         &self,
         op: &Op,

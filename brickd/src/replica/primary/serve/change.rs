@@ -37,7 +37,8 @@ const BAD_RANGES_MAX: u32 = 4;
 
 impl Replica {
     /// Executes mutating operation `index` of a request, or replays its result from the reply
-    /// cache. `previous` is the object returned by the preceding operation.
+    /// cache. `previous` is the object returned by the preceding operation. Fails if the client has
+    /// abandoned or superseded the request.
     ///
     /// Returns the result, and whether the primary must check its lease before replying. It must
     /// unless all in-sync replicas have just acknowledged the change.
@@ -77,8 +78,9 @@ impl Replica {
     }
 
     /// Rebuilds the result of an already executed operation from its reply cache entry. First
-    /// repeats any fsync or dentry invalidation that a failover may have lost. The returned flag is
-    /// always `true`: the primary must check its lease before replying.
+    /// repeats any fsync or dentry invalidation that a failover may have lost. Omits the attributes
+    /// of directories in other replica sets. The returned flag is always `true`: the primary must
+    /// check its lease before replying.
     fn replay_result(
         self: &Arc<Self>,
         op: &Op,
@@ -336,8 +338,9 @@ impl Replica {
     }
 
     /// Sends `remote_request` to the replica set that must execute it, and returns the result or
-    /// errno of its first operation. Returns `None` if the outcome is unknown: the set did not
-    /// reply, or the fsync after that operation failed.
+    /// errno of its first operation. The errno is EAGAIN if the object has migrated out of that
+    /// set. Returns `None` if the outcome is unknown: the set did not reply, or the subsequent
+    /// fsync failed.
     pub(in crate::replica::primary) fn request_home_set(
         &self,
         remote_request: &RemoteRequest,
@@ -363,8 +366,9 @@ impl Replica {
         is_durable.then(|| Ok(first.clone()))
     }
 
-    /// Fsyncs the recently created directory entries of file `gfid` that other replica sets hold,
-    /// so that its names are as durable as its data.
+    /// Makes the recently created names of the local file `gfid` as durable as its data. Asks each
+    /// other replica set that holds such a directory entry to fsync it. Fails if one does not
+    /// reply.
     fn sync_pointers(&self, gfid: Gfid) -> Result<(), NotServed> {
         let unsynced = self.lock_session_state().unsynced_pointers(gfid);
         if unsynced.is_empty() {
@@ -475,8 +479,8 @@ impl Replica {
     }
 }
 
-/// Returns the gfid of the file that `op` creates for another replica set, if that set's directory
-/// entry for the file is already durable.
+/// Returns the new file's gfid if `op` is a create requested by another replica set, which holds
+/// the file's directory entry and has already made it durable.
 fn file_with_durable_entry(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::MakeAway(make)) if make.named_durably => make.step.as_ref()?.gfid,

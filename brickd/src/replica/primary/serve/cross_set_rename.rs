@@ -27,8 +27,9 @@ const BACKOFF_STEP: Duration = Duration::from_millis(10);
 const BACKOFF_LEVELS: u32 = 8;
 
 impl Replica {
-    /// Completes the pending cross-set rename of `object`, whichever client started it. If the
-    /// target set rejects the rename, the old entry stays.
+    /// Completes the unfinished rename of `object` into a directory of another replica set,
+    /// whichever client started it. If that set rejects the rename, the old entry stays and this
+    /// still succeeds. Fails only if the attempt must be repeated.
     pub(super) fn complete_cross_set_rename(
         self: &Arc<Self>,
         object: Gfid,
@@ -59,7 +60,8 @@ impl Replica {
         rename.from_parent.filter(|_| leaves)
     }
 
-    /// Returns whether the layout places `object` in this replica set.
+    /// Returns whether the layout places `object` in this replica set. Always true in a volume of
+    /// one set.
     pub(super) fn is_home_of(&self, object: &Object) -> bool {
         let gfid = object.gfid.unwrap_or_default();
         let home = self.layout().map(|layout| layout.home_of(gfid));
@@ -85,9 +87,9 @@ impl Replica {
         }
     }
 
-    /// Backs off, then returns the status that makes a client retry an operation blocked by a
-    /// cross-set rename. The delay depends on the set index, so that sets that wait for each other
-    /// retry at different times.
+    /// Sleeps briefly, then returns the status that tells a client to retry an operation blocked by
+    /// a rename between replica sets. The delay depends on the set's index (none for set 0), so
+    /// that sets that wait for each other retry at different times.
     pub(super) fn back_off_for_rename(&self) -> NotServed {
         std::thread::sleep(BACKOFF_STEP * (self.setting().set % BACKOFF_LEVELS));
         let reason = "the operation must wait: a rename or file migration between replica sets is in \
@@ -95,7 +97,8 @@ impl Replica {
         NotServed::new(ReplyStatus::ReplyNotReady, reason)
     }
 
-    /// Schedules the background completion of the cross-set renames that started in this set.
+    /// Sets the flag that makes a background task complete all unfinished renames from this replica
+    /// set into another.
     pub(super) fn schedule_rename_completion(&self) {
         self.deferred_unlinks
             .has_pending_renames
@@ -104,7 +107,7 @@ impl Replica {
 
     /// Completes all unfinished renames from this replica set into another, since the clients that
     /// started them may be gone. Does nothing unless `schedule_rename_completion` or a failover has
-    /// requested it.
+    /// requested it. Reschedules itself if an attempt fails.
     pub(in crate::replica::primary) fn complete_pending_renames(self: &Arc<Self>) {
         if !self
             .deferred_unlinks
@@ -144,7 +147,8 @@ pub(super) fn can_block_on_rename(op: &Op) -> bool {
     matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_)))
 }
 
-/// Returns whether `op` is a cross-set rename that the target set has rejected for now with EAGAIN.
+/// Returns whether `op` starts or completes a rename and `planned` refuses it with EAGAIN. This
+/// means that the destination replica set has rejected the rename for now.
 pub(super) fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
     let moves = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
     moves && planned.reply == PlannedReply::Refused(FsError::Again)

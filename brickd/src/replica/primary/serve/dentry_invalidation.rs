@@ -44,9 +44,10 @@ impl Replica {
             .may_be_stale(op, req.session, now_ms())
     }
 
-    /// Notifies other replica sets that `planned` has unlinked or renamed files that they store, so
-    /// that they reject opens through other mounts' stale dentries. Adds the files' new link counts
-    /// to the reply. If a set cannot be notified, sleeps until cached dentries have expired.
+    /// Sends dentry invalidations after `planned` has unlinked or renamed entries here whose files
+    /// are in other replica sets. Those sets then reject opens through other mounts' stale
+    /// dentries, and their new link counts are added to the reply. If a set cannot be notified,
+    /// sleeps until cached dentries have expired.
     pub(super) fn send_dentry_invalidations(&self, planned: &mut Planned, request: &Request) {
         let removed_at = Instant::now();
         let by = SessionId(request.session);
@@ -79,9 +80,10 @@ impl Replica {
         }
     }
 
-    /// Resends the dentry invalidations to other replica sets for a duplicate unlink or rename,
-    /// because the primary that executed it may have failed before sending them. If they cannot all
-    /// be sent, sleeps for the dentry TTL instead.
+    /// Resends dentry invalidations when `op` is a retransmission of a successful unlink or rename,
+    /// because the old primary may have failed before sending them. Covers the renamed file and
+    /// every pending unlink of a file in another replica set. If there are too many or a send
+    /// fails, sleeps for the dentry TTL instead.
     pub(super) fn resend_dentry_invalidations(&self, op: &Op, recorded: &Recorded, by: SessionId) {
         let removed_at = Instant::now();
         let removes_entry = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
@@ -108,9 +110,11 @@ impl Replica {
     }
 
     /// Notifies the replica set that stores the file `target` that session `by` has removed or
-    /// renamed one of its directory entries. Retries at the new location if the file has migrated.
-    /// `name` is the file's internal name in that set, or empty for a rename. Returns the set's
-    /// reply, or `None` if it may not have been notified.
+    /// renamed its directory entry in this set. `name` is the file's internal name there, or empty
+    /// for a rename.
+    ///
+    /// If the file has migrated, retries at its new location for up to the dentry TTL. Returns the
+    /// reply, or `None` if the set may not have been notified.
     fn send_dentry_invalidation(
         &self,
         target: &RemoteObject,
@@ -157,8 +161,9 @@ impl Replica {
         pointers.find(|pointer| pointer.object == object)
     }
 
-    /// Handles another replica set's notice that a directory entry of a local file was removed or
-    /// renamed, and replicates the invalidation to all in-sync replicas.
+    /// Handles a notice that another replica set has removed or renamed its directory entry for a
+    /// file stored here. Replicates the invalidation to all in-sync replicas, unless the notice
+    /// names neither an existing link nor the originating mount.
     pub(super) fn handle_dentry_invalidation(
         self: &Arc<Self>,
         op: &data::LeaveAway,
@@ -197,9 +202,9 @@ impl Replica {
         self.order_step(step(&lost), Origin::default(), Some(guard))
     }
 
-    /// Records on this replica that a local file's directory entry in another replica set was
-    /// removed or renamed. Notes the link that will be unlinked, if any, and the session that made
-    /// the change, so that other sessions' opens through stale dentries fail.
+    /// Records that another replica set has removed or renamed its directory entry for a file
+    /// stored here. For a removal, notes that the file's local link awaits unlinking. If the
+    /// originating session is known, makes other sessions' opens through stale dentries fail.
     pub(in crate::replica) fn record_dentry_invalidation(&self, lost: &LostName) {
         let gfid = lost.gfid.unwrap_or_default();
         if !lost.away.is_empty() {

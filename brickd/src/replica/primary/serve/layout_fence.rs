@@ -23,9 +23,9 @@ pub struct NewestCreate(Mutex<Option<u64>>);
 impl Replica {
     /// Returns the layout with which to plan `op`, or `None` in a volume of one replica set.
     ///
-    /// A create waits briefly while a layout change has paused creates, and fails if the pause
-    /// lasts. The timestamp in its gfid is recorded, because the next layout must take effect after
-    /// that time.
+    /// For a create, also records the timestamp in the new gfid, because the next layout must take
+    /// effect after it. If a layout change has paused creates, waits briefly, and fails if the
+    /// pause lasts.
     pub(super) fn layout_for(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
         let Some(gfid) = created_by(op).filter(|gfid| gfid.is_placed()) else {
             return Ok(self.layout());
@@ -54,9 +54,9 @@ impl Replica {
         }
     }
 
-    /// Returns the latest timestamp (µs) in the gfid of any create that this replica has started; a
-    /// new layout must take effect after it. First waits for `layout_version`, the version that
-    /// pauses creates, so that no later create can follow.
+    /// Returns the latest gfid timestamp (µs) of any create that this replica has started, or
+    /// `None` if there was none. A new layout must take effect after it. First waits for
+    /// `layout_version`, which pauses creates, so that no later create can follow.
     ///
     /// # Errors
     /// Fails if that layout version does not arrive in time.

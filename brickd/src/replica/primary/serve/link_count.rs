@@ -12,12 +12,12 @@ use crate::replica::{Replica, now_ms};
 const NOT_COUNTED: u32 = 1;
 
 impl Replica {
-    /// Corrects `nlink` in `results`. Subtracts links whose directory entry another replica set has
-    /// already deleted. Reports 1 (unknown) for the root and for directories that may have
+    /// Corrects `nlink` in `results`. Subtracts local links whose directory entry another replica
+    /// set has already deleted. Reports 1 (unknown) for the root and for directories that may have
     /// subdirectories in other sets.
     ///
-    /// `unlink_count` is the counter of completed cross-set unlinks, read before `results`; it
-    /// reveals unlinks that completed meanwhile.
+    /// `unlink_count` is the number of such links unlinked before `results` were read. It reveals
+    /// unlinks that completed meanwhile.
     pub(super) fn fix_link_counts(
         &self,
         layout: &Layout,
@@ -41,8 +41,9 @@ impl Replica {
         }
     }
 
-    /// Returns the link count of object `gfid`, without the links whose directory entry another
-    /// replica set has already deleted. Returns `None` if the object cannot be read.
+    /// Returns the link count of the local object `gfid`, without the links whose directory entry
+    /// another replica set has already deleted. Waits for any running change to the object. Returns
+    /// `None` if the object cannot be read.
     fn effective_link_count(&self, gfid: Gfid) -> Option<u32> {
         // An unlink updates the disk before the session state. It holds the object's key
         // throughout.
@@ -57,8 +58,8 @@ impl Replica {
     }
 
     /// Returns whether `object` is a local directory whose on-disk link count may be wrong for
-    /// clients. That count omits subdirectories stored in other replica sets and, for the root,
-    /// includes the brick's internal directories.
+    /// clients. That holds for the root, whose count includes internal directories. It also holds
+    /// for a directory that may have subdirectories in other replica sets, which the count omits.
     fn has_unreliable_link_count(&self, layout: &Layout, object: &Object) -> bool {
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
         let is_there = object.nlink > 0 && !object.elsewhere;

@@ -47,8 +47,8 @@ impl Replica {
     /// set. The record takes effect when the local file is unlinked.
     ///
     /// # Errors
-    /// [`FsError::Again`] if the file cannot migrate now, or if this replica cannot replicate
-    /// changes.
+    /// The planner's errno if the file cannot migrate now, or [`FsError::Again`] if this replica
+    /// cannot replicate changes.
     pub(in crate::replica::primary) fn prepare_migration(
         self: &Arc<Self>,
         relocate: Relocate,
@@ -78,7 +78,8 @@ impl Replica {
     /// meanwhile cannot deadlock, because no client knows of the copy yet.
     ///
     /// # Errors
-    /// The errors of `finish_copy`, or [`FsError::Again`] if the file cannot migrate now.
+    /// The errors of planning and of `finish_copy`. [`FsError::Again`] if the file cannot migrate
+    /// now or replicating the redirect fails.
     pub(in crate::replica::primary) fn cut_over_file<E: From<FsError>>(
         self: &Arc<Self>,
         relocate: &Relocate,

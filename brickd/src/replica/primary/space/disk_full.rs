@@ -29,7 +29,7 @@ const START_BYTES_MIN: u64 = 1 << 20;
 
 impl Replica {
     /// Applies a replicated change on the primary, retrying while the disk is full. Only
-    /// conflicting changes wait meanwhile.
+    /// conflicting changes wait meanwhile. Gives up if this replica stops or is no longer primary.
     ///
     /// Takes this brick offline on any error other than a lack of resources. Also does so if the
     /// disk stays full for `STEP_DOWN_AFTER` and another replica has applied the change.
@@ -89,9 +89,9 @@ impl Replica {
         *lock(&self.space.fence_reason)
     }
 
-    /// Returns whether this replica took itself offline and can be restarted automatically now: at
-    /// once if files were missing from the brick, or after a full disk once there is free space
-    /// again.
+    /// Returns whether this replica took itself offline and can now restart automatically. After
+    /// files went missing from the brick, it can at once. After a full disk, it needs free space
+    /// again. A stopped replica cannot restart.
     pub fn can_restart(&self) -> bool {
         let has_space = || {
             let free = self.store.free_space(SpaceClass::Users);

@@ -19,9 +19,10 @@ const HEAL_BYTES_MIN: u64 = 1 << 20;
 const HEAL_OBJECTS_MIN: u64 = 2;
 
 impl SpaceTracker {
-    /// Reserves `bytes` and inodes (`objects`) for a heal from the cached free space of brick
-    /// `target`. Returns `(fits, should_query)`: whether the reservation succeeded, and whether it
-    /// is time to request a new free space report. Without a recent report, it always succeeds.
+    /// Reserves `bytes` and inodes (`objects`) for a heal by subtracting them from the cached free
+    /// space of brick `target`. Returns `(fits, should_query)`. Without a recent report, `fits` is
+    /// true and nothing is reserved. `should_query` tells the caller to request a new report, and
+    /// is true at most once per `QUERY_INTERVAL_MS`.
     fn reserve_for_heal(
         &self,
         target: BrickId,
@@ -49,8 +50,9 @@ impl SpaceTracker {
 }
 
 impl Replica {
-    /// Reserves `bytes` and inodes (`objects`) on the heal target `target`, and returns whether they
-    /// fit. Periodically requests a fresh free space report from the target.
+    /// Reserves `bytes` and inodes (`objects`) from the last reported free space of the heal target
+    /// `target`, and returns whether they fit. Returns `true` without reserving if there is no
+    /// recent report. Periodically requests a new report.
     pub(in crate::replica) fn reserve_heal_space(
         &self,
         target: BrickId,
@@ -72,8 +74,9 @@ impl Replica {
         self.store.free_space(SpaceClass::Heal).ok()
     }
 
-    /// Returns the name of the resource (disk space or inodes) that is too low on the local disk
-    /// for a heal to continue, if any. Used in status messages.
+    /// Returns `"free space"` or `"inodes"` if the local disk has too little of it for a heal to
+    /// continue. Returns `None` if both suffice or the disk cannot be measured. Used in status
+    /// messages.
     pub fn missing_heal_resource(&self) -> Option<&'static str> {
         let free = self.free_space_for_heal()?;
         if free.bytes < HEAL_BYTES_MIN {

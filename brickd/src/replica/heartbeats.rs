@@ -15,7 +15,8 @@ use super::{Replica, lock, now_ms};
 
 impl Replica {
     /// Handles a control message from another replica: a heartbeat, a state query, or a reply to
-    /// either.
+    /// either. Replies to a state query at once, and passes the others to the replication state
+    /// machine. Ignores out-of-order state replies, and shutdown notices, which the host handles.
     pub fn handle_link_message(self: &Arc<Self>, message: link_message::What) {
         match message {
             link_message::What::Beacon(heartbeat) => {

@@ -102,7 +102,8 @@ impl Mode {
         }
     }
 
-    /// Returns the weakest lock mode that permits everything that `self` and `other` permit.
+    /// Returns the lock mode to hold when both `self` and `other` are needed: that mode if they are
+    /// equal, `Remove` if either is `Remove`, and otherwise `Change`.
     fn join(self, other: Mode) -> Mode {
         match (self, other) {
             (one, two) if one == two => one,
@@ -111,7 +112,7 @@ impl Mode {
         }
     }
 
-    /// Returns whether holding a key in this mode permits everything that `needed` permits.
+    /// Returns whether a lock held in this mode also satisfies a need for mode `needed`.
     fn covers(self, needed: Mode) -> bool {
         self.join(needed) == self
     }
@@ -128,14 +129,15 @@ impl Keys {
     }
 
     /// Returns the conflict keys (locks that order conflicting changes) needed to change the entry
-    /// `name` in directory `parent`.
+    /// `name` in directory `parent`: exclusive on the entry and shared on the directory.
     pub fn for_entry(parent: Gfid, name: &[u8]) -> Self {
         let mut keys = Keys::none();
         keys.add_entry(Some(parent), name);
         keys
     }
 
-    /// Adds `key` in `mode`. If the key is already present, upgrades it to a mode that covers both.
+    /// Adds the lock `key` in `mode` to this set. If the key is already present, upgrades it to a
+    /// mode that satisfies both uses.
     pub fn add(&mut self, key: Key, mode: Mode) {
         match self.0.iter_mut().find(|(have, _)| *have == key) {
             Some((_, have)) => *have = have.join(mode),
@@ -143,7 +145,8 @@ impl Keys {
         }
     }
 
-    /// Returns whether this set contains every key of `needed`, in a sufficient mode.
+    /// Returns whether this set of locks contains every lock in `needed`, in the same or a stronger
+    /// mode.
     pub fn covers(&self, needed: &Keys) -> bool {
         needed.0.iter().all(|(key, mode)| {
             self.0
@@ -152,7 +155,7 @@ impl Keys {
         })
     }
 
-    /// Returns the union of both key sets. A key in both gets a mode that covers both.
+    /// Returns the union of two sets of locks. A lock in both gets a mode that satisfies both uses.
     pub fn union(mut self, other: &Keys) -> Keys {
         for (key, mode) in &other.0 {
             self.add(*key, *mode);
@@ -219,8 +222,8 @@ impl Keys {
     }
 }
 
-/// Returns the conflict keys (locks that order conflicting changes) that can be derived from a
-/// client operation without reading the disk. An omitted gfid stands for `previous`, the object
+/// Returns the conflict keys (locks that order conflicting changes) for a client operation, as far
+/// as they are known without reading the disk. An omitted gfid stands for `previous`, the object
 /// returned by the preceding operation of the request.
 ///
 /// Reads need no keys: they see only applied changes, and a change is applied only after every
@@ -324,7 +327,8 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
 /// Returns the conflict keys of a replicated change: the locks that it holds while it is applied.
 /// Any two changes whose order matters share a key in conflicting modes.
 ///
-/// A `SyncStep` has no keys, because applying it waits for all earlier changes.
+/// The set is empty for a no-op change, and for a `SyncStep`, which waits for all earlier changes
+/// anyway.
 pub fn keys_of_step(change: &Change) -> Keys {
     change
         .step
@@ -332,8 +336,8 @@ pub fn keys_of_step(change: &Change) -> Keys {
         .map_or_else(Keys::none, |step| keys_of(step, SessionId(change.session)))
 }
 
-/// Returns the conflict keys (locks that order conflicting changes) of `step`, a change that has no
-/// sequence number yet. `session` is the session that requested it.
+/// Returns the conflict keys (locks that order conflicting changes) needed to apply `step`, the
+/// operation inside a replicated change. `session` is the client session that requested it.
 pub fn keys_of(step: &Step, session: SessionId) -> Keys {
     let mut keys = Keys::none();
     for effect in step_info(step).effects() {

@@ -15,9 +15,11 @@ use super::core::{ProposalOutcome, RegistryView, Siblings};
 /// Calls that need a reply block.
 pub trait Ports: Send + Sync {
     /// Replaces the replica set's epoch in the registry with `next` if it is still `expect`
-    /// (compare-and-set). `unregistered_ancestors` are the ancestors of `next` that the registry
-    /// has not seen, such as epochs created without quorum. No attempt is started once `wanted`
-    /// returns `false`.
+    /// (compare-and-set), and blocks for the outcome. No attempt is started once `wanted` returns
+    /// `false`.
+    ///
+    /// `unregistered_ancestors` are the ancestors of `next` that the registry has not seen, such as
+    /// epochs created without quorum.
     fn propose(
         &self,
         expect: EpochRef,
@@ -54,8 +56,8 @@ pub trait Ports: Send + Sync {
     /// Returns whether the volume resolves a split-brain automatically, by merging the changes of
     /// both replicas.
     fn auto_merges_split_brain(&self) -> bool;
-    /// Returns the replication state of the volume's other replicas on this host. All replica sets
-    /// use it to pick the same side of a network partition.
+    /// Returns a summary of the replication state of this host's replicas in the volume's other
+    /// replica sets. It lets all sets pick the same side of a network partition.
     fn siblings(&self) -> Siblings;
     /// Tells the volume's other replicas on this host to re-read each other's replication state,
     /// because this replica's role has changed.

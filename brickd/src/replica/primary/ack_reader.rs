@@ -70,7 +70,9 @@ pub enum ReadTurn {
 }
 
 impl AckReader {
-    /// Creates the read side of a connection to backup `from` whose handshake has completed.
+    /// Creates the shared reader for the acks that backup `from` sends on `connection`, whose
+    /// handshake has completed. `unacked` is the list of changes that the backup has yet to
+    /// acknowledge.
     pub fn new(from: BrickId, connection: TcpStream, unacked: UnackedChanges) -> Self {
         AckReader {
             from,
@@ -85,8 +87,11 @@ impl AckReader {
     }
 
     /// Tries to take the backup's ack socket, so that the calling request thread can read acks
-    /// itself. If another thread is reading, queues `waiter` to sleep until its change reaches
-    /// `stage` or the socket is offered to it.
+    /// itself. Does not block.
+    ///
+    /// If another thread is reading, queues `waiter` and returns `Sleep`: the caller then waits
+    /// until its change reaches `stage` or the socket is offered to it. Returns `Broken` after a
+    /// read error.
     pub fn acquire_or_follow(&self, waiter: &Arc<Waiter>, stage: Stage) -> ReadTurn {
         let mut state = self.lock();
         state.read_attempts += 1;
@@ -111,14 +116,15 @@ impl AckReader {
         state.wake_next_follower();
     }
 
-    /// Wakes the next waiting request thread to take over reading acks. Called by a thread that was
-    /// woken for that purpose but whose own change is already acknowledged.
+    /// Wakes the next waiting request thread to take over reading acks, if the socket is free.
+    /// Called by a thread that was woken for that purpose but whose own change is already
+    /// acknowledged.
     pub fn hand_over(&self) {
         self.lock().wake_next_follower();
     }
 
     /// Marks the ack connection as broken after a read error, and wakes the replication stream's
-    /// thread, which reconnects.
+    /// thread, which reconnects. Request threads queued for the socket are dequeued but not woken.
     pub fn mark_broken(&self, error: FrameError) {
         let mut state = self.lock();
         state.socket = SocketState::Broken(Some(error));
@@ -127,11 +133,11 @@ impl AckReader {
         self.ended.notify_all();
     }
 
-    /// Takes the ack socket for the replication stream's background thread, blocking until the
-    /// socket is free and request threads have stopped reading acks themselves.
+    /// Takes the ack socket for the replication stream's background thread. Blocks until the socket
+    /// is free and request threads have stopped trying to read acks themselves.
     ///
-    /// `read_attempts` is their count of reads, as returned by the previous call. If it is
-    /// unchanged, they count as idle at once. Returns the socket and the current count.
+    /// Returns the socket and the count of their attempts. Pass that count as `read_attempts` in
+    /// the next call: if it is unchanged, they count as idle at once.
     ///
     /// # Errors
     /// The error that broke the connection.

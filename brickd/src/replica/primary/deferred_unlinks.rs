@@ -53,9 +53,9 @@ enum Replied {
 }
 
 impl Replica {
-    /// Spawns a background task for unfinished work that involves other replica sets. The task
-    /// completes interrupted renames and migrations, and unlinks remote files whose directory entry
-    /// in this set was deleted.
+    /// Spawns a background task that completes interrupted cross-set renames and migrations. The
+    /// task also unlinks files in other replica sets whose directory entry here was deleted. Does
+    /// nothing if there is no such work or the task is already running.
     ///
     /// While `reclaim` says that clients are still reclaiming their open files after a failover,
     /// the task only completes renames, because other renames wait for them.
@@ -151,9 +151,11 @@ impl Replica {
         }
     }
 
-    /// Unlinks files in replica set `home` whose directory entries in this set were deleted.
-    /// `pointers` holds those entries, each with its own gfid; an entry is freed once its file is
-    /// unlinked. Returns whether `home` replied for all of them.
+    /// Durably unlinks files in replica set `home` whose directory entries in this set were
+    /// deleted. `pointers` holds those entries, each with its own gfid; an entry is freed once its
+    /// file is gone. Returns whether `home` replied for all of them.
+    ///
+    /// A file left in `home` by an aborted migration is kept if it is newer than the original here.
     fn unlink_remote_targets(
         self: &Arc<Self>,
         home: SetIndex,
@@ -213,8 +215,8 @@ impl Replica {
         Ok(replied)
     }
 
-    /// Runs `ops` on replica set `set`, continuing after failures, and then makes them durable with
-    /// one fsync. `fsync_target` is given the index of the last successful operation and returns
+    /// Runs `ops` on replica set `set`, continuing after failures. If any succeeds, makes them
+    /// durable with one fsync. `fsync_target` maps the index of the last successful operation to
     /// the object to fsync.
     ///
     /// Returns one result per operation, up to where the set stopped replying, or no results if the
@@ -266,10 +268,12 @@ impl Replica {
         read_pointer(&*self.store, pointer_id).ok()?
     }
 
-    /// Cleans up after a crash when this replica becomes primary. Removes each cross-set pointer
-    /// (an entry for an object in another replica set) that is hidden by a local object of the same
-    /// name. Also schedules the recovery of interrupted renames and migrations, and restricts the
-    /// mode of the internal directories.
+    /// Cleans up after interrupted cross-set operations when this replica becomes primary. Does
+    /// nothing in a volume of one replica set.
+    ///
+    /// Removes each pointer (an entry here for an object in another set) that is hidden by a local
+    /// object of the same name. Also schedules the recovery of interrupted renames and migrations,
+    /// and sets the internal directories to mode 0700.
     pub(in crate::replica) fn remove_hidden_pointers(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
@@ -292,8 +296,9 @@ impl Replica {
         }
     }
 
-    /// Makes the brick's internal directories for cross-set entries accessible to their owner only.
-    /// Releases up to 0.2.0 created them readable by every user of the host.
+    /// Sets the brick's two internal directories for cross-set entries to mode 0700, as a
+    /// replicated change. Releases up to 0.2.0 created them readable by every user of the host. A
+    /// failure is only logged.
     fn restrict_internal_dirs(self: &Arc<Self>) {
         for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
             let found = self.store.object(gfid);
@@ -314,8 +319,9 @@ impl Replica {
         }
     }
 
-    /// Removes the cross-set pointer (an entry for an object in another replica set) `name` from
-    /// `directory` if a local object of the same name still hides it.
+    /// Removes the pointer (an entry here for an object in another replica set) `name` from
+    /// `directory`, if a local object of the same name still hides it. On failure, the pointer is
+    /// left for the next primary.
     ///
     /// Locks the name from the check to the removal, because a running rename or migration also
     /// hides its new pointer briefly.
@@ -383,9 +389,10 @@ impl Replica {
         self.list_all_entries_as(directory, directory)
     }
 
-    /// Lists all entries of `directory`, ordered by the name hashes that they would have in
-    /// directory `order_of`. The two differ when `directory` is the internal directory for those
-    /// entries of `order_of` that point to other replica sets.
+    /// Lists all entries of `directory`, sorted by the name hashes that they would have in
+    /// directory `order_of`. This lets an internal directory be listed in the order of the visible
+    /// directory whose cross-set entries it stores. If the store rejects the listing, as for a
+    /// missing directory, returns the entries read so far.
     fn list_all_entries_as(
         &self,
         directory: Gfid,

@@ -79,8 +79,9 @@ impl HealDriver {
         self.progressed.notify_all();
     }
 
-    /// Aborts the heal of brick `target` after it failed to apply a heal change. The heal is then
-    /// restarted.
+    /// Flags the running heal of brick `target` as failed, because the brick could not apply a heal
+    /// change. The heal thread then aborts, and the heal is retried later. Does nothing if no heal
+    /// is running.
     pub fn fail(&self, target: BrickId) {
         if let Some(run) = self.runs().get(&target) {
             run.failed.store(true, Ordering::Relaxed);
@@ -105,7 +106,8 @@ impl HealDriver {
         self.progressed.notify_all();
     }
 
-    /// Returns the switch that `volume heal V enable|disable` toggles.
+    /// Returns the switch that pauses and resumes this primary's heals (`volume heal V
+    /// enable|disable`).
     pub fn control(&self) -> &HealControl {
         &self.control
     }
@@ -209,8 +211,9 @@ impl Replica {
         }
     }
 
-    /// Stops the heal of brick `target`, which is now either in sync or offline again. If it is in
-    /// sync, drops its heal log and starts a local sync.
+    /// Signals the heal of brick `target` to stop. If the brick is now in sync, deletes its heal
+    /// log and starts syncing the local disk in the background. Otherwise moves the changes that it
+    /// has not synced back into its heal log.
     pub(in crate::replica) fn stop_heal(self: &Arc<Self>, target: BrickId) {
         self.heal_driver.stop(target);
         if self.is_in_sync(target) {
@@ -223,9 +226,9 @@ impl Replica {
         }
     }
 
-    /// Handles `volume heal V [full]` for out-of-sync replicas. With `full`, makes their heals
-    /// compare every object instead of relying on the heal log. Without it, does nothing, because
-    /// heals start automatically.
+    /// Handles `volume heal V [full]`. With `full`, makes the heal of each replica that has a
+    /// loaded heal log compare every object instead of relying on that log. Without it, does
+    /// nothing, because heals start automatically.
     pub fn launch_heal(self: &Arc<Self>, full: bool) {
         for marks in self.heal_tracker.heal_logs() {
             if full && let Err(failure) = marks.require_comparison(CompareScope::All) {
@@ -346,8 +349,8 @@ impl DriverPort {
     }
 
     /// Blocks until `done(synced, unacked)` returns true. `synced` is the last change number that
-    /// the heal target has made durable, and `unacked` are its unacknowledged changes. Fails on
-    /// timeout or if the heal stops.
+    /// the heal target has made durable, and `unacked` are its unacknowledged changes. Fails after
+    /// `SYNC_TIMEOUT_MS`, if the heal stops, or if the stream to the target is gone.
     fn wait_for(
         &self,
         done: impl Fn(u64, &BTreeMap<u64, Arc<OrderedChange>>) -> bool,
@@ -369,9 +372,9 @@ impl DriverPort {
         Err(TargetLost)
     }
 
-    /// Pauses the heal briefly in favour of client I/O, if it fills a new brick to which the
-    /// replica set is being moved. Redundancy is not reduced during such a move, so the heal is not
-    /// urgent.
+    /// Sleeps briefly in favour of client I/O if this heal fills a new brick to which the replica
+    /// set is being moved. Such a heal is not urgent, because redundancy is not reduced. Sleeps
+    /// only after `WORK_MIN` of work, and fails if the heal has stopped.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
         let brick_move = lock(&replica.heal_driver.brick_move).clone();

@@ -72,9 +72,9 @@ struct OutgoingChange<'a> {
 }
 
 impl Replica {
-    /// Assigns a change its sequence number and timestamp and sends it to the other replicas.
-    /// Retries for up to `timeout` while the replica set is not ready. Returns the change and a
-    /// handle to wait for its acks.
+    /// Assigns a change its sequence number and timestamp and sends it to the other replicas;
+    /// `wait` selects the recipients and the acks needed. Retries for up to `timeout` while the
+    /// replica set is not ready. Returns the change and a handle to wait for its acks.
     ///
     /// `step_at` builds the change's operation from the timestamp. If it returns `None`, the change
     /// is a no-op.
@@ -159,8 +159,11 @@ impl Replica {
     }
 
     /// Writes a change to the replication streams of `targets`, and returns the resulting state
-    /// machine commands. Skips a heal target on which the affected objects are not healed yet, and
-    /// records the change in its heal log instead.
+    /// machine commands.
+    ///
+    /// A replica that is being healed is skipped, and counts as having acknowledged, in two cases.
+    /// A disk change to objects not yet healed there goes to its heal log instead. A change to
+    /// sessions or locks is dropped until the replica has received the session state.
     fn send_to_streams(
         &self,
         streams: &mut HashMap<BrickId, OutgoingStream>,
@@ -198,8 +201,11 @@ impl Replica {
     }
 
     /// Completes a change that has been sent to the backups. Waits until all in-sync backups have
-    /// received it, applies it locally, releases the locks in `guard`, and waits until all in-sync
-    /// replicas have applied it.
+    /// received it, applies it locally, releases the locks in `guard`, and waits until they have
+    /// applied it too.
+    ///
+    /// Fails if the local apply fails or this replica stops being primary. A change already applied
+    /// here still succeeds if a split-brain merge will preserve it.
     pub(in crate::replica) fn complete_change(
         self: &Arc<Self>,
         numbered: &Arc<OrderedChange>,
@@ -221,8 +227,10 @@ impl Replica {
         }
     }
 
-    /// Applies a change to the local brick and session state, and logs it for replicas that may
-    /// miss it. Used by both the primary and the backups.
+    /// Applies a change to the local brick and session state, on the primary or a backup. A disk
+    /// change is first logged for replicas that may miss it. Also updates the usage counters and
+    /// the records of invalidated dentries and migrating files. On an error, the session state is
+    /// unchanged.
     pub(in crate::replica) fn apply_locally(
         &self,
         numbered: &OrderedChange,

@@ -56,7 +56,8 @@ pub enum WaitOutcome {
 }
 
 impl Pending {
-    /// Registers the newly ordered change `number` and returns its wait handle.
+    /// Starts tracking the replication of change `number`, which the primary has just sequenced.
+    /// Returns the handle on which a thread waits for its progress.
     pub fn insert(&self, number: u64) -> Arc<Waiter> {
         let waiter = Arc::new(Waiter {
             progress: Mutex::new(Progress {
@@ -70,8 +71,9 @@ impl Pending {
         waiter
     }
 
-    /// Advances change `number` to `stage` and wakes its waiter. Never moves a change backwards,
-    /// and ignores unregistered changes.
+    /// Advances change `number` to the replication `stage` and wakes the thread that waits for it.
+    /// A final stage (`MayReply` or `Abandoned`) also unregisters the change. Never moves a change
+    /// backwards, and ignores unregistered changes.
     pub fn advance(&self, number: u64, stage: Stage) {
         let waiter = match stage {
             Stage::MayReply | Stage::Abandoned => self.lock().remove(&number),
@@ -92,7 +94,8 @@ impl Pending {
 }
 
 impl Waiter {
-    /// Blocks until the change reaches `stage` or a later one, and returns the stage reached.
+    /// Blocks until the change reaches the replication `stage` or a later one, and returns the
+    /// stage reached. `Abandoned` counts as later than all others.
     pub fn wait(&self, stage: Stage) -> Stage {
         let mut progress = self.lock();
         while progress.stage < stage {
@@ -101,8 +104,9 @@ impl Waiter {
         progress.stage
     }
 
-    /// Blocks until the change reaches `stage`, or until this thread is told to take over reading
-    /// the backup's acks.
+    /// Blocks until the change reaches the replication `stage` or a later one, or until this thread
+    /// is told to take over reading the backup's acks. If both happen, the outcome says so, and the
+    /// caller must pass the reader role on.
     pub fn wait_or_read(&self, stage: Stage) -> WaitOutcome {
         let mut progress = self.lock();
         while progress.stage < stage && !progress.must_read {

@@ -45,9 +45,9 @@ pub struct PlacementHints {
 }
 
 impl Replica {
-    /// Attaches a placement hint to every directory in `results`; it tells clients in which replica
-    /// set to create the directory's new objects. Also records the files that `ops` created,
-    /// because their sizes influence later hints.
+    /// Attaches a placement hint to each client-visible directory of this replica set in `results`.
+    /// The hint tells clients in which set to create the directory's new objects. Also records the
+    /// files that `ops` created, because their sizes influence later hints.
     pub(super) fn attach_placement_hints(
         self: &Arc<Self>,
         layout: &Layout,
@@ -69,10 +69,12 @@ impl Replica {
         }
     }
 
-    /// Collects the facts that decide in which replica set new children of directory `object` are
-    /// created. Returns `None` unless `object` is a client-visible directory of this set. Every
-    /// directory but the root is reported as `Depth::Deeper`, because only the client knows whether
-    /// it is a child of the root.
+    /// Collects the inputs for choosing the replica set of new children of directory `object`, such
+    /// as its placement policy and recent file sizes. Returns `None` unless `object` is a
+    /// client-visible directory of this set.
+    ///
+    /// Any directory but the root gets `Depth::Deeper`: only the client knows if its parent is the
+    /// root.
     fn placement_inputs(self: &Arc<Self>, layout: &Layout, object: &Object) -> Option<ParentInfo> {
         let set = SetIndex(self.setting().set);
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR && !object.elsewhere;
@@ -114,8 +116,10 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Records a newly created regular file in the size statistics of directory `parent`. Files in
-    /// the root are skipped: their placement does not depend on their size.
+    /// Records a newly created regular file in the size statistics of directory `parent`, and
+    /// periodically re-reads the sizes of its recent files. A file in another replica set is only
+    /// counted. Ignores other file types, and files in the root, whose placement does not depend on
+    /// size.
     fn record_created_file(&self, layout: &Layout, parent: Gfid, created: &Object) {
         let is_file = created.mode & libc::S_IFMT == libc::S_IFREG;
         let Some(gfid) = created.gfid.filter(|_| is_file && parent != Gfid::ROOT) else {

@@ -220,8 +220,9 @@ struct Stamp {
 }
 
 impl Planned {
-    /// Sets the planned timestamps that mean "now", such as the mtime of a truncate, to `time`.
-    /// Called once, when the primary assigns the change its time.
+    /// Sets the planned timestamps that mean "now" to `time`: the atime or mtime of a setattr, and
+    /// the ctime reported for a freed object. Called once, when the primary assigns the change its
+    /// time.
     pub fn stamp(&mut self, time: Time) {
         if let Work::Disk(Step::Setattr(step)) = &mut self.work {
             if self.stamp.atime {
@@ -315,8 +316,9 @@ impl Planned {
     }
 }
 
-/// Validates one mutating operation against the current state and returns the plan for executing
-/// it.
+/// Validates one mutating operation against the current state, without side effects. Returns the
+/// changes to replicate, or else the locks to acquire or the preparatory action to run before
+/// planning again.
 ///
 /// # Errors
 /// [`PlanError::Refused`] carries the errno for the client; nothing is replicated. Read-only
@@ -390,8 +392,9 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     Ok(check_keys(planned, context))
 }
 
-/// Returns whether more free disk space would cure the ENOSPC with which `op` failed. Returns
-/// `false` if the cause is a fixed limit of the volume, such as the total xattr size.
+/// Returns whether more free disk space would cure the ENOSPC with which `op` failed, by planning
+/// it again with unlimited space. Returns `false` only if it still fails with ENOSPC, because of a
+/// fixed limit such as the total xattr size.
 pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
     let unlimited = Space {
         bytes_left: u64::MAX,
@@ -408,8 +411,9 @@ pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
     )
 }
 
-/// Returns whether `op` is read-only. Such operations are executed by [`read()`], without being
-/// serialized against changes.
+/// Returns whether `op` is one of the read-only operations that [`read()`] executes, without
+/// serializing them against changes. The queries used by heal and split-brain merge are not among
+/// them.
 pub fn is_read(op: &Op) -> bool {
     matches!(
         op.op,

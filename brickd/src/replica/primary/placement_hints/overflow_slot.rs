@@ -10,8 +10,8 @@ pub struct OverflowSlot(Option<(Slot, u64)>);
 
 impl OverflowSlot {
     /// Returns the hash slot of replica set `set` that receives new objects whose usual hash slot
-    /// is full. Keeps the same slot until it has grown by `SLOT_BYTES`, then switches to the set's
-    /// emptiest slot. `bytes_of` returns the bytes stored in a slot.
+    /// is full. Switches to the set's emptiest slot once the current one has grown by `SLOT_BYTES`
+    /// or has moved to another set. `bytes_of` returns the bytes stored in a slot.
     pub fn slot(&mut self, layout: &Layout, set: SetIndex, bytes_of: impl Fn(Slot) -> u64) -> Slot {
         if let Some((slot, limit)) = self.0
             && bytes_of(slot) < limit

@@ -34,9 +34,9 @@ struct DirectoryStats {
 }
 
 impl RecentFiles {
-    /// Returns the mean size of the files recently created in `directory`, or 0 if there are too
-    /// few. Also returns 0 after a run of files placed in other replica sets, so that the next file
-    /// is placed here, where its size can be measured.
+    /// Returns the last sampled mean size of the files recently created in `directory`, or 0 if
+    /// there is no sample. Also returns 0 after a run of files placed in other replica sets, so
+    /// that the next file is placed here, where its size can be measured.
     pub fn mean_bytes(&self, directory: Gfid) -> u64 {
         let recent = self
             .get(directory)
@@ -55,14 +55,16 @@ impl RecentFiles {
         is_due.then_some(recent.files)
     }
 
-    /// Updates the mean file size of `directory` from the sampled `sizes` of its recent files.
+    /// Stores the mean of `sizes`, the sizes of the recent files of `directory`, with the sample
+    /// time. May evict the statistics of another directory.
     pub fn record_sample(&mut self, directory: Gfid, sizes: [u64; SAMPLE_FILES], now_ms: u64) {
         let recent = self.get_or_reset(directory);
         recent.sampled_at_ms = Some(now_ms);
         recent.mean_bytes = sizes.map(|bytes| bytes / SAMPLE_FILES as u64).iter().sum();
     }
 
-    /// Records that `file` was created in the same replica set as its `directory`.
+    /// Adds `file`, created in the same replica set as its `directory`, to the recent files whose
+    /// sizes are sampled. Resets the directory's count of consecutive files placed in other sets.
     pub fn record_local_create(&mut self, directory: Gfid, file: Gfid) {
         let recent = self.get_or_reset(directory);
         recent.files[recent.local_count % SAMPLE_FILES] = file;
@@ -70,7 +72,8 @@ impl RecentFiles {
         recent.remote_streak = 0;
     }
 
-    /// Records that a file of `directory` was created in another replica set.
+    /// Counts one more consecutive file of `directory` that was created in another replica set.
+    /// After `REMOTE_STREAK_MAX` of them, [`Self::mean_bytes`] returns 0.
     pub fn record_remote_create(&mut self, directory: Gfid) {
         self.get_or_reset(directory).remote_streak += 1;
     }

@@ -58,7 +58,7 @@ pub(super) struct Inherited {
 
 impl Acl {
     /// Parses and validates an ACL xattr value. Returns `None` if it has no entries, which means
-    /// "no ACL".
+    /// "no ACL". Fails with EOPNOTSUPP for an unknown version and EINVAL if it is malformed.
     pub(super) fn parse(value: &[u8]) -> Result<Option<Acl>, FsError> {
         if value.is_empty() {
             return Ok(None);
@@ -108,8 +108,8 @@ impl Acl {
         value
     }
 
-    /// Returns `mode` with the permission bits that this access ACL implies, and whether the ACL is
-    /// minimal or extended.
+    /// Returns `mode` with its nine permission bits replaced by those that this access ACL implies.
+    /// Also returns whether the mode expresses the whole ACL (minimal) or not (extended).
     pub(super) fn mode_of(&self, mode: u32) -> (u32, AclKind) {
         let mut bits = 0;
         let mut acl_kind = AclKind::Minimal;
@@ -170,9 +170,9 @@ impl Acl {
         }
     }
 
-    /// Returns whether the ACL is well-formed: entries are ordered owner, users, owning group,
-    /// groups, mask, other; named entries have valid ids and require a mask; permissions are
-    /// limited to rwx.
+    /// Returns whether the ACL is well-formed. Entries must be ordered owner, users, owning group,
+    /// groups, mask, other, and grant at most rwx. Owner, owning group and other must each appear
+    /// once. Named entries need valid ids and exactly one mask.
     fn is_valid(&self) -> bool {
         let rank = |tag| match tag {
             USER_OBJ => Some(0),

@@ -56,7 +56,8 @@ pub(super) fn object_of(store: &dyn Store, gfid: Gfid) -> Result<Object, PlanErr
     store.object(gfid).map_err(missing_as_stale)
 }
 
-/// Validates a name that is being looked up. The brick's private directory yields ENOENT.
+/// Validates the syntax of a name that is being looked up in `parent`. Fails with ENOENT for the
+/// brick's private directory in the root, which clients must not see.
 pub(super) fn check_name(parent: Gfid, name: &[u8]) -> Result<(), FsError> {
     check_entry_name(name)?;
     if is_private_dir(parent, name) {
@@ -117,9 +118,9 @@ pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool
 }
 
 impl Context<'_> {
-    /// Validates the name of a new directory entry. Names that Mortar reserves in the root
-    /// directory fail with EPERM. A name that is reserved only in volumes of several replica sets
-    /// is allowed if a user's entry already has it.
+    /// Validates the name of a new directory entry. In the root, the name of the brick's private
+    /// directory fails with EPERM. In a volume of several replica sets, so do Mortar's other
+    /// reserved names, unless a user's entry already has that name.
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
@@ -186,9 +187,11 @@ impl Context<'_> {
         Ok((gfid, object))
     }
 
-    /// Validates the gfid that a client chose for a new object. It must be unused and, in a volume
-    /// of one replica set, must encode the hash slot of `parent` and `name`. Fails with EINVAL
-    /// otherwise.
+    /// Validates the gfid that a client chose for a new object; fails with EINVAL. The gfid must
+    /// not be the root's or an internal one, and must be unused if it belongs in this replica set.
+    ///
+    /// In a single-set volume it must also encode the hash slot of `parent` and `name`, except
+    /// during a split-brain merge.
     pub(super) fn check_new_gfid(
         &self,
         gfid: Gfid,
@@ -241,9 +244,9 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Fails with ENOSPC if there is no space for a cross-set pointer (an entry for an object in
-    /// another replica set). Pointers may use part of the reserved free space, so that a directory
-    /// in a full set can still get new files, stored in other sets.
+    /// Fails with ENOSPC if there is no space for a pointer: a directory entry here for an object
+    /// in another replica set. Pointers may use part of the reserved free space, so that a
+    /// directory in a full set can still get new files, stored in other sets.
     pub(super) fn check_space_for_pointer(&self) -> Result<(), PlanError> {
         self.check_space(METADATA_BYTES, 1).or_else(|full| {
             let fits = reserve_fits_pointer(self.store.free_space(SpaceClass::Heal)?);
@@ -253,7 +256,7 @@ impl Context<'_> {
         })
     }
 
-    /// Runs `query` on the session state and returns its result.
+    /// Runs `query` on the table of client sessions, open files and locks, and returns its result.
     pub(super) fn query_state<R>(&self, query: impl Fn(&SessionTable) -> R) -> R
     where
         R: Default,
@@ -292,8 +295,9 @@ impl Context<'_> {
     }
 }
 
-/// Returns the disk space that a write of `len` bytes at `offset` may allocate. It is 0 if the file
-/// has no holes and does not grow, so that overwrites still work on a full disk.
+/// Estimates the disk space that a write of `len` bytes at `offset` allocates. Returns 0 if the
+/// file has no holes and does not grow, so that overwrites still work on a full disk. Otherwise
+/// returns `len`.
 pub(super) fn bytes_allocated(object: &Object, offset: u64, len: u64) -> u64 {
     let has_no_holes = object.blocks.saturating_mul(512) >= object.size;
     if has_no_holes && offset.saturating_add(len) <= object.size {

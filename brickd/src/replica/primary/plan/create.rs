@@ -114,10 +114,11 @@ fn existing_unnamed_file(gfid: Gfid, context: &Context<'_>) -> Result<Option<Obj
     }
 }
 
-/// Plans a create whose name already refers to the local object `found`.
+/// Plans a create whose name already refers to the local object `found`, and opens it if requested.
 ///
-/// Succeeds if an earlier attempt of the same create made `found`, or if this is a non-exclusive
-/// create of a regular file and `found` is one. Fails otherwise.
+/// Succeeds for a retry of the create that made `found`, or for a non-exclusive create of an
+/// existing regular file. Otherwise fails with EEXIST, EISDIR or, for a symlink or special file,
+/// ESTALE.
 fn plan_existing_local(
     op: &Create,
     context: &Context<'_>,
@@ -154,9 +155,10 @@ fn plan_existing_local(
     Ok(if is_retry { planned.created() } else { planned })
 }
 
-/// Plans a create whose name already exists as `at`, an entry that points to another replica set.
-/// Succeeds only for a retry of the same create, or for a non-exclusive create of an existing
-/// regular file.
+/// Plans a create whose name already exists as `at`, an entry here for an object in another replica
+/// set. Succeeds, without opening the object, for a retry of the same create or a non-exclusive
+/// create of a regular file. If the object no longer exists, has the caller unlink the entry and
+/// plan again.
 fn plan_existing_remote(
     op: &Create,
     context: &Context<'_>,
@@ -182,8 +184,8 @@ fn plan_existing_remote(
     Ok(if is_retry { planned.created() } else { planned })
 }
 
-/// Validates the file type in `mode` and returns the mode, with a missing type defaulting to a
-/// regular file.
+/// Returns `mode` with only its file type and permission bits; a missing type becomes a regular
+/// file. Fails with EINVAL for an unknown type.
 fn with_type(mode: u32) -> Result<u32, PlanError> {
     let kind = match mode & S_IFMT {
         0 => S_IFREG,
@@ -215,8 +217,9 @@ fn check_target(mode: u32, target: &[u8]) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// Returns the placement policy xattr value that a new subdirectory inherits from `parent`, or an
-/// empty value if there is none.
+/// Returns the value of the placement policy xattr that a new subdirectory inherits from `parent`.
+/// The policy selects the replica set of new objects. The value is empty if `parent` has no valid
+/// policy, the volume has one set, or a peer's release is too old to inherit it.
 fn inherited_placement(
     parent: &Object,
     parent_gfid: Gfid,
@@ -234,7 +237,8 @@ fn inherited_placement(
 }
 
 /// Computes a new object's mode and ACLs from the parent's default ACL or, without one, from the
-/// umask. A subdirectory of a setgid directory is setgid too.
+/// umask. A subdirectory of a setgid directory is setgid too. A symlink always gets mode 0777 and
+/// no ACL.
 fn inherit(
     mode: u32,
     parent: &Object,

@@ -38,8 +38,9 @@ pub enum ForwardingAction {
 }
 
 impl Context<'_> {
-    /// Returns the forwarding record of `object`, which names the replica set to which the object
-    /// is migrating or has migrated, or `None` if there is no record.
+    /// Returns the record that names the replica set to which `object` is migrating or has
+    /// migrated, or `None` if there is none. Only objects whose directory entry is in another set
+    /// get such a record.
     pub(super) fn forwarding_record(
         &self,
         object: Gfid,
@@ -49,7 +50,8 @@ impl Context<'_> {
 
     /// Plans creating the record that redirects requests for an object once it has migrated to
     /// another replica set. `pointer` gives the object's new location, and `record_gfid` is the
-    /// record's own gfid.
+    /// record's own gfid. If the records' directory is missing, a `Prerequisite` error has the
+    /// caller create it first.
     pub(super) fn plan_forwarding_record(
         &self,
         record_gfid: Gfid,
@@ -67,9 +69,9 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![]))
     }
 
-    /// Returns how to finish the migration of `object` to another replica set: redirect its
-    /// directory entry if the object has left, or abort if it is still here. Returns `None` if no
-    /// migration is recorded for it.
+    /// Returns how to finish the migration of `object`, whose directory entry is in another replica
+    /// set. If the object has left this set, that entry must be redirected; if it is still here,
+    /// the migration is aborted. Returns `None` if no migration is recorded for it.
     ///
     /// # Errors
     /// Any error from the brick.
@@ -131,9 +133,9 @@ impl Context<'_> {
     }
 }
 
-/// Plans updating a cross-set pointer (an entry for an object in another replica set) after its
-/// object has migrated to a new set. Ignores the update if the pointer already reflects a later
-/// migration.
+/// Plans updating a local directory entry whose object has migrated from one remote replica set to
+/// another, so that the entry names the new set. Plans no change if the entry already reflects this
+/// or a later migration.
 pub(super) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
     let pointer_id = context.gfid_or_previous(op.pointer)?;
     context.object(pointer_id)?;

@@ -57,9 +57,12 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     Ok(planned.using_bytes(METADATA_BYTES))
 }
 
-/// Plans a hard link to an object in another replica set: adds an internal link in that set, then a
-/// directory entry here that points to it. Both are durable before the reply, because the object's
-/// other link may be removed right afterwards.
+/// Plans a hard link whose new entry is here and whose object is in another replica set. First
+/// returns a `Prerequisite` error, which has the caller add an internal link in that set and plan
+/// again. Then plans the entry that points to it.
+///
+/// Both are durable before the reply, because the object's other link may be removed right
+/// afterwards.
 fn link_remote(
     op: &Link,
     object: Gfid,

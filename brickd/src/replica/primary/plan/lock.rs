@@ -10,8 +10,10 @@ use crate::replica::clients::session_state::{LockScope, normalize_lock};
 /// The highest byte offset that a lock can cover.
 const END_OF_FILE: u64 = i64::MAX as u64;
 
-/// Plans acquiring or releasing a file lock. A conflict fails with EAGAIN, or with EDEADLK if the
-/// request is blocking (`wait_ms` is not 0) and waiting would deadlock.
+/// Plans acquiring or releasing a POSIX lock or flock; a request that changes nothing is not
+/// replicated. A conflict fails with EAGAIN, or with EDEADLK if the request is blocking (`wait_ms`
+/// is not 0) and would deadlock. A flock conversion that gets EAGAIN still drops the old lock, as
+/// on Linux.
 pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let lock = validated_lock(op.lock.as_ref(), context)?;
@@ -39,8 +41,9 @@ pub(super) fn set(op: &SetLock, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(plan_lock_step(gfid, lock))
 }
 
-/// Plans releasing all locks on a file that belong to one lock owner, or that were taken through
-/// one file handle.
+/// Plans releasing the session's locks on a file: those of one lock owner or, with
+/// `op.whole_handle`, those taken through one file handle. Plans no change if there are none.
+/// Releasing by handle 0 fails with EINVAL.
 pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let kind = LockKind::try_from(op.kind).map_err(|_| FsError::Invalid)?;
@@ -77,7 +80,8 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
 }
 
 /// Validates a request's lock and returns it with the caller's session filled in. A flock is
-/// widened to the whole file.
+/// widened to the whole file. Fails with EINVAL if the lock is missing or has an invalid kind, type
+/// or range.
 pub(super) fn validated_lock(
     lock: Option<&Lock>,
     context: &Context<'_>,

@@ -29,12 +29,13 @@ use super::unlink::without_links;
 use super::{Context, PlanError, Planned};
 use crate::replica::clients::session_state::SessionStatus;
 
-/// Plans one of the two phases of a file's migration on the source replica set. The first records
-/// the file's future location, invisibly to clients. The second (`op.goes`) unlinks the local file,
-/// which puts that location into effect.
+/// Plans one of the two phases of a file's migration, on the source replica set. The first records
+/// the file's future location, invisibly to clients. The second (`op.goes`) unlinks the local file
+/// and releases its opens, which puts that location into effect.
 ///
-/// Fails with EAGAIN if the file cannot migrate now, and with ESTALE if `op.name` no longer refers
-/// to it.
+/// Fails with EAGAIN if the file cannot migrate now, for example because it has several links.
+/// Fails with ESTALE if `op.name` no longer refers to it, and with EEXIST if the first phase is
+/// repeated.
 pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, PlanError> {
     let (parent, gfid) = (
         context.gfid_or_previous(op.parent)?,
@@ -106,8 +107,10 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
     }
 }
 
-/// Plans the final step of a migration on the target set, which already has the file's data: sets
-/// the file's metadata and replaces all its opens and locks with those in `op`.
+/// Plans the final step of a file's migration on the destination replica set, which already has the
+/// data. Sets the file's metadata and replaces all its opens and locks with those in `op`. Fails
+/// with EAGAIN if a session in `op` is unknown here, and with ENOSPC if its preallocated ranges do
+/// not fit.
 pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned, PlanError> {
     let step = op.object.as_ref().ok_or(FsError::Invalid)?;
     let wanted = step.object.ok_or(FsError::Invalid)?;

@@ -91,9 +91,10 @@ fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {
     }
 }
 
-/// Serves a getattr on a cross-set pointer (an entry for an object in another replica set). Returns
-/// the target's gfid, type and location, and its internal name there. If `pointer_id` is an
-/// internal directory instead, returns that directory's attributes.
+/// Serves a getattr on `pointer_id`, a local directory entry for an object in another replica set.
+/// Returns that object's gfid, type and location, and its internal name there. If `pointer_id` is
+/// an internal directory or is malformed, returns its own attributes. Fails with ESTALE if it is
+/// gone.
 fn describe_pointer(pointer_id: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
     let pointer = match read_pointer(context.store, pointer_id) {
         Err(PlanError::Refused(FsError::NotFound)) => Err(FsError::Stale)?,
@@ -168,8 +169,9 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
     Ok(reply_with(object, Some(result::Ok::Readdir(listed))))
 }
 
-/// Merges the entries of `directory` that point to other replica sets into `local`, a readdir page
-/// of its local entries, in hash order.
+/// Merges the entries of `directory` whose objects are in other replica sets into `local`, a
+/// readdir page of its local entries, in hash order. A local entry hides a remote one of the same
+/// name. If either listing is incomplete, the page is cut where the first one ends.
 fn merge_pointers(
     local: ReadDirPage,
     page: &ReadDir,

@@ -128,8 +128,9 @@ impl PointerEntry {
         is_dir_mode(self.pointer.file_type)
     }
 
-    /// Returns the step that removes this entry, which points to another replica set. A file that
-    /// loses its entry is unlinked in that set later, once the step is durable.
+    /// Returns the step that removes this local entry, named `name`, whose object is in another
+    /// replica set. A file that loses its entry is unlinked in that set later, once the step is
+    /// durable.
     pub fn unlink_step(&self, name: &Bytes) -> Step {
         Step::Unlink(UnlinkStep {
             shown_in: self.shown_in,
@@ -153,15 +154,15 @@ impl PointerEntry {
         }
     }
 
-    /// Returns whether the object must be unlinked in its own replica set after this entry, which
-    /// points to it, is removed. False for a directory, which is removed before its entry, and if
+    /// Returns whether removing this local entry requires unlinking its object in the other replica
+    /// set afterwards. `false` for a directory, which is removed before its entry. Also `false` if
     /// an unfinished rename has given the entry a second name.
     pub fn needs_deferred_unlink(&self) -> bool {
         self.is_last_link && !self.is_dir()
     }
 
-    /// Returns the location of the entry's object if that object must be unlinked in its own
-    /// replica set after the entry is removed.
+    /// Returns the location of this entry's object, which is in another replica set, if the object
+    /// must be unlinked there after the entry is removed. See [`Self::needs_deferred_unlink`].
     pub fn deferred_unlink(&self) -> Option<Pointer> {
         self.needs_deferred_unlink().then(|| self.pointer.clone())
     }
@@ -171,8 +172,8 @@ pub(super) fn is_dir_mode(mode: u32) -> bool {
     mode & libc::S_IFMT == libc::S_IFDIR
 }
 
-/// Returns the gfid of the internal directory that stores those entries of `directory` that point
-/// to other replica sets.
+/// Returns the gfid of the internal directory that accompanies `directory`. It stores the entries
+/// of `directory` whose objects are in other replica sets, and may not exist yet.
 pub fn pointer_dir_of(directory: Gfid) -> Gfid {
     directory.pointer(0)
 }
@@ -212,8 +213,9 @@ impl Context<'_> {
         })
     }
 
-    /// Returns whether the object `gfid` belongs in this replica set. `home` is the set that the
-    /// request names for the object, in wire encoding; if it is 0, the layout decides.
+    /// Returns whether the object `gfid` belongs in this replica set; always `true` in a single-set
+    /// volume. `home` is the set that the request names for the object, in wire encoding. If it is
+    /// 0 (none), the volume's layout decides.
     pub(super) fn has_home_here(&self, gfid: Gfid, home: u32) -> bool {
         let this = self.others.as_ref().map(|others| SetIndex(others.this));
         match SetIndex::from_home(home) {
@@ -223,7 +225,7 @@ impl Context<'_> {
     }
 
     /// Returns this replica set's index if the layout maps the locally stored object `gfid` to
-    /// another set, as it does after a migration. Returns `None` if the layout is right.
+    /// another set, as it does after a migration. Returns `None` if the layout maps it here.
     pub(super) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
         let others = self
             .others
@@ -246,8 +248,9 @@ impl Context<'_> {
         Ok(at.map_or(Dentry::Absent, Dentry::Remote))
     }
 
-    /// Returns the cross-set pointer (an entry for an object in another replica set) named `name`
-    /// in the directory `parent`, even if a local object of the same name hides it from clients.
+    /// Returns the entry `name` of directory `parent` whose object is in another replica set, even
+    /// if a local object of the same name hides it from clients. Returns `None` if there is none,
+    /// as in a single-set volume or an internal directory.
     pub(super) fn pointer_at(
         &self,
         parent: Gfid,
@@ -263,8 +266,9 @@ impl Context<'_> {
         }))
     }
 
-    /// Reads the cross-set pointer (a symlink that locates an object in another replica set) named
-    /// `name` in the internal directory `dir`. Returns `None` if there is no such entry.
+    /// Reads the pointer (a symlink that locates an object in another replica set) named `name` in
+    /// the internal directory `dir`. Returns `None` if there is no such entry, and fails with EIO
+    /// if it is malformed.
     pub(super) fn pointer_in(
         &self,
         dir: Gfid,
@@ -296,8 +300,9 @@ impl Context<'_> {
         }
     }
 
-    /// Returns another replica set's reply to `request`. If the request has not been sent yet,
-    /// returns a `Prerequisite` error, which makes the caller send it and plan again.
+    /// Returns another replica set's reply to `request`, or the error that it reported. If the
+    /// request has not been sent yet, returns a `Prerequisite` error, which makes the caller send
+    /// it and plan again. Fails with ESTALE in a single-set volume.
     pub(super) fn remote_reply(&self, request: RemoteRequest) -> Result<data::Result, PlanError> {
         let others = self.others.as_ref().ok_or(FsError::Stale)?;
         match others.replies.iter().find(|(sent, _)| *sent == request) {
@@ -306,8 +311,9 @@ impl Context<'_> {
         }
     }
 
-    /// Checks that the object to which the entry `at` points still exists in its replica set. If
-    /// not, returns a `Prerequisite` error, which makes the caller unlink the entry and plan again.
+    /// Checks that the object of the local entry `at` still exists in the other replica set.
+    /// Returns a `Prerequisite` error, after which the caller plans again, to have that set queried
+    /// and, if the object is gone, to have the entry unlinked.
     pub(super) fn clear_if_dangling(
         &self,
         at: &PointerEntry,
@@ -330,8 +336,9 @@ impl Context<'_> {
         Ok(dir)
     }
 
-    /// Checks that the internal directory `.mortar-pointers/NAME` exists with the gfid `dir`. If
-    /// not, returns a `Prerequisite` error, which makes the caller create it and plan again.
+    /// Checks that the internal directory with gfid `dir` exists. If not, returns a `Prerequisite`
+    /// error, which makes the caller create it as `.mortar-pointers/NAME` and plan again. A missing
+    /// `.mortar-pointers` is created first in the same way.
     pub(super) fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
         let pointers = Bytes::from_static(POINTERS_DIR.as_bytes());
         self.ensure_internal_dir(Gfid::ROOT, pointers, Gfid::POINTERS)?;
@@ -390,16 +397,17 @@ impl Context<'_> {
         )
     }
 
-    /// Returns `directory` if its timestamps should be updated when one of its entries that point
-    /// to other replica sets changes. Returns `None` while some peers may run an older release,
-    /// whose replicas would not update them.
+    /// Returns `directory` if changes to its cross-set entries (those whose objects are in other
+    /// replica sets) should update its timestamps. Returns `None` in a single-set volume, or while
+    /// a peer may run an older release that would not update them.
     pub(super) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
-    /// Plans creating an entry that points to another replica set, under the name of an existing
-    /// local object. Clients see the entry only once that object is removed.
+    /// Plans creating a local entry for an object in another replica set, under the name of an
+    /// existing local object. Clients see the entry only once that local object is removed.
+    /// `pointer_id` is the entry's own gfid.
     pub(super) fn plan_hidden_pointer(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -441,9 +449,12 @@ impl Context<'_> {
         })
     }
 
-    /// Plans a create whose object belongs in another replica set: creates the object there, then a
-    /// directory entry here that points to it. `step` is the equivalent local create;
-    /// `remote_session` is the client's session with that set.
+    /// Plans a create whose entry is here and whose object belongs in another replica set. First
+    /// returns a `Prerequisite` error, which has the caller create the object there and plan again.
+    /// Then plans the entry.
+    ///
+    /// `step` is the equivalent local create; `remote_session` is the client's session with that
+    /// set.
     pub(super) fn create_remote(
         &self,
         step: CreateStep,
@@ -481,9 +492,10 @@ impl Context<'_> {
     }
 }
 
-/// Plans creating an object on behalf of another replica set, which holds the directory entry and
-/// has already validated the operation. Idempotent, since the reply to an earlier attempt may have
-/// been lost.
+/// Plans creating an object here whose directory entry is in another replica set; that set has
+/// already validated the operation. The object is linked into an internal directory. Idempotent,
+/// since an earlier reply may have been lost. Fails if the layout maps the object elsewhere, unless
+/// it is migrating here.
 pub(super) fn create_pointer_target(
     op: &MakeAway,
     context: &Context<'_>,
@@ -536,8 +548,9 @@ pub fn hidden_pointer_removal(
     Ok(hidden.map(|at| at.hidden_unlink_step(name)))
 }
 
-/// Reads and parses the symlink `pointer_id`, which records the location of an object in another
-/// replica set. Returns `None` if its text is malformed.
+/// Reads the symlink `pointer_id` and returns the location that it records for an object in another
+/// replica set. An xattr set by a later migration overrides the link text. Returns `None` if the
+/// text is malformed.
 ///
 /// # Errors
 /// Any error from the brick; ENOENT if the symlink does not exist.

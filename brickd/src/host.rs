@@ -217,10 +217,10 @@ impl BrickHost {
         Ok(replica)
     }
 
-    /// Returns the peer to which this host should proxy a client connection. The handshake `hello`
-    /// must address a brick on another host, and a brick of the same replica set must be running
-    /// here. Returns `None` otherwise, for non-client connections, and for one that was already
-    /// relayed.
+    /// Returns the host to which a client's connection should be proxied, for a client that cannot
+    /// reach a brick directly. The handshake `hello` names that brick. Returns `None` unless the
+    /// brick is on another host and a brick of its replica set runs here. Non-client and already
+    /// proxied connections also get `None`.
     pub fn relay_target(&self, hello: &Hello) -> Option<ConnectTarget> {
         if hello.role() != Role::Client || hello.relayed {
             return None;
@@ -321,11 +321,10 @@ impl BrickHost {
     }
 
     /// Starts, stops and reconfigures the local bricks to match `view`, a snapshot of the registry.
-    /// Also updates peer links and client access, and starts due scrubs and split-brain merges.
     ///
-    /// Stops all bricks if the pool was recovered without this host, and leaves them alone while
-    /// that is unknown. Returns `Pending` in the latter case, or if a brick must close before it
-    /// can start.
+    /// If the pool's registry was recovered without this host, all bricks are stopped, because
+    /// their data may be stale. Returns `Pending` (call again soon) while that is still unknown, or
+    /// while a brick must finish closing before it can restart.
     fn reconcile_bricks(self: &Arc<Self>, view: &View) -> ReconcileOutcome {
         self.links()
             .set_peers(self.me(), view.peers.values().cloned());

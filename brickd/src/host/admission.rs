@@ -151,9 +151,9 @@ fn check_admin_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied
     )))
 }
 
-/// Checks whether a host may use the registry's named locks and groups ("claims"). Access is
-/// granted to any host that may administer the pool or mount a volume, because services run where
-/// volumes are mounted.
+/// Checks whether the host `from` may use the registry's lock and group membership service. Any
+/// host that may administer the pool or mount a volume is allowed, because the services that use
+/// these locks run where volumes are mounted.
 fn check_claim_access(from: &Origin<'_>, view: &View) -> Result<(), AccessDenied> {
     let mut volumes = view.volumes.values();
     if volumes.any(|it| check_mount_access(&it.id, from, view).is_ok()) {

@@ -28,9 +28,9 @@ pub(super) enum DefinitionStatus {
 }
 
 impl BrickHost {
-    /// Periodically writes the registry's volume definition into each running brick, until
-    /// shutdown. A stored copy that is equal or newer is left alone. Runs on its own thread so that
-    /// a slow disk cannot delay a failover.
+    /// Keeps a backup of the volume's configuration in each running brick, so that a registry
+    /// restored from an old backup can be brought up to date. Loops until shutdown, and never
+    /// overwrites a newer copy. Runs on its own thread so that a slow disk cannot delay a failover.
     pub(super) fn run_definition_writer(&self) {
         // Registry generation and index at which each brick was last found up to date.
         let mut checked: HashMap<BrickId, (u64, u64)> = HashMap::new();
@@ -56,11 +56,10 @@ impl BrickHost {
         }
     }
 
-    /// Writes the volume definition to `brick` if `replica` is about to switch to a new layout
-    /// (mapping of hash slots to replica sets). A failure is only logged.
-    ///
-    /// Call this before the switch. If the registry is later restored from an older backup, this
-    /// copy is the only record of an added replica set.
+    /// Saves the volume's configuration in `brick` before `replica` starts to use a new layout
+    /// (mapping of hash slots to replica sets). If the registry is later restored from an older
+    /// backup, this copy is the only record of a newly added replica set. Does nothing if the
+    /// layout is unchanged. A failure is only logged.
     pub(super) fn store_before_layout(
         &self,
         volume: &Volume,

@@ -27,12 +27,13 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
-    /// Returns the latest creation time (µs, embedded in the gfid) of any object on the brick in
-    /// `request`, including in-flight creates; `None` if there is none. A new layout must take
-    /// effect after this time.
+    /// Returns the creation time (µs) of the newest object on a brick, so that a layout change can
+    /// take effect after that time. Objects are located by the layout that was in force when they
+    /// were created, so an earlier cut-over would misplace them. In-flight creates count; `None`
+    /// means that there is no object.
     ///
-    /// First waits for `request.layout_version` to reach this host. Fails if that times out, if the
-    /// brick is taking over as primary, or if it cannot be queried.
+    /// Fails if `request.layout_version` does not reach this host in time, or if the brick is
+    /// taking over as primary or cannot be queried.
     pub(super) fn newest_gfid_us(
         &self,
         request: &PrepareBrickRequest,

@@ -15,10 +15,10 @@ use crate::options::Options;
 const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
 
 impl BrickHost {
-    /// Executes one brick provisioning step on the local directory named in `request`. The step
-    /// checks that it can become a brick, initializes it, reverts that, or reports the creation
-    /// time of its newest object. The check first removes metadata left by an interrupted creation.
-    /// A revert first waits for the brick to close.
+    /// Executes this host's part of a command that creates or adds bricks. `request` names a local
+    /// directory and one step: check that it can become a brick, initialize it, or undo the
+    /// initialization. A fourth step reports when an existing brick's newest object was created, to
+    /// schedule a layout change. Errors are returned in the reply's `refusal` field.
     pub(super) fn prepare_brick_directory(
         &self,
         request: &PrepareBrickRequest,

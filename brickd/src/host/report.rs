@@ -285,12 +285,12 @@ fn is_file_resolution(action: HealAction) -> bool {
     )
 }
 
-/// Returns the IDs of the bricks whose data is kept when the administrator selects `brick` as the
-/// split-brain source.
+/// Returns the IDs of the bricks whose data is kept when the administrator resolves a split-brain
+/// in favor of `brick`.
 ///
-/// A replica may be in split-brain if it runs without quorum, is fenced, or is the only one in
-/// sync. If `brick` is such a replica on this host, returns all such local bricks of the volume, so
-/// that every replica set keeps the same host's data. Otherwise returns only `brick`.
+/// All replica sets of the volume must keep the same host's data. So if `brick` is local and may be
+/// in split-brain, the result is every local brick of the volume that may be in split-brain.
+/// Otherwise it is only `brick`.
 fn authoritative_bricks(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u64> {
     let is_a_side = |replica: &Replica| replica.pairing().is_split_brain_candidate();
     let replicas = local_replicas(host, volume);

@@ -134,9 +134,10 @@ impl RootListingCache {
 }
 
 impl BrickHost {
-    /// Polls the root directory of volumes once per second until shutdown, and refreshes the cached
-    /// listing if it changed. Covers started volumes that have several replica sets and a brick on
-    /// this host. Polls less often after a slow read, and drops the listings of deleted volumes.
+    /// Keeps this host's cached listings of volume root directories current, so that clients can
+    /// reach the other replica sets while the root's set is down. Polls once per second until
+    /// shutdown, and less often after a slow read. Covers started volumes that have several replica
+    /// sets and a brick on this host.
     pub(super) fn run_root_listing_refresh(&self) {
         while !self.stop.sleep(POLL_INTERVAL) {
             let view = self.registry.view();
@@ -209,11 +210,12 @@ impl RootReader<'_> {
         self.call(OpKind::Getattr(get))?.objects.first().copied()
     }
 
-    /// Reads the entries and ACLs of the root directory and combines them with its attributes
-    /// `root`. Returns `None` if a request fails. Above `NAMES_MAX` entries, keeps only that many
-    /// subdirectories and flags the listing as partial.
+    /// Reads the entries and ACLs of the volume's root directory, to be cached for when its replica
+    /// set is down. Returns `None` if a request fails. If there are more than `NAMES_MAX` entries,
+    /// keeps only subdirectories, up to that limit, and flags the listing as partial.
     ///
-    /// The caller must fetch `root` first, so that the next poll detects a change made meanwhile.
+    /// `root` holds the directory's attributes, which must be fetched before this call so that the
+    /// next poll detects a concurrent change.
     fn read_listing(&self, root: Object) -> Option<RootNames> {
         let mut entries = self.entries()?;
         let partial = entries.len() > NAMES_MAX;

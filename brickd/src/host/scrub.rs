@@ -45,10 +45,10 @@ const PASSES_PER_INTERVAL: u32 = 6;
 pub(super) struct Schedule(HashMap<BrickId, (Instant, Duration)>);
 
 impl BrickHost {
-    /// Requests a scheduled scrub pass if one is due and `replica` is a primary with an in-sync
-    /// backup. Passes are due at least daily, and check the objects not scrubbed within `interval`
-    /// (`features.scrub-freq`). If `interval` is `None` or the replica does not qualify, resets its
-    /// schedule.
+    /// Starts the periodic scrub of `replica`'s set if it is due, which is at least daily. The
+    /// scrub checks the objects that were not checked within `interval` (`features.scrub-freq`;
+    /// `None` disables it). Only a primary with an in-sync backup scrubs; on any other replica, the
+    /// call just resets the timer.
     pub(super) fn scrub_if_due(&self, replica: &Arc<Replica>, interval: Option<Duration>) {
         let (me, (role, epoch)) = (replica.setting().me, replica.role());
         let serves = role == Role::Primary && epoch.in_sync.len() > 1;
@@ -68,10 +68,12 @@ impl BrickHost {
         }
     }
 
-    /// Spawns a thread that scrubs the replica set of `replica`. `scope` selects all objects, or
-    /// only those that are due. Nothing happens unless `replica` is the primary and all its other
-    /// replicas are in sync. If a scrub is running, only a full request counts: it replaces or
-    /// repeats that scrub.
+    /// Starts a background scrub, which compares the data of the replicas in `replica`'s set.
+    /// `scope` selects all objects (a full scrub) or only those due for a check. Does nothing
+    /// unless `replica` is the primary and all replicas are in sync.
+    ///
+    /// If a scrub is already running, a full scrub replaces or follows it, and any other is
+    /// skipped.
     pub(super) fn scrub(&self, replica: &Arc<Replica>, scope: ScrubScope) {
         let Some(host) = self.this.upgrade() else {
             return;

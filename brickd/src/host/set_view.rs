@@ -41,11 +41,13 @@ impl BrickHost {
         })
     }
 
-    /// Records in the registry the last change number that `replica` has flushed to disk, so that
-    /// an older clone or backup of its brick cannot take over. Does not wait for the result.
+    /// Guards against a rollback of a replica set's only in-sync brick, such as a restore from an
+    /// old snapshot. Records in the registry, without waiting, the sequence number of the last
+    /// change that `replica` flushed to disk. A brick that is behind this number cannot become
+    /// primary.
     ///
-    /// Acts only for a primary that is the sole in-sync replica of a set with several bricks. The
-    /// registry must show the same epoch, and the number must be new and non-zero.
+    /// Does nothing unless `replica` is the primary and sole in-sync replica of a multi-brick set,
+    /// in the registry's current epoch.
     pub(super) fn record_sole_sync(&self, volume: &Volume, replica: &Replica) {
         let (setting, (role, epoch)) = (replica.setting(), replica.role());
         let Some(set) = volume.set_with(setting.me.0) else {
@@ -74,8 +76,9 @@ impl BrickHost {
             .spawn(async move { registry.propose(Command { what }).await });
     }
 
-    /// Returns the registry's voting mode: `Two` if the pool has exactly two peers or two voters,
-    /// otherwise majority quorum.
+    /// Returns which quorum rules apply to failover in this pool. `Two` means exactly two peers or
+    /// two Raft voters, so that no majority remains if one fails. Otherwise the ordinary majority
+    /// quorum applies.
     pub(super) fn votes(&self, view: &View) -> VotingMode {
         // A lost peer that has not been probed again is still in the view but has no vote.
         match view.peers.len() == 2 || self.registry.voters() == 2 {
@@ -85,10 +88,10 @@ impl BrickHost {
     }
 }
 
-/// Returns the replica set's past epochs, oldest first, as the replica on `brick` must see them. A
-/// forced start (`volume start force`) can bypass epochs in which `brick` was in sync. Those are
-/// omitted, so that the replica detects its divergence, until their changes are merged or
-/// discarded.
+/// Returns the replica set's past epochs, oldest first, from which the replica on `brick`
+/// determines whether its data has diverged. `volume start force` can promote a stale replica and
+/// so abandon epochs in which `brick` was in sync. Those epochs are left out until their changes
+/// are merged or discarded, so that a heal does not overwrite the changes.
 fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
     let mut abandoned: Vec<&Epoch> = Vec::new();
     let mut lineage: Vec<&Epoch> = Vec::new();

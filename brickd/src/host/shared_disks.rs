@@ -39,7 +39,8 @@ impl OpenBrick {
 }
 
 impl BrickHost {
-    /// Updates, for each open brick, the number of replica sets of its volume that share its disk.
+    /// Recounts, for each open brick, how many replica sets of its volume share its disk. Each set
+    /// reports only its share of the disk's space, so that the space is not counted twice.
     pub(super) fn update_shared_disk_counts(&self) {
         let bricks = lock(&self.bricks);
         let open = bricks.values().filter(|it| it.brick.strong_count() > 0);

@@ -11,9 +11,10 @@ use crate::replica::Replica;
 use crate::replica::core::{Pairing, Siblings, StandaloneChanges, VotingMode};
 
 impl BrickHost {
-    /// Returns what the local replica of set `index` must know about this host's replicas in the
-    /// volume's other sets (its siblings). In a two-host pool, they decide together whether to keep
-    /// serving without quorum. Returns `Siblings::None` if no such coordination is needed.
+    /// Returns the state of the volume's other replica sets on this host, which set `index`
+    /// consults before it serves without quorum. In a two-host pool, a host makes that decision
+    /// jointly for all sets of a volume. Returns `Siblings::None` if set `index` needs no such
+    /// coordination.
     pub(super) fn siblings(&self, view: &View, volume: &Volume, index: u32) -> Siblings {
         if !needs_joint_decision(volume, self.votes(view)) {
             return Siblings::None;
@@ -29,9 +30,9 @@ impl BrickHost {
         siblings_of(volume, index, pairing, || self.standalone_changes(volume))
     }
 
-    /// Makes this host's replicas in the volume's other replica sets re-evaluate whether to keep
-    /// serving without quorum. Applies only to two-host pools. Does nothing unless `index` is the
-    /// first set that spans both hosts, which decides for the whole volume.
+    /// Prompts the volume's other replica sets on this host to follow the decision of set `index`
+    /// on whether to serve without quorum. In a two-host pool, the first set that spans both hosts
+    /// makes that decision for the whole volume. Does nothing for any other set or pool size.
     pub(super) fn notify_siblings(&self, view: &View, volume: &Volume, index: u32) {
         let is_this_set = |set: &ReplicaSet| set.index == index;
         if !needs_joint_decision(volume, self.votes(view))
@@ -46,10 +47,11 @@ impl BrickHost {
         }
     }
 
-    /// Returns the state to report for this host's replica of `set` when it is not running. That is
-    /// `Starting` if the registry wants its brick up and no start failure is recorded, otherwise
-    /// `Unavailable`. Other sets wait for a starting brick, which may hold changes made without
-    /// quorum.
+    /// Returns whether this host's replica of `set`, which is not running, is about to start
+    /// (`Starting`) or not (`Unavailable`). The volume's other replica sets wait for a starting
+    /// replica before they serve without quorum, because it may hold changes that the other host
+    /// lacks. A replica is starting if the registry wants its brick up and no start failure is
+    /// recorded.
     fn pairing_of_offline_replica(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
         let mut bricks = volume.bricks.iter();
         let here = bricks.find(|brick| brick.peer == me.0 && set.bricks.contains(&brick.id));
@@ -100,13 +102,13 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
     bricks.find(|it| it.id == brick).map(|it| it.peer)
 }
 
-/// Computes what replica set `index` must know about the volume's other sets before it serves
-/// without quorum. The first set that spans two hosts decides for the volume, and gets a summary of
-/// the others. Other two-host sets get the deciding set's state; single-host sets get
-/// `Siblings::None`.
+/// Returns the state of the volume's other replica sets that set `index` consults before it serves
+/// without quorum in a two-host pool. The first set that spans both hosts decides for the whole
+/// volume, so it gets a summary of all others. Other two-host sets get that set's state, and
+/// single-host sets get `Siblings::None`.
 ///
-/// `pairing` returns the state of a set's local replica. `standalone_changes` returns whether this
-/// host has made changes without quorum.
+/// `pairing` returns the state of a set's local replica, and `standalone_changes` whether this host
+/// made changes without quorum.
 fn siblings_of(
     volume: &Volume,
     index: u32,

@@ -87,10 +87,10 @@ impl BrickHost {
         ))
     }
 
-    /// Spawns a thread that merges the changes `replica` made during a split-brain into the replica
-    /// that is still serving. Requires that `replica` is fenced, its set has two bricks, and no
-    /// merge is running for it. The volume must also allow automatic merges, or have several sets
-    /// and no diverged changes on this host.
+    /// Starts split-brain recovery in the background: merges the changes of the fenced `replica`
+    /// into the replica that is still serving. Does nothing if `replica` is not fenced, is already
+    /// being merged, or is not in a two-brick set. If automatic merging is disabled, acts only on a
+    /// volume with several replica sets where this host has no changes to lose.
     pub(super) fn spawn_split_brain_merge(
         self: &Arc<Self>,
         volume: &Volume,

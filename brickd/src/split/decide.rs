@@ -119,12 +119,12 @@ pub enum MergeAction {
     SaveAsConflict(Gfid),
 }
 
-/// Chooses the split-brain merge action for a non-directory entry of the fenced replica. `existing`
-/// is what the surviving replica has under the same name.
+/// Decides how a split-brain merge transfers one file of the fenced replica to the surviving
+/// replica: skip, link, copy, replace or save as a conflict.
 ///
-/// `copied_gfid` is the gfid that the file has there if it was already copied, for another hard
-/// link or in an earlier attempt. `survivor_has_object` is whether the file's original gfid exists
-/// there.
+/// - `existing`: what the surviving replica has under the file's name.
+/// - `copied_gfid`: the gfid by which an earlier copy of the file is recognized there.
+/// - `survivor_has_object`: whether the file's original gfid exists there, under any name.
 pub fn action_for_file(
     entry: FencedEntry,
     existing: SurvivorEntry,

@@ -187,9 +187,9 @@ impl<'a> Merger<'a> {
         Ok(self.report)
     }
 
-    /// Finds candidates for renames to replay. For each directory entry that the fenced replica
-    /// removed or pointed at another object, remembers the object that the surviving replica still
-    /// has there.
+    /// Collects the old names of objects that the fenced replica may have renamed during the
+    /// split-brain, so that the merge can replay those renames. An old name is a directory entry
+    /// that the fenced replica removed or reused, but that the surviving replica still has.
     fn find_old_dentries(&mut self) -> Result<(), MergeError> {
         for (parent, name) in self.standalone_changes.dirty_entries() {
             let dentry = Dentry::new(parent, name);
@@ -292,9 +292,10 @@ impl<'a> Merger<'a> {
         }
     }
 
-    /// Returns the surviving replica's counterpart of the fenced replica's directory `gfid`. If it
-    /// is missing there, uses an existing directory of the same name, or creates it and its
-    /// ancestors, at most `depth` levels. A file with that name is removed, or causes a conflict.
+    /// Returns the directory on the surviving replica into which the fenced replica's directory
+    /// `gfid` is merged, creating it if needed like `mkdir -p`. An existing directory of the same
+    /// name is reused. A file of that name is removed; if that is refused, the directory is created
+    /// in `/.split-brain` as a conflict. `depth` limits the recursion.
     fn survivor_directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
         if let Some(known) = self.directories.get(&gfid) {
             return Ok(*known);
@@ -485,9 +486,11 @@ impl<'a> Merger<'a> {
         Ok(EntryOutcome::Done)
     }
 
-    /// Returns whether the surviving replica has an object with the gfid of the fenced replica's
-    /// `entry`. Also records whether the object needs no copy, because it is unchanged, identical
-    /// there or already copied. For an identical file, copies its preallocation.
+    /// Checks whether a split-brain merge can avoid copying the fenced replica's file `entry`, and
+    /// caches the finding in `copied` or `differing`. No copy is needed if the surviving replica
+    /// already has the file's content; an identical file only receives its `fallocate`
+    /// preallocation. Returns whether the file's gfid exists on the surviving replica, whatever its
+    /// content.
     fn probe_survivor_object(&mut self, entry: FencedEntry) -> Result<bool, MergeError> {
         let survivor_object = self.survivor.getattr(entry.gfid)?;
         if self.copied.contains_key(&entry.gfid) || self.differing.contains(&entry.gfid) {

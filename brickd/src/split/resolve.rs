@@ -205,9 +205,10 @@ fn lookup_path(survivor: SurvivorOps<'_>, path: &str) -> Result<(Dentry, Object)
     }
 }
 
-/// Resolves a split-brain conflict. Renames the version that `choice` selects over the file, unless
-/// the file in place wins. Then unlinks the other versions, and removes `/.split-brain` if it is
-/// empty. Fails on a tie or if either side is a directory.
+/// Resolves one file's split-brain conflict by keeping the version that `choice` selects and
+/// deleting the others. The candidates are the file at its normal path and the versions saved in
+/// `/.split-brain`; a saved version that wins is renamed over the file. Fails on a tie or if any
+/// candidate is a directory.
 fn apply_resolution(
     survivor: SurvivorOps<'_>,
     found: &ConflictedFile,
@@ -252,9 +253,9 @@ fn apply_resolution(
     Ok(survivor.remove_versions_dir_if_empty()?)
 }
 
-/// Picks the winner of a split-brain conflict by the greatest `key`, such as size or mtime. Returns
-/// the winning version from `/.split-brain`, or `None` if the file in place wins. Fails with
-/// `tie_message` if the best saved version ties with the file in place.
+/// Picks the version of a split-brain file that has the greatest `key`, such as size or mtime.
+/// Returns `None` if the file at its normal path wins, otherwise the winning version saved in
+/// `/.split-brain`. Fails with `tie_message` if that file ties with the best saved version.
 fn best_version_by<'a, Key: Ord>(
     found: &'a ConflictedFile,
     tie_message: &str,

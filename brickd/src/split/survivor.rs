@@ -96,8 +96,9 @@ impl<'a> SurvivorOps<'a> {
         SurvivorOps { survivor, work }
     }
 
-    /// Returns a handle whose requests are tagged as conflict resolution. Unlike merge requests,
-    /// they may overwrite what the surviving replica changed during the split-brain.
+    /// Returns a handle whose requests may overwrite what the surviving replica changed during the
+    /// split-brain, as is needed to resolve a conflict. Ordinary merge requests are rejected in
+    /// that case.
     pub fn for_resolution(self) -> Self {
         SurvivorOps {
             work: SplitWork::SplitResolve,

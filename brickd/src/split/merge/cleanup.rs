@@ -32,9 +32,10 @@ impl Merger<'_> {
         }
     }
 
-    /// Scans `/.split-brain` on the surviving replica for directories left by an earlier merge
-    /// attempt. Those parked there during a rename are remembered as rename sources. All others,
-    /// with their subdirectories, are remembered as conflict versions.
+    /// Lets a split-brain merge resume by finding the directories that an earlier attempt left in
+    /// `/.split-brain`. Some were moved there temporarily in the middle of a rename, and are
+    /// recorded so that the rename can finish. The rest are saved conflicting versions, and are
+    /// recorded so that none of the surviving replica's own objects are moved into them.
     pub(super) fn find_leftover_directories(&mut self) -> Result<(), MergeError> {
         let mut remaining = vec![Gfid::SPLIT];
         while let Some(gfid) = remaining.pop() {
@@ -67,10 +68,10 @@ impl Merger<'_> {
         Ok(())
     }
 
-    /// Replays the fenced replica's unlinks and rmdirs on the surviving replica. Keeps objects that
-    /// the surviving replica changed during the split-brain, and directories that are not empty.
-    /// Also keeps the only link of a file that the fenced replica still has and that was not
-    /// copied.
+    /// Replays on the surviving replica the unlinks and rmdirs that the fenced replica performed
+    /// during the split-brain. Skips those that would lose data: objects that the surviving replica
+    /// changed, and non-empty directories. Also keeps a file's last link if the fenced replica
+    /// still has the file under another name and the merge has not copied it.
     pub(super) fn apply_deletions(&mut self) -> Result<(), MergeError> {
         let mut directories = Vec::new();
         for (parent, name) in self.standalone_changes.dirty_entries() {

@@ -17,8 +17,8 @@ use super::{MergeError, Merger, was_applied};
 const VERSION_SEED: u64 = 1;
 
 impl Merger<'_> {
-    /// Gives the object `gfid`, which already exists on the surviving replica, the name `dentry`.
-    /// If it still has a name there that the fenced replica removed, tries to rename that entry.
+    /// Replays on the surviving replica a rename or hard link by which the fenced replica gave the
+    /// file `gfid` the name `dentry`. Renames the file if the fenced replica removed its old name.
     /// Otherwise, or if the rename is rejected, creates a hard link.
     pub(super) fn link_or_rename(&mut self, gfid: Gfid, dentry: &Dentry) -> Result<(), MergeError> {
         if let Some(from) = self.old_dentries.get(&gfid) {
@@ -128,13 +128,14 @@ impl Merger<'_> {
         }
     }
 
-    /// Stages the fenced replica's object `fenced_gfid` under a temporary name in `/.split-brain`
-    /// on the surviving replica. Hard-links the object if it or a copy is already usable there;
-    /// otherwise copies it. Returns the staged gfid and the temporary entry.
+    /// Copies the fenced replica's file `fenced_gfid` to a temporary name on the surviving replica,
+    /// so that the caller can rename it into place atomically. Creates a hard link instead if the
+    /// content is already there. Returns the gfid and directory entry of the temporary file.
     ///
-    /// `survivor_gfid`, the object that currently has the final name, becomes part of the temporary
-    /// name. `survivor_has_object` means that `fenced_gfid` is in use there, so a new copy needs
-    /// another gfid.
+    /// - `survivor_gfid`: the object that now has the final name; used only to form the temporary
+    ///   name.
+    /// - `survivor_has_object`: whether `fenced_gfid` is taken there, so that a copy needs a new
+    ///   gfid.
     pub(super) fn stage_temporary(
         &mut self,
         fenced_gfid: Gfid,
@@ -165,9 +166,10 @@ impl Merger<'_> {
         Ok((staged_gfid, temp_dentry))
     }
 
-    /// Ensures that the file staged at `temp_dentry` is an independent copy of the fenced replica's
-    /// data, and returns its gfid. A hard link to the surviving replica's own object, which may
-    /// have changed, is replaced with a real copy.
+    /// Ensures that a file about to be saved as a split-brain conflict version holds the fenced
+    /// replica's data. The temporary file `staged_gfid` at `temp_dentry` may be just a hard link to
+    /// the surviving replica's file, whose content may have changed. Such a link is replaced with a
+    /// real copy of `fenced_gfid`. Returns the gfid of the resulting file.
     pub(super) fn ensure_independent_copy(
         &mut self,
         fenced_gfid: Gfid,
@@ -199,9 +201,9 @@ impl Merger<'_> {
         Ok(self.survivor.sync(dentry.parent)?)
     }
 
-    /// Records a split-brain conflict by durably renaming the staged file `gfid` from its temporary
-    /// name to the name of `version` in `/.split-brain`. Stores the file's original path in an
-    /// xattr, and counts the conflict.
+    /// Keeps the fenced replica's version of a conflicting file in `/.split-brain`, for the
+    /// administrator to resolve. Durably renames the temporary copy `gfid` from `temp_dentry` to
+    /// the name given by `version`. Stores the file's original path in an xattr.
     pub(super) fn save_as_conflict(
         &mut self,
         version: Version,

@@ -56,12 +56,11 @@ impl Merger<'_> {
         Ok(moved)
     }
 
-    /// Tries to free the name `from` on the surviving replica for `new`, a directory of the fenced
-    /// replica. Returns whether the name is free now, later or never.
-    ///
-    /// The directory `survivor_gfid` has that name now. If the fenced replica renamed it, that
-    /// rename is replayed or queued, so that the contents of `new` are not merged into it and moved
-    /// away with it.
+    /// Moves a directory out of the way during a split-brain merge, as needed after `mv a b; mkdir
+    /// a` on the fenced replica. On the surviving replica, the old directory `survivor_gfid` still
+    /// has the name `from`, which the directory `new` needs. The rename is replayed or queued
+    /// first, so that the contents of `new` do not end up in the old directory. Returns whether the
+    /// name is free now, later or never.
     pub(super) fn vacate_name(
         &mut self,
         from: &Dentry,
@@ -114,10 +113,10 @@ impl Merger<'_> {
         Ok(NameAvailability::Later)
     }
 
-    /// Tries to free `name` in `parent` on the surviving replica for `new`, a directory that the
-    /// fenced replica created. Returns `true` if `new` must be postponed, because the directory
-    /// that has the name cannot be renamed yet. Returns `false` at once if `new` already has a
-    /// counterpart there.
+    /// Returns whether a split-brain merge must postpone creating the fenced replica's directory
+    /// `new` as `name` in `parent`. That is so if the surviving replica has another directory under
+    /// that name whose rename cannot be replayed yet. If the rename can be replayed now, this call
+    /// does so and returns `false`.
     pub(super) fn must_postpone_directory(
         &mut self,
         parent: Gfid,
@@ -198,8 +197,9 @@ impl Merger<'_> {
         Ok(false)
     }
 
-    /// Abandons the remaining directory renames. Tries to move the directories that were parked in
-    /// `/.split-brain` back to their original names; one whose rename is rejected stays parked.
+    /// Cleans up after a split-brain merge gives up on its remaining directory renames. Directories
+    /// that were moved temporarily to `/.split-brain`, to break a rename cycle, are moved back to
+    /// their original names. If such a move is rejected, the directory stays in `/.split-brain`.
     fn restore_parked_directories(&mut self) -> Result<(), MergeError> {
         for it in std::mem::take(&mut self.pending_moves) {
             if let Some(was) = it.original {

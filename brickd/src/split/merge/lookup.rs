@@ -11,15 +11,16 @@ use crate::split::survivor::Dentry;
 use crate::split::version::Version;
 
 impl Merger<'_> {
-    /// Returns whether the surviving replica's object `survivor_gfid` is distinct from
-    /// `fenced_gfid` and still has a directory entry on the fenced replica.
+    /// Returns whether `survivor_gfid` is a different object from `fenced_gfid` and still has a
+    /// name on the fenced replica. A split-brain merge uses this to tell an object that was renamed
+    /// there from one that was deleted or overwritten.
     pub(super) fn is_other_linked_object(&self, survivor_gfid: Gfid, fenced_gfid: Gfid) -> bool {
         let known = self.source.object(survivor_gfid);
         survivor_gfid != fenced_gfid && known.is_ok_and(|known| known.nlink > 0)
     }
 
-    /// Returns whether the merge has mapped the fenced replica's object `gfid` to a copy with a
-    /// different gfid on the surviving replica.
+    /// Returns whether the split-brain merge has already stored the content of the fenced replica's
+    /// file `gfid` on the surviving replica, under a different gfid.
     pub(super) fn is_copied(&self, gfid: Gfid) -> bool {
         self.copied.get(&gfid).is_some_and(|copy| *copy != gfid)
     }
@@ -36,9 +37,9 @@ impl Merger<'_> {
         }
     }
 
-    /// Returns the fenced replica's objects that correspond to the surviving replica's entry
-    /// `dentry`. There can be several if the merge combined several directories into the entry's
-    /// parent.
+    /// Looks up the surviving replica's directory entry `dentry` on the fenced replica, and returns
+    /// the objects that have this name there. There can be several, because a split-brain merge may
+    /// combine several of the fenced replica's directories into one.
     pub(super) fn lookup_all_fenced(&self, dentry: &Dentry) -> Result<Vec<Object>, MergeError> {
         let joined = self
             .merged_directories
@@ -52,10 +53,10 @@ impl Merger<'_> {
         Ok(found)
     }
 
-    /// Returns whether the name `dentry` on the surviving replica is taken by a different file of
-    /// the fenced replica than `fenced_gfid`. `survivor_gfid` is the file that has the name; it
-    /// must then not be overwritten. This happens when two directories that contain the same name
-    /// are merged into one.
+    /// Returns whether merging the fenced replica's file `fenced_gfid` to the name `dentry` would
+    /// overwrite another file from the fenced replica. This can happen when a split-brain merge
+    /// combines two directories that both contain that name. `survivor_gfid` is the file that now
+    /// has the name on the surviving replica.
     pub(super) fn is_taken_by_other_merged_file(
         &self,
         survivor_gfid: Gfid,

@@ -35,7 +35,9 @@ pub struct Row {
 }
 
 impl PageMerger {
-    /// Creates a merger for `sides` bricks that each report their objects sorted by `order`.
+    /// Creates a merger that lines up the object listings of several replicas, so that `volume
+    /// check` can compare them object by object. `sides` is the number of replicas. Each listing
+    /// must be sorted by `order`.
     pub fn new(sides: usize, order: CheckOrder) -> Self {
         PageMerger {
             order,
@@ -58,9 +60,9 @@ impl PageMerger {
         self.sides[side].ended |= was_last;
     }
 
-    /// Removes the next object in sort order from the buffered pages and returns its state on each
-    /// brick (a row). Returns `None` if a brick's next page is needed first, or if no objects are
-    /// left.
+    /// Returns the next object for `volume check` to compare, as a row with its state on each
+    /// replica. Returns `None` if more of a replica's listing must be fetched first, or if no
+    /// objects are left.
     pub fn next_row(&mut self) -> Option<Row> {
         if !self.bricks_needing_page().is_empty() {
             return None;

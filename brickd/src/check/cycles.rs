@@ -13,9 +13,9 @@ use mortar_proto::control::CheckPage;
 /// Maximum number of directory pointers tracked per replica set.
 const POINTERS_MAX: usize = 1 << 20;
 
-/// Returns the id of the remote directory that is or contains the brick path `path`, or `None` if
-/// there is none. A remote directory is stored in this replica set, but its directory entry is in
-/// another. The id is the low 64 bits of that entry's gfid.
+/// Finds the nearest directory at or above the brick path `path` whose own entry is in another
+/// replica set. `volume check` uses it to detect directory cycles across sets. Returns the low 64
+/// bits of that entry's gfid, or `None` if there is no such directory.
 pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
     let mut names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
     let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;
@@ -42,9 +42,9 @@ pub struct NestingGraph {
 }
 
 impl NestingGraph {
-    /// Adds the directory pointers in a `volume check` page from replica set `set` to the graph.
-    /// Such a pointer is an entry stored in `set` whose subdirectory is in another set. Once the
-    /// graph holds 2^20 pointers, ignores the page and sets `is_partial`.
+    /// Collects the input for detecting directory cycles that span replica sets. `page` is a batch
+    /// of `volume check` results from `set`; its entries for subdirectories in other sets are added
+    /// to the graph. Once the graph holds 2^20 entries, ignores the page and sets `is_partial`.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex) {
         self.is_partial |= self.pointers.len() >= POINTERS_MAX;
         for reported in page.nested.iter().filter(|_| !self.is_partial) {

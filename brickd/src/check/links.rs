@@ -30,8 +30,9 @@ impl Default for LinkSums {
 }
 
 impl LinkSums {
-    /// Adds one `volume check` page to the sums, which are bucketed by gfid hash. Directory entries
-    /// add and link counts subtract, so a consistent bucket ends at zero.
+    /// Feeds one page of `volume check` results into the first pass of the link count check. To
+    /// bound memory, that pass keeps only one sum per hash bucket of gfids. Directory entries add
+    /// and link counts subtract, so a consistent bucket ends at zero.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
             let (cell, weight) = cell_of(gfid);
@@ -44,8 +45,10 @@ impl LinkSums {
         }
     }
 
-    /// Returns an empty counter for a second, per-object pass over the hash buckets in which
-    /// directory entries and link counts disagree. Returns `None` if they agree in all buckets.
+    /// Prepares the second pass of the link count check, which identifies the objects whose count
+    /// is wrong. The first pass only compared totals of directory entries and link counts per hash
+    /// bucket. The returned counter tracks each object in the buckets that disagreed; `None` means
+    /// that all agreed.
     pub fn suspects(&self) -> Option<LinkCounts> {
         let differ = |(_, sum): &(usize, &u64)| **sum != 0;
         let cells: HashSet<usize> = self
@@ -92,8 +95,9 @@ impl Count {
 }
 
 impl LinkCounts {
-    /// Counts the directory entries and records the link counts of the suspect objects in one
-    /// `volume check` page. Tracks at most 100,000 objects and ignores further ones.
+    /// Feeds one page of `volume check` results into the recheck of objects whose link count an
+    /// earlier pass found suspect. Records each such object's link count and counts its directory
+    /// entries. Tracks at most 100,000 objects and ignores further ones.
     pub fn add(&mut self, page: &CheckPage) {
         for gfid in names_of(page) {
             if let Some(count) = self.count(gfid) {
@@ -111,8 +115,9 @@ impl LinkCounts {
         }
     }
 
-    /// Returns an empty counter for another pass over the objects whose link count did not match in
-    /// this pass, or `None` if all matched.
+    /// Prepares a recheck of the objects whose link count seemed wrong in this pass, to rule out
+    /// concurrent changes. Returns an empty counter limited to those objects, or `None` if there
+    /// are none.
     pub fn next_pass(&self) -> Option<LinkCounts> {
         let wrong: HashSet<Gfid> = self.mismatches().map(|(gfid, _)| gfid).collect();
         (!wrong.is_empty()).then(|| LinkCounts {
@@ -163,8 +168,9 @@ fn names_of(page: &CheckPage) -> impl Iterator<Item = Gfid> + '_ {
     page.names.chunks_exact(16).filter_map(Gfid::from_slice)
 }
 
-/// Hashes `gfid` to its bucket (cell) index and to a pseudo-random weight per link. The weight
-/// keeps errors of different objects in one bucket from cancelling out.
+/// Assigns an object to a hash bucket for the link count check, which balances directory entries
+/// against link counts per bucket. Returns (bucket index, weight of each link). The pseudo-random
+/// weight keeps errors of different objects from cancelling out.
 fn cell_of(gfid: Gfid) -> (usize, u64) {
     let hash = xxh3_64(&gfid.to_bytes());
     (hash as usize % CELLS, hash | 1)

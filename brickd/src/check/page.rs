@@ -81,9 +81,10 @@ pub fn page(
     pager.run(source, cursor)
 }
 
-/// Estimates the disk usage of a brick's objects by walking the subdirectories of `.mortar/handle`
-/// whose number is at least `from`. If `from` is 0, first clears the cached listings. Stops after
-/// about a second; the page then holds the sum so far and a cursor to continue from.
+/// Estimates the disk space that a brick's objects use, in resumable steps of about a second.
+/// `from` is the number of the `.mortar/handle` subdirectory to resume at; 0 starts over and clears
+/// the cached listings. The reply holds this step's sum and, if unfinished, the position to resume
+/// at.
 fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     let started = Instant::now();
     let mut page = CheckPage::default();
@@ -276,10 +277,10 @@ impl Pager<'_> {
         Ok(ObjectOutcome::Complete(Box::new(checked)))
     }
 
-    /// Builds the `volume check` record of an object from `step`, its attributes and xattrs. The
-    /// record has no content checksum yet. Clears fields that may legitimately differ between
-    /// replicas, such as atime. For an object without a directory entry, notes whether it is marked
-    /// as an orphan and open.
+    /// Builds the metadata summary of an object that `volume check` compares between replicas.
+    /// `step` holds the object's attributes and xattrs; fields that may legitimately differ, such
+    /// as atime, are cleared. For an unlinked object, the summary also says whether it is marked as
+    /// an orphan and still open.
     fn attributes(&self, gfid: Gfid, step: &HealObjectStep) -> Result<CheckedObject, BrickError> {
         let with_labels = with_labels(self.brick, step.clone())?;
         let mut object = step.object.unwrap_or_default();
@@ -359,9 +360,9 @@ impl Pager<'_> {
         Pointer::from_text(&text).is_some_and(|it| it.file_type == libc::S_IFDIR)
     }
 
-    /// Checksums a directory's entries (name, gfid and type), resuming from the progress saved in
-    /// `part`. Also adds the entries to the reply for the link count, cross-set and cycle checks,
-    /// and lists entries without a gfid in `checked`.
+    /// Checksums a directory's entries so that `volume check` can compare them between replicas,
+    /// resuming from the progress in `part`. Also adds the entries to the reply for the namespace
+    /// checks, and lists those without a gfid in `checked`.
     ///
     /// Returns `false` if the reply reached its size or time limit before the end of the directory.
     /// A `CheckExplain` request ignores these limits and also collects entry names in `checked`.
@@ -444,8 +445,8 @@ fn is_absent(error: &BrickError) -> bool {
     )
 }
 
-/// Returns the checksum that [`HealSource::checksum`] yields for `len` zero bytes. `len` is at most
-/// 8 MiB.
+/// Returns the checksum of `len` zero bytes, so that an all-zero chunk of a file can be recognized
+/// and treated as a hole. `len` is at most 8 MiB.
 fn sum_of_zeros(len: u64) -> u64 {
     static PIECE: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     let sum = |len: u64| xxh3_64(&vec![0; len as usize]);

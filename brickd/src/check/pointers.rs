@@ -31,8 +31,9 @@ pub struct PointerKey {
 }
 
 impl PointerKey {
-    /// Builds the key that matches a pointer (a directory entry whose object is in another replica
-    /// set) with its target. If the pointer does not name the target's set, `layout` determines it.
+    /// Builds the key by which `volume check` pairs a directory entry (`reported`) with its object
+    /// in another replica set. If the entry does not name that set, the volume's `layout`
+    /// determines it.
     pub fn of_pointer(reported: &CheckedPointer, layout: &Layout) -> Self {
         let object = reported.object.unwrap_or_default();
         PointerKey {
@@ -75,9 +76,10 @@ impl Default for PointerSums {
 }
 
 impl PointerSums {
-    /// Adds a `volume check` page from replica set `set` to the hash-bucketed sums. An entry in
-    /// `set` whose object is in another set adds. An object in `set` whose entry is in another set
-    /// subtracts. Matched pairs thus cancel out once the sums of all sets are merged.
+    /// Feeds one page of results from replica set `set` into the check that every cross-set
+    /// directory entry has its object, and vice versa. To bound memory, only one sum per hash
+    /// bucket is kept. Entries add and objects subtract, so intact pairs cancel out once all sets
+    /// are merged.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         self.all_report_pointers &= page.tells_pointers;
         for reported in &page.pointers {
@@ -90,8 +92,9 @@ impl PointerSums {
         }
     }
 
-    /// Adds `other`, the hash-bucketed pointer sums of another replica set, to these sums, so that
-    /// a directory entry in one set cancels out against its object in the other.
+    /// Merges another replica set's totals (`other`) into the check for dangling cross-set
+    /// directory entries. An entry in one set cancels out its object in another, so only broken
+    /// pairs remain after all sets are merged.
     pub fn join(&mut self, other: &PointerSums) {
         self.all_report_pointers &= other.all_report_pointers;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
@@ -99,12 +102,13 @@ impl PointerSums {
         }
     }
 
-    /// Returns an empty matcher for a second pass over the hash buckets that contain an unmatched
-    /// pointer or target. A pointer is a directory entry in one replica set whose target object is
-    /// in another. Call after the sums of all sets are merged.
+    /// Prepares the second pass of the check for cross-set directory entries that lack their
+    /// object, or vice versa. The first pass only compared totals per hash bucket; the returned
+    /// matcher examines each item in the buckets that disagreed. Call this after merging the totals
+    /// of all replica sets.
     ///
-    /// Returns `None` if all buckets balance, or if a brick of an older release does not report
-    /// pointers.
+    /// Returns `None` if all totals agree, or if a brick of an older release does not report such
+    /// entries.
     pub fn suspects(&self) -> Option<PointerMatcher> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
@@ -137,9 +141,9 @@ pub struct PointerMatcher {
 }
 
 impl PointerMatcher {
-    /// Records the pointers and pointer targets in a `volume check` page from replica set `set`. A
-    /// pointer is a directory entry in one set whose target object is in another. Tracks only the
-    /// suspects of the previous pass, and at most 100,000.
+    /// Pairs cross-set directory entries with their objects, to find those that lack a counterpart.
+    /// `page` is a batch of `volume check` results from replica set `set`. Tracks only the pairs
+    /// that the previous pass found suspect, and at most 100,000.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         for reported in &page.pointers {
             if let Some(ends) = self.ends(PointerKey::of_pointer(reported, layout)) {
@@ -162,9 +166,9 @@ impl PointerMatcher {
         (wanted && has_capacity).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Returns an empty matcher for another pass over the pointers and targets that are still
-    /// unmatched, or `None` if there are none. A pointer is a directory entry in one replica set
-    /// whose target object is in another.
+    /// Prepares a recheck of the cross-set directory entries and objects whose counterpart was not
+    /// found, to rule out operations in flight. Returns an empty matcher limited to them, or `None`
+    /// if there are none.
     pub fn next_pass(&self) -> Option<PointerMatcher> {
         let names = self
             .dangling_pointers()
@@ -193,9 +197,9 @@ impl PointerMatcher {
     }
 }
 
-/// Builds the `volume check` record of the pointer `gfid` from `step`, its attributes, xattrs and
-/// symlink target. A pointer is a directory entry stored here whose object is in another replica
-/// set. Returns `None` if `gfid` is not a valid pointer.
+/// Describes a pointer (a directory entry whose object is in another replica set), so that `volume
+/// check` can verify that the object exists. The pointer is stored as the symlink `gfid`, and
+/// `step` holds its metadata. Returns `None` if `gfid` is not a valid pointer.
 pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
     if !gfid.is_pointer() || step.target.is_empty() {
         return None;
@@ -216,9 +220,9 @@ pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<Checke
     })
 }
 
-/// Returns the pointers among the gfids `ids` that exist on the brick. A pointer is a directory
-/// entry stored here whose object is in another replica set. Flags those that clients cannot see:
-/// unlinked ones, and those that belong to a migration.
+/// Looks up the pointers `ids` on the brick, to tell `volume check` which exist and whether clients
+/// can see them. A pointer is a directory entry whose object is in another replica set. Missing
+/// pointers are omitted; those that are unlinked or part of a migration are flagged as invisible.
 pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
     let mut page = CheckPage {
         tells_pointers: true,

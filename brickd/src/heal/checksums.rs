@@ -54,9 +54,9 @@ pub struct Checksums {
 }
 
 impl Checksums {
-    /// Returns whether the stored checksums apply to `version` of the file. Size and mtime must
-    /// match. The counter of data changes must match too, unless a repair has started, whose writes
-    /// advance it.
+    /// Returns whether the stored scrub checksums still describe the file, whose current state is
+    /// `version`. Size, mtime and the counter of data changes must be unchanged. The counter is
+    /// ignored once a repair has started, because the repair's own writes advance it.
     pub fn are_valid_for(&self, version: Version) -> bool {
         let own = self.version;
         (own.size, own.mtime) == (version.size, version.mtime)

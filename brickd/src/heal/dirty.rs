@@ -544,11 +544,11 @@ impl DirtyRecords {
         object
     }
 
-    /// Shrinks the set to at most three quarters of [`DIRTY_RECORDS_MAX`] by making the dirty
-    /// records less precise. Merges each file's byte ranges first, then marks whole directories
-    /// instead of entries. As a last resort, drops all records and schedules a scan of both
-    /// replicas for differences. New records are added to `record`, the batch for the on-disk heal
-    /// log.
+    /// Bounds memory use by replacing precise dirty records with coarser ones, until at most three
+    /// quarters of [`DIRTY_RECORDS_MAX`] remain. Merges each file's byte ranges first, then marks
+    /// whole directories instead of entries. As a last resort, drops all records and schedules a
+    /// scan of both replicas for differences. New records are added to `record`, the batch for the
+    /// on-disk heal log.
     fn coarsen(&mut self, record: &mut DirtyBatch) {
         let enough = DIRTY_RECORDS_MAX / 4 * 3;
         for object in self.objects.values_mut() {

@@ -55,14 +55,16 @@ impl Span {
         (self.0 >> HANDLE_BUCKET_BITS) as usize
     }
 
-    /// Returns whether this span, a range of object creation times, includes `bucket`. A bucket is
-    /// a numbered 268-second interval of creation time.
+    /// Returns whether the objects in `bucket` belong to this span, a group of objects that a heal
+    /// may have to compare. Objects are grouped by the creation time in their gfid. A bucket
+    /// numbers one 268-second interval of that time, and a span covers one or more buckets.
     pub fn contains(self, bucket: u32) -> bool {
         Span::of(bucket, self.width()) == self
     }
 
-    /// Returns the next wider range of object creation times that contains this one. The widest
-    /// range returns itself.
+    /// Returns the next larger group of objects that contains this span, so that the brick's
+    /// write-intent log needs fewer records. A span groups objects by a range of the creation times
+    /// in their gfids. The span of all objects returns itself.
     fn widened(self) -> Self {
         let width = self.width();
         let wider = (width + 1).min(WIDTHS.len() - 1);
@@ -86,8 +88,9 @@ impl Span {
     }
 }
 
-/// Reads from disk a brick's coarse record of recently modified objects, as ranges of their
-/// creation times. Returns `None` if the file is missing or invalid.
+/// Reads the brick's write-intent log, which tells a heal which objects may have been modified
+/// recently. Each span in it names a group of objects by a range of the creation times in their
+/// gfids. Returns `None` if the file is missing or invalid.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -123,8 +126,8 @@ struct Spans {
 }
 
 impl DirtySpans {
-    /// Creates the tracker of a brick's recently modified objects, which it records coarsely as
-    /// ranges of creation time. The stored ranges are loaded on first use.
+    /// Creates the handle of a brick's write-intent log, which limits a heal's scan for differences
+    /// to recently modified objects. The log is loaded from `store` on first use.
     pub fn new(store: Arc<dyn Store>) -> Self {
         DirtySpans {
             store,
@@ -132,9 +135,10 @@ impl DirtySpans {
         }
     }
 
-    /// Durably records the objects that `change` modifies in the brick's coarse write-intent log.
-    /// The log stores ranges of object creation time, and is written only if no stored range covers
-    /// an object yet. Must be called before the change is applied.
+    /// Durably flags the objects that `change` modifies in the brick's write-intent log, so that a
+    /// heal compares them after a crash. Must be called before the change is applied. Like a RAID
+    /// write-intent bitmap, the log flags whole groups of objects, and is written only if a group
+    /// is not flagged yet.
     ///
     /// # Errors
     /// Fails on a disk error, in which case the change must not be applied.
@@ -156,12 +160,12 @@ impl DirtySpans {
         Ok(())
     }
 
-    /// Trims the brick's coarse write-intent log: drops each span (range of object creation times)
-    /// that has been idle for a minute and was last modified by change `number` or earlier. Call
-    /// this when all replicas are in sync and have synced up to `number`.
+    /// Clears the records of the brick's write-intent log that no heal will need any more. Call
+    /// this when all replicas are in sync and have synced up to change `number`. A record is
+    /// cleared if its objects have had no later change, and none for a minute.
     ///
-    /// Spans recorded before this process started count as last modified by `in_sync_from`, the
-    /// latest change number when this replica came in sync.
+    /// Records from before this process started count as last changed at `in_sync_from`, the change
+    /// number at which this replica came in sync.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -188,9 +192,9 @@ impl DirtySpans {
         failed
     }
 
-    /// Returns the local brick's dirty spans: ranges of creation time that together contain every
-    /// recently modified object. The first use loads them from the brick's span file. If that file
-    /// is missing or invalid, it is rewritten with one span that covers all objects.
+    /// Returns the groups of objects that may have been modified recently, according to the brick's
+    /// write-intent log. Each span names a group by a range of the creation times in its gfids. A
+    /// missing or invalid log is replaced by one that covers all objects.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -222,10 +226,10 @@ impl DirtySpans {
 }
 
 impl Spans {
-    /// Records that change `number` modified an object created in the time interval `bucket`.
-    /// Updates the last use of every dirty span (range of creation times) that includes the
-    /// interval; a change number that is unknown since startup stays unknown. Returns whether there
-    /// is such a span.
+    /// Refreshes the write-intent log records that cover a modified object, so that they are not
+    /// cleared before change `number` is synced. `bucket` is the object's group, derived from the
+    /// creation time in its gfid. Returns `false` if no record covers it, so that the caller must
+    /// add one.
     fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
         let mut found = false;
         for width in 0..WIDTHS.len() {
@@ -240,8 +244,9 @@ impl Spans {
         found
     }
 
-    /// Sets `number` as the last change number of every dirty span (range of object creation times)
-    /// that has none. Spans loaded at startup have none, because the span file does not store it.
+    /// Makes the write-intent log records loaded at startup eligible for clearing, by assuming that
+    /// change `number` was the last to modify their objects. The log file stores no change numbers,
+    /// and a record is cleared only once its last change is synced.
     fn resolve_unknown(&mut self, number: u64) {
         for state in self.spans.values_mut() {
             if state.last_number == UNKNOWN {
@@ -278,9 +283,10 @@ impl Spans {
         self.spans.insert(span, state);
     }
 
-    /// Returns the width, as an index into `WIDTHS`, for a new dirty span (range of object creation
-    /// times). Each new span costs a disk sync, so each width is rate limited. Picks the narrowest
-    /// width that is below its limit and counts this use; falls back to the widest.
+    /// Chooses how many objects a new write-intent log record covers, and returns that size as an
+    /// index into `WIDTHS`. Narrow records leave a heal less to compare, but each new record costs
+    /// a disk sync, so each size is rate limited. Picks the narrowest size below its limit and
+    /// counts this use; falls back to the widest.
     fn next_width(&mut self, now_ms: u64) -> usize {
         for (width, created_ms) in self.created_ms.iter_mut().enumerate() {
             while created_ms
@@ -297,8 +303,8 @@ impl Spans {
         WIDTHS.len() - 1
     }
 
-    /// Makes space in the full on-disk list of dirty spans (ranges of object creation times).
-    /// Merges them into wider ones until the list is at most half full, and rewrites it.
+    /// Makes space in the brick's full write-intent log by merging its records into fewer ones that
+    /// each cover more objects. Rewrites the file at most half full.
     fn widen(&mut self, store: &dyn Store) -> Result<(), BrickError> {
         let mut spans: HashMap<Span, (u64, u64)> = HashMap::new();
         let mut from: Vec<(Span, u64, u64)> = self

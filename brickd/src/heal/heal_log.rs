@@ -144,14 +144,16 @@ impl HealLog {
         self.lock().journal.incarnation()
     }
 
-    /// Returns the hash of boot id and mount id that the partner replica last reported, or 0 if
-    /// none is recorded. While it is unchanged, the partner has not lost its page cache.
+    /// Returns a token for detecting whether the partner replica may have lost unsynced writes, or
+    /// 0 if none is recorded. The token is the hash of boot id and mount id that the partner last
+    /// reported; a reboot or remount changes it.
     pub fn page_cache(&self) -> u64 {
         self.lock().journal.page_cache()
     }
 
-    /// Durably records `page_cache`, the hash of boot id and mount id that the partner replica
-    /// reported. While it is unchanged, the partner has not lost its page cache.
+    /// Durably saves a token for detecting later whether the partner replica may have lost unsynced
+    /// writes. `page_cache` is the hash of the partner's boot id and mount id; a reboot or remount
+    /// changes it.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -176,9 +178,9 @@ impl HealLog {
         })
     }
 
-    /// Logs a change that was sent to the partner replica but not acknowledged. The record is
-    /// appended to the log file without syncing. It counts as dirty (in need of healing) only if
-    /// the partner turns out to have missed the change, or if the log is reloaded first.
+    /// Logs a change that is in flight to the partner replica, so that it can be healed if it never
+    /// arrives. The change is marked dirty only if the partner turns out to have missed it, or if
+    /// the log is reloaded first. Does not sync the log file.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -188,9 +190,9 @@ impl HealLog {
         inner.persist(&record)
     }
 
-    /// Logs a change that the partner replica sent just before its eviction and may not have
-    /// applied to its own brick. The record is appended to the log file without syncing.
-    /// [`HealLog::resolve_received`] decides later whether it needs healing.
+    /// Logs a change that the partner replica sent just before its eviction, in case the partner
+    /// never applied it to its own brick. [`HealLog::resolve_received`] decides later whether it
+    /// needs healing. Does not sync the log file.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -200,9 +202,9 @@ impl HealLog {
         inner.persist(&record)
     }
 
-    /// Durably settles the changes that the partner replica sent just before its eviction. Forgets
-    /// them if `applied` says that the partner applied them to its own brick, and otherwise marks
-    /// them dirty.
+    /// Durably decides whether the changes that the partner replica sent just before its eviction
+    /// must be healed back to it. They are forgotten if `applied` says that the partner applied
+    /// them to its own brick, and marked dirty otherwise.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -274,9 +276,9 @@ impl HealLog {
         Ok(Verdict::Logged)
     }
 
-    /// Handles the loss of the partner replica during its heal. Marks all remaining dirty records
-    /// as unsent again. Marks dirty the changes since the partner's last confirmed sync (`recent`),
-    /// which replace the list of changes in flight.
+    /// Prepares the heal log for a retry after the partner replica was lost during its heal.
+    /// Everything that the partner has not synced will be sent again. That includes `recent`, the
+    /// client changes since its last confirmed sync, which are marked dirty.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -355,12 +355,12 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Sends an object's attributes and xattrs, but no entries or data, to the heal target. The
-    /// target creates the object if it is missing, and replaces one of the wrong type. Returns
-    /// `None` if the object no longer exists on the source.
+    /// Heals an object's attributes and xattrs, but not its entries or data. The heal target
+    /// creates the object if it is missing, and replaces one of the wrong type. Returns `None` if
+    /// the object no longer exists on the source.
     ///
-    /// `after` is the new state of the attributes' dirty record; the number in [`DirtyState::Sent`]
-    /// is ignored. Dirty ranges beyond EOF are marked as sent too.
+    /// Pass `NeedsResend` as `after` to keep the attributes dirty for a second send; any other
+    /// value marks them as sent. Dirty ranges beyond EOF are marked as sent too.
     fn send_object(&mut self, gfid: Gfid, after: DirtyState) -> Result<Option<()>, HealError> {
         let (port, dirty) = (self.port, self.heal_log());
         let seen = self.target_cache.get(&gfid).copied();

@@ -39,9 +39,8 @@ pub struct PageCacheId {
 }
 
 impl PageCacheId {
-    /// Returns the kernel's boot id and an id of the mount that holds the brick directory `dir`.
-    /// The latter is an inode number from `/sys/fs` for ext4 and XFS, and otherwise the `statx`
-    /// mount id.
+    /// Identifies the current boot and the mount of the brick directory `dir`, so that a later
+    /// reboot or remount, which may lose unsynced writes, can be detected.
     ///
     /// # Errors
     /// Fails if /proc cannot be read or the directory cannot be stat'ed.
@@ -256,14 +255,16 @@ impl Journal {
         (self.header.life != 0).then_some(Incarnation(self.header.life))
     }
 
-    /// Returns the hash of boot id and mount id that the partner replica last reported, or 0 if
-    /// none is recorded. While it is unchanged, the partner has not lost its page cache.
+    /// Returns a token for detecting whether the partner replica may have lost unsynced writes, or
+    /// 0 if none is recorded. The token is the hash of boot id and mount id that the partner last
+    /// reported; a reboot or remount changes it.
     pub fn page_cache(&self) -> u64 {
         self.header.page_cache
     }
 
-    /// Stores `page_cache`, the hash of the partner replica's boot id and mount id, in the
-    /// in-memory log header. The next [`Journal::rewrite`] persists it.
+    /// Sets the token for detecting later whether the partner replica may have lost unsynced
+    /// writes. `page_cache` is the hash of the partner's boot id and mount id; a reboot or remount
+    /// changes it. The token reaches the disk with the next [`Journal::rewrite`].
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.header.page_cache = page_cache;
     }

@@ -23,8 +23,9 @@ pub enum EntryBinding {
 }
 
 impl EntryBinding {
-    /// Combines two successive changes of a directory entry, keeping the first `before` and the
-    /// last `after`. The result is unknown if either is.
+    /// Combines two successive changes of a directory entry into their net effect: the object that
+    /// it referred to before this change, and the one after `later`. The result is unknown if
+    /// either change is.
     pub fn then(self, later: EntryBinding) -> EntryBinding {
         match (self, later) {
             (EntryBinding::Known { before, .. }, EntryBinding::Known { after, .. }) => {
@@ -51,9 +52,9 @@ pub struct PendingLinks {
 }
 
 impl PendingLinks {
-    /// Counts a directory entry that is waiting to be healed. `binding` names the objects that the
-    /// entry refers to on heal source and target; their link counts may now differ. If `binding` is
-    /// unknown, that holds for every object.
+    /// Records that an unhealed directory entry may make link counts differ between heal source and
+    /// target. `binding` names the affected objects: those that the entry refers to on each
+    /// replica. An unknown binding affects every object.
     pub fn add(&mut self, binding: EntryBinding) {
         self.unknown += usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {
@@ -61,8 +62,9 @@ impl PendingLinks {
         }
     }
 
-    /// Stops counting a directory entry that no longer waits to be healed. `binding` names the
-    /// objects that the entry refers to, and must be the value given to [`PendingLinks::add`].
+    /// Records that a directory entry no longer makes link counts differ between heal source and
+    /// target. `binding` names the objects that it affected, and must be the value given to
+    /// [`PendingLinks::add`].
     pub fn remove(&mut self, binding: EntryBinding) {
         self.unknown -= usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {

@@ -238,16 +238,17 @@ pub fn read_dir_query(page: &ReadDir) -> Op {
     }
 }
 
-/// Builds a query for a replica's coarse record of recently modified objects, kept as ranges of
-/// their creation times.
+/// Builds a query for a replica's write-intent log, which tells the heal which objects were
+/// modified recently and must be compared.
 pub(super) fn dirty_spans_query() -> Op {
     Op {
         op: Some(Ask::Touched(TouchedOp {})),
     }
 }
 
-/// Decodes a reply to [`dirty_spans_query`] into the ranges of creation time that contain the
-/// replica's recently modified objects. Returns `None` if the replica has no such record.
+/// Decodes a replica's write-intent log, which lists its recently modified objects, from a reply to
+/// [`dirty_spans_query`]. Each span names a group of objects by a range of the creation times in
+/// their gfids. Returns `None` if the replica has no such log.
 pub(super) fn parse_dirty_spans(reply: &data::Result) -> Option<Vec<Span>> {
     let Some(Answer::Bytes(bytes)) = &reply.ok else {
         return None;

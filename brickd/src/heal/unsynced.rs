@@ -138,9 +138,9 @@ impl UnsyncedChanges {
         }
     }
 
-    /// Starts tracking the fsync with change number `number`, until all partner replicas have
-    /// completed it. Does nothing if no partner is tracked. At `FSYNCS_MAX` tracked fsyncs, forgets
-    /// the oldest.
+    /// Registers an fsync, so that the file's earlier writes stop counting as unsynced once all
+    /// partner replicas have completed it. `number` is the fsync's change number. Does nothing if
+    /// no partner is tracked. At `FSYNCS_MAX` registered fsyncs, forgets the oldest.
     pub fn fsync_ordered(&mut self, number: u64, step: &FsyncStep) {
         if self.partners.is_empty() {
             return;
@@ -181,8 +181,8 @@ impl UnsyncedChanges {
         }
     }
 
-    /// Returns dirty records for all changes since the partner replica's last confirmed sync, which
-    /// it may be missing if evicted now. If those changes are not all known, the result also makes
+    /// Returns the initial heal records for a partner replica that is evicted now: all changes
+    /// since its last confirmed sync. If some of those changes are not known, the result also makes
     /// the heal compare the recently modified objects of both replicas.
     pub fn dirty_records_for(&self, partner: BrickId) -> DirtyRecords {
         let (mut dirty, mut record) = (DirtyRecords::new(), DirtyBatch::default());

@@ -33,9 +33,8 @@ impl DirtyRecords {
         record.touched_only = self.scope == CompareScope::DirtySpans;
     }
 
-    /// Returns which objects the heal must compare between source and target because the dirty
-    /// records are incomplete: all, or only recently modified ones. Meaningless while the records
-    /// are complete.
+    /// Returns which objects the heal must scan for differences that the heal log does not list:
+    /// all, or only recently modified ones. Meaningful only while such a scan is outstanding.
     pub fn scope(&self) -> CompareScope {
         self.scope
     }

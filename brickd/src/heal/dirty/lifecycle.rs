@@ -9,9 +9,10 @@ use super::super::links::{EntryBinding, PendingLinks};
 use super::{DirScan, DirtyRecords, DirtyState, ObjectRecords, StaleMetadata};
 
 impl DirtyRecords {
-    /// Marks every dirty record as unsent again, because the heal target was lost before it
-    /// confirmed a sync. Also forgets details that may no longer hold: stale timestamps become
-    /// stale attributes, and the object behind each dirty directory entry becomes unknown.
+    /// Makes the heal resend every dirty record, after the target replica was lost before it
+    /// confirmed a sync. The target's state is now uncertain, so records of stale timestamps are
+    /// widened to all attributes. Dirty directory entries likewise no longer say which objects they
+    /// involve.
     pub fn reset(&mut self) {
         self.links = PendingLinks::default();
         for object in self.objects.values_mut() {
@@ -45,9 +46,9 @@ impl DirtyRecords {
         before - self.count
     }
 
-    /// Marks an object's attributes and all its other dirty records as sent to the heal target.
-    /// They are dropped once the target has synced up to change `number`. A flag that marks the
-    /// whole directory dirty is cleared at once. Does nothing if the object has no dirty records.
+    /// Records that nothing more must be sent to heal an object. Its dirty records are kept until
+    /// the heal target has synced up to change `number`; only a directory's "compare all entries"
+    /// flag is cleared at once. Does nothing if the object has no dirty records.
     pub fn set_all_sent(&mut self, gfid: Gfid, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -63,9 +64,9 @@ impl DirtyRecords {
         self.count = self.count + after - before;
     }
 
-    /// Records that an object's attributes were sent to the heal target, by setting their dirty
-    /// record to `state`. [`DirtyState::NeedsResend`] means that they must be sent again after the
-    /// object's entries and data. With any other state, an object without dirty records is ignored.
+    /// Records that an object's attributes were sent to the heal target. `state` is either `Sent`,
+    /// or `NeedsResend` if they must be sent again after the object's entries and data. `Sent` is
+    /// ignored for an object without dirty records.
     pub fn set_attributes_sent(&mut self, gfid: Gfid, state: DirtyState) {
         match self.objects.get_mut(&gfid) {
             Some(object) => {

@@ -24,25 +24,27 @@ pub enum Link {
 }
 
 impl DirtyRecords {
-    /// Returns whether the caller must still call [`DirtyRecords::set_dirty_spans`]. Dirty spans
-    /// are the brick's coarse record of recently modified objects. They are needed once if the
-    /// dirty records are incomplete, unless all objects must be compared anyway.
+    /// Returns whether this log of changes made without quorum needs the brick's coarse record of
+    /// recently modified objects to fill its gaps. If so, the caller supplies that record with
+    /// [`DirtyRecords::set_dirty_spans`]. Returns `false` if the log is complete, already has the
+    /// record, or treats all objects as changed.
     pub fn needs_dirty_spans(&self) -> bool {
         self.comparison_generation.is_some()
             && self.scope == CompareScope::DirtySpans
             && self.within.is_none()
     }
 
-    /// Limits which objects count as possibly changed while the dirty records are incomplete: only
-    /// those whose creation time lies in one of `spans`. The spans must cover every object that
-    /// this replica modified since all replicas were last identical.
+    /// Narrows down which objects an incomplete log treats as possibly changed; by default all are.
+    /// Each of `spans` names a group of objects by a range of the creation times in their gfids.
+    /// The groups must include every object that this replica modified since all replicas were last
+    /// identical.
     pub fn set_dirty_spans(&mut self, spans: Vec<Span>) {
         self.within = Some(spans);
     }
 
-    /// Returns whether the object, or one of its entries, may have changed without getting a dirty
-    /// record. That requires the records to be incomplete. If the creation time ranges of recently
-    /// modified objects are known, the object must also lie in one of them.
+    /// Returns whether the object, or one of its entries, may have a change that this log failed to
+    /// record. Always `false` for a complete log. An incomplete log suspects every object, or only
+    /// the recently modified ones if the brick has supplied them.
     fn may_have_changed(&self, gfid: Gfid) -> bool {
         let holds = |spans: &Vec<Span>| {
             let bucket = handle_bucket(gfid);
@@ -83,9 +85,9 @@ impl DirtyRecords {
         self.objects.iter().flat_map(of_object).collect()
     }
 
-    /// Returns whether applying the file system change `step` would overwrite or remove an entry or
-    /// object that this replica changed during a split-brain. `link` says whether an unlink in the
-    /// step removes the object's last link.
+    /// Returns whether a split-brain merge would destroy a change of this replica by applying the
+    /// operation `step`. That is so if `step` overwrites or removes an entry or object that changed
+    /// locally. `link` says whether an unlink in `step` removes the object's last link.
     pub fn would_lose(&self, step: &Step, link: Link) -> bool {
         let facts = step_info(step);
         // The merge itself put the entries in the split-brain versions directory. Moving one into
@@ -121,10 +123,10 @@ impl DirtyRecords {
         })
     }
 
-    /// Exports the next batch of dirty records in gfid order, starting after `after`. Returns it
-    /// with the gfid to continue from, or `None` at the end. A directory with very many dirty
-    /// entries is exported as wholly dirty. Only the first batch says whether the records are
-    /// incomplete.
+    /// Exports one page of the dirty records, for transfer to the replica that will heal this one.
+    /// Returns the records of the gfids above `after` and the cursor for the next page, or `None`
+    /// at the end. A directory with very many dirty entries is exported as wholly dirty. Only the
+    /// first page says whether the records are incomplete.
     pub fn batch_after(&self, after: Option<Gfid>) -> Option<(DirtyBatch, Gfid)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let everything = after.is_none() && self.comparison_generation.is_some();

@@ -62,9 +62,10 @@ fn walk_order(gfid: Gfid) -> (u64, Gfid) {
     (u64::MAX - gfid.clock_us(), gfid)
 }
 
-/// Returns up to `CHUNK_OBJECTS` gfids of the brick, newest first, continuing after `after`.
-/// `wanted` selects objects by their numbered 268-second interval of creation time. Once `stopped`
-/// returns true, the scan ends and the result is incomplete.
+/// Lists the next `CHUNK_OBJECTS` objects at most that the heal should compare with the target
+/// replica, newest first and continuing after `after`. The brick groups objects into numbered
+/// directories by creation time, and `wanted` selects the directories to read. Once `stopped`
+/// returns true, the listing ends and is incomplete.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -190,9 +191,10 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Returns the ranges of creation time that contain every recently modified object of the heal
-    /// source and target. Only those objects need comparing. Returns `None` if all objects must be
-    /// compared: a full heal was requested, or one replica has no record of its ranges.
+    /// Determines which objects the heal must compare: those that the write-intent log of source or
+    /// target flags as recently modified. Each span names a group of objects by a range of the
+    /// creation times in their gfids. Returns `None` if all objects must be compared, because a
+    /// full scan was requested or a replica has no such log.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
         if self.heal_log().with_records(|dirty| dirty.scope()) == CompareScope::All {
             return Ok(None);

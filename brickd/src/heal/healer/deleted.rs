@@ -36,10 +36,10 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Frees on the heal target a batch of the objects that were deleted on the source. Called once
-    /// all dirty directory entries have been sent. An object that is still linked on the target is
-    /// kept and may trigger a full scan. A non-empty directory has its entries marked dirty, which
-    /// ends the batch.
+    /// Deletes from the heal target a batch of the objects that no longer exist on the source. Call
+    /// this once all dirty directory entries have been sent. An object that is still linked on the
+    /// target is kept and may trigger a full scan for differences. At a non-empty directory, the
+    /// batch stops so that the heal can unlink its entries first.
     pub(super) fn free_deleted(&mut self) -> Result<(), HealError> {
         let deleted: Vec<Gfid> = self
             .to_free
@@ -65,8 +65,9 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Marks dirty the first page of entries that directory `gfid` still has on the heal target, so
-    /// that they are unlinked. Returns whether there were any.
+    /// Schedules the removal of the entries left in directory `gfid` on the heal target, so that
+    /// the directory can be deleted. Marks one readdir page of them dirty, and returns whether
+    /// there were any.
     pub(super) fn mark_remaining_entries(&mut self, gfid: Gfid) -> Result<bool, HealError> {
         let page = self.read_dir_on_target(&first_page(gfid))?;
         for entry in &page.entries {

@@ -168,8 +168,9 @@ impl Healer<'_> {
             .is_some_and(|gfid| self.lacking_inode.contains(&gfid))
     }
 
-    /// Returns those directories among the `pending` entries that this heal created on the target
-    /// and that are still empty there. Linking them cannot create a directory cycle.
+    /// Finds the subdirectories among the `pending` entries that can be linked on the heal target
+    /// without a check for directory cycles. These are the ones that this heal created there and
+    /// that are still empty.
     fn new_empty_dirs_on_target(
         &self,
         pending: &[PendingEntry],
@@ -242,11 +243,12 @@ impl Healer<'_> {
         })
     }
 
-    /// Tries to make sure that linking `directory` into `parent` creates no cycle on the heal
-    /// target. Returns whether the link is safe.
+    /// Prevents a directory cycle on the heal target before `directory` is linked into `parent`,
+    /// and returns whether the link is safe.
     ///
-    /// If `parent` is below `directory` there, some directory in between has another parent on the
-    /// source. Its entry is healed first, which moves it out. `detours` limits that recursion.
+    /// If `parent` is still a descendant of `directory` there, the target has missed a rename of a
+    /// directory between them. That directory's entry is healed first, recursing at most `detours`
+    /// levels.
     fn avoid_cycle(
         &mut self,
         parent: Gfid,

@@ -26,9 +26,10 @@ impl Healer<'_> {
         self.port.try_reserve_space(0, INODES_PER_OBJECT)
     }
 
-    /// Reserves space on the heal target for a file with preallocated (`fallocate`) ranges: as many
-    /// blocks as the target's file has fewer than the source's. Returns whether there was enough.
-    /// Returns `true` without reserving if the file has no such ranges.
+    /// Checks that the heal target has enough free space for a file's preallocated (`fallocate`)
+    /// ranges, and reserves it. The amount is the file's allocated size on the source minus that on
+    /// the target. Returns `false` if the space is lacking; a file without such ranges always
+    /// succeeds.
     pub(super) fn try_reserve_preallocation(&self, gfid: Gfid) -> Result<bool, HealError> {
         let source = self.port.source();
         if if_exists(source.preallocated_ranges(gfid))?.is_none_or(|ranges| ranges.is_empty()) {

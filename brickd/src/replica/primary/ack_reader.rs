@@ -116,9 +116,8 @@ impl AckReader {
         state.wake_next_follower();
     }
 
-    /// Wakes the next waiting request thread to take over reading acks, if the socket is free.
-    /// Called by a thread that was woken for that purpose but whose own change is already
-    /// acknowledged.
+    /// Keeps a backup's acks being read when the request thread that was woken to read them no
+    /// longer needs to. Wakes the next waiting request thread instead, if the ack socket is free.
     pub fn hand_over(&self) {
         self.lock().wake_next_follower();
     }
@@ -133,11 +132,13 @@ impl AckReader {
         self.ended.notify_all();
     }
 
-    /// Takes the ack socket for the replication stream's background thread. Blocks until the socket
-    /// is free and request threads have stopped trying to read acks themselves.
+    /// Lets the replication stream's background thread read a backup's acks when no request thread
+    /// does. Blocks until the ack socket is free and request threads have stopped asking for it,
+    /// then takes it.
     ///
-    /// Returns the socket and the count of their attempts. Pass that count as `read_attempts` in
-    /// the next call: if it is unchanged, they count as idle at once.
+    /// Also returns how often request threads have asked for the socket so far. Pass that count as
+    /// `read_attempts` in the next call, which does not wait if the count is unchanged and the
+    /// socket is free.
     ///
     /// # Errors
     /// The error that broke the connection.

@@ -211,9 +211,9 @@ impl Replica {
         }
     }
 
-    /// Signals the heal of brick `target` to stop. If the brick is now in sync, deletes its heal
-    /// log and starts syncing the local disk in the background. Otherwise moves the changes that it
-    /// has not synced back into its heal log.
+    /// Ends the heal of brick `target`, whether it succeeded or not. If the brick is now in sync,
+    /// deletes its heal log and flushes the local disk in the background. Otherwise the changes
+    /// that the brick has not made durable go back into its heal log, for the next attempt.
     pub(in crate::replica) fn stop_heal(self: &Arc<Self>, target: BrickId) {
         self.heal_driver.stop(target);
         if self.is_in_sync(target) {
@@ -226,9 +226,9 @@ impl Replica {
         }
     }
 
-    /// Handles `volume heal V [full]`. With `full`, makes the heal of each replica that has a
-    /// loaded heal log compare every object instead of relying on that log. Without it, does
-    /// nothing, because heals start automatically.
+    /// Requests a full heal (`volume heal V full`), which compares every object instead of only
+    /// those in the heal log. Applies to each replica for which a heal log is loaded. Does nothing
+    /// if `full` is false, because ordinary heals start automatically.
     pub fn launch_heal(self: &Arc<Self>, full: bool) {
         for marks in self.heal_tracker.heal_logs() {
             if full && let Err(failure) = marks.require_comparison(CompareScope::All) {
@@ -348,9 +348,10 @@ impl DriverPort {
         }
     }
 
-    /// Blocks until `done(synced, unacked)` returns true. `synced` is the last change number that
-    /// the heal target has made durable, and `unacked` are its unacknowledged changes. Fails after
-    /// `SYNC_TIMEOUT_MS`, if the heal stops, or if the stream to the target is gone.
+    /// Waits for the replica being healed to catch up, until the predicate `done` returns true.
+    /// `done` receives the number of the last change that is durable on that replica, and the
+    /// changes that it has not acknowledged. Fails after `SYNC_TIMEOUT_MS`, if the heal stops, or
+    /// if the replication stream is gone.
     fn wait_for(
         &self,
         done: impl Fn(u64, &BTreeMap<u64, Arc<OrderedChange>>) -> bool,
@@ -372,9 +373,9 @@ impl DriverPort {
         Err(TargetLost)
     }
 
-    /// Sleeps briefly in favour of client I/O if this heal fills a new brick to which the replica
-    /// set is being moved. Such a heal is not urgent, because redundancy is not reduced. Sleeps
-    /// only after `WORK_MIN` of work, and fails if the heal has stopped.
+    /// Throttles a heal that is only moving data to a new brick, so that client I/O takes priority.
+    /// Sleeps if the heal has worked for at least `WORK_MIN` since its last pause. Heals that
+    /// restore redundancy are not throttled. Fails if the heal has stopped.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
         let brick_move = lock(&replica.heal_driver.brick_move).clone();

@@ -72,12 +72,12 @@ struct OutgoingChange<'a> {
 }
 
 impl Replica {
-    /// Assigns a change its sequence number and timestamp and sends it to the other replicas;
-    /// `wait` selects the recipients and the acks needed. Retries for up to `timeout` while the
-    /// replica set is not ready. Returns the change and a handle to wait for its acks.
+    /// Starts replicating a change: assigns its sequence number and timestamp, and sends it to the
+    /// other replicas. Returns the change and a handle to wait for its acks. Retries for up to
+    /// `timeout` while the replica set is not ready.
     ///
-    /// `step_at` builds the change's operation from the timestamp. If it returns `None`, the change
-    /// is a no-op.
+    /// `step_at` builds the operation for the assigned timestamp, or returns `None` for a no-op.
+    /// `wait` selects the recipients and the acks needed.
     pub(in crate::replica) fn order(
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
@@ -158,12 +158,13 @@ impl Replica {
         Ok((numbered, waiter))
     }
 
-    /// Writes a change to the replication streams of `targets`, and returns the resulting state
-    /// machine commands.
+    /// Sends a change to the replicas `targets`, and returns the commands that the replication
+    /// state machine issues as a result.
     ///
-    /// A replica that is being healed is skipped, and counts as having acknowledged, in two cases.
-    /// A disk change to objects not yet healed there goes to its heal log instead. A change to
-    /// sessions or locks is dropped until the replica has received the session state.
+    /// A replica that is being healed is skipped, and counted as having acknowledged, if it cannot
+    /// apply the change yet. That is the case if the affected objects are not healed yet (the
+    /// change goes to its heal log), or if the change is to sessions or locks that it has not
+    /// received yet.
     fn send_to_streams(
         &self,
         streams: &mut HashMap<BrickId, OutgoingStream>,
@@ -227,10 +228,9 @@ impl Replica {
         }
     }
 
-    /// Applies a change to the local brick and session state, on the primary or a backup. A disk
-    /// change is first logged for replicas that may miss it. Also updates the usage counters and
-    /// the records of invalidated dentries and migrating files. On an error, the session state is
-    /// unchanged.
+    /// Applies a replicated change to this replica: to the brick and to the in-memory table of
+    /// sessions and locks. A disk change is first logged, so that replicas that miss it can be
+    /// healed. On an error, the session table is unchanged.
     pub(in crate::replica) fn apply_locally(
         &self,
         numbered: &OrderedChange,

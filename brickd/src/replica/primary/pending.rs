@@ -104,9 +104,10 @@ impl Waiter {
         progress.stage
     }
 
-    /// Blocks until the change reaches the replication `stage` or a later one, or until this thread
-    /// is told to take over reading the backup's acks. If both happen, the outcome says so, and the
-    /// caller must pass the reader role on.
+    /// Waits for a change to reach the replication `stage`, but returns early if this thread is
+    /// asked to read the backup's acks. Waiting threads take turns at reading the ack socket. If
+    /// the stage is reached and the thread was also asked, the outcome says so, and the caller must
+    /// wake another reader.
     pub fn wait_or_read(&self, stage: Stage) -> WaitOutcome {
         let mut progress = self.lock();
         while progress.stage < stage && !progress.must_read {
@@ -126,8 +127,9 @@ impl Waiter {
         (progress >= stage).then_some(progress)
     }
 
-    /// Wakes the waiting thread to take over reading the backup's acks. Returns `false`, without
-    /// waking it, if the change has already reached `stage`.
+    /// Asks the thread that waits for this change to take its turn at reading the backup's ack
+    /// socket. Returns `false`, without asking, if the change has already reached `stage`, the
+    /// replication stage that the thread waits for.
     pub fn offer_reading(&self, stage: Stage) -> bool {
         let mut progress = self.lock();
         if progress.stage >= stage {

@@ -220,9 +220,9 @@ struct Stamp {
 }
 
 impl Planned {
-    /// Sets the planned timestamps that mean "now" to `time`: the atime or mtime of a setattr, and
-    /// the ctime reported for a freed object. Called once, when the primary assigns the change its
-    /// time.
+    /// Fills in the operation's "current time" timestamps with `time`, which the primary has
+    /// assigned to the change. They are the atime or mtime of a setattr with `UTIME_NOW`, and the
+    /// ctime reported for a deleted object.
     pub fn stamp(&mut self, time: Time) {
         if let Work::Disk(Step::Setattr(step)) = &mut self.work {
             if self.stamp.atime {
@@ -433,9 +433,8 @@ pub fn is_read(op: &Op) -> bool {
     )
 }
 
-/// Returns `planned` as ready if the operation holds the conflict keys (the primary's locks on
-/// objects and names) that its steps need. Otherwise returns the keys to acquire before planning
-/// again.
+/// Checks that an operation holds all the locks on objects and names that its plan `planned` needs.
+/// Returns the plan if so, and otherwise the locks to acquire before planning again.
 fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
     let steps = planned.step().into_iter().chain(&planned.next_steps);
     let needed = steps.fold(Keys::none(), |keys, step| {

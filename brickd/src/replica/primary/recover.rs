@@ -66,9 +66,9 @@ impl Tail {
             .collect()
     }
 
-    /// Returns the changes on which an evicted replica may differ from this one: all changes
-    /// retained here, plus `unacked`, which it has not acknowledged. Retained changes whose numbers
-    /// are in `named` are also listed first, so the result may contain duplicates.
+    /// Returns the changes that an evicted replica must be healed for, because it may differ from
+    /// this replica on them. They are all recent changes retained in memory, plus `unacked`, which
+    /// it has not acknowledged. Those with the sequence numbers `named` are repeated at the front.
     ///
     /// Acknowledged changes count too: the evicted replica may have applied one that this replica
     /// never applies because it crashes first.

@@ -145,10 +145,10 @@ impl Replica {
         ended
     }
 
-    /// Handles the lost connection of replication stream `serial` to brick `to`, and returns the
-    /// resulting state machine commands. If `to` is being healed, moves its unacknowledged changes
-    /// to its heal log. Does nothing if a newer stream has replaced this one; the stream table
-    /// stays locked to keep that check valid.
+    /// Cleans up after the connection of the replication stream to brick `to` breaks, and returns
+    /// the replication state machine's resulting commands. If the brick is being healed, its
+    /// unacknowledged changes go to its heal log. Does nothing if `serial`, the stream's id, shows
+    /// that a newer stream has replaced it.
     fn detach_stream(
         &self,
         to: BrickId,
@@ -301,12 +301,11 @@ impl Replica {
         Ok(())
     }
 
-    /// Handles an ack in which replica `from` reports that it failed to apply a change. Returns the
-    /// outcome for the state machine.
+    /// Decides what to do when replica `from` reports that it failed to apply a change. Returns
+    /// `Applied` if the replica is being healed and merely rejected the change, since the heal will
+    /// cover it. Otherwise returns `Failed`, which evicts the replica or aborts its heal.
     ///
-    /// If a heal target merely rejected the change, the heal covers it later and the outcome is
-    /// `Applied`. Otherwise it is `Failed`, which evicts the replica or aborts its heal. If `from`
-    /// was in sync, also checks whether this brick has lost files.
+    /// If `from` was in sync, the fault may be local, so this brick is also checked for lost files.
     fn handle_failed_ack(
         self: &Arc<Self>,
         from: BrickId,
@@ -346,9 +345,10 @@ impl Replica {
         ChangeAck::Failed
     }
 
-    /// Moves the unacknowledged changes of a broken replication stream to the heal log of brick
-    /// `to`, and marks its session state as not sent. Does nothing if that replica is in sync or
-    /// joining the in-sync set.
+    /// Ensures that brick `to` is healed for the changes that it may have lost when its replication
+    /// stream broke. Moves the unacknowledged changes to its heal log, and arranges for sessions
+    /// and locks to be sent again. Does nothing if the replica is in sync or joining the in-sync
+    /// set.
     fn mark_unacked_dirty(&self, to: BrickId, stream: &mut OutgoingStream) {
         if stream.joined || self.is_in_sync(to) {
             return;
@@ -367,9 +367,10 @@ impl Replica {
             .any(|(listed, _)| *listed == brick)
     }
 
-    /// Builds the record of the eviction of `brick` from its last in-sync `epoch` and its
-    /// `incarnation` (the id of its current run). Adds the id of its host's page cache, or 0 if
-    /// unknown. A different id later shows that unsynced writes may have been lost.
+    /// Builds the record used to decide, when the evicted `brick` returns, whether it may have lost
+    /// unsynced writes. The record holds the brick's last in-sync `epoch`, its `incarnation` (the
+    /// id of its current run), and an id of its host's page cache (0 if unknown). That id differs
+    /// once the page cache has been lost.
     pub(in crate::replica) fn eviction_record(
         &self,
         brick: BrickId,
@@ -388,10 +389,12 @@ impl Replica {
         }
     }
 
-    /// Writes the changes that the evicted `brick` may have missed to its heal log: all that are
-    /// still retained in memory (including `numbers`) or unacknowledged. In a two-voter pool, also
-    /// starts the log of local changes that a split-brain merge would need. Takes this brick
-    /// offline if a log cannot be written.
+    /// Records the changes that the evicted `brick` may have missed in its heal log, so that it can
+    /// be healed when it returns. They are its unacknowledged changes and all recent ones still in
+    /// memory, including those with the sequence numbers `numbers`.
+    ///
+    /// In a pool with two voters, also starts logging local changes for a possible split-brain
+    /// merge. Takes this brick offline if a log cannot be written.
     pub(in crate::replica) fn log_missed_changes(
         self: &Arc<Self>,
         brick: BrickId,

@@ -133,13 +133,12 @@ impl Replica {
         crate::replica::lock(&self.scrub).clone()
     }
 
-    /// Prepares a scrub, which the caller runs. Returns `None` unless this replica is primary, has
-    /// other replicas, and all are in sync.
+    /// Sets up a scrub, which compares the replicas, for the caller to run. Returns `None` unless
+    /// this replica is primary, has other replicas, and all are in sync.
     ///
-    /// If a scrub is already running:
-    /// - a scheduled request returns `None`;
-    /// - a full request replaces a running scheduled scrub;
-    /// - a full request makes a running full scrub repeat, and returns `None`.
+    /// Only one scrub runs at a time. A full scrub (`ScrubScope::All`) replaces a running scheduled
+    /// one. Any other overlap returns `None`; if both scrubs are full, the running one then
+    /// repeats.
     pub fn begin_scrub(self: &Arc<Self>, extent: ScrubScope) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();
@@ -243,10 +242,10 @@ impl<'a> Scrubber<'a> {
         self.checksums_to_store(gfid, Version::of(&object), findings)
     }
 
-    /// Rechecks each `suspected` difference between the replicas of object `gfid`, with changes to
-    /// it blocked. Repairs data by majority vote and passes data without a majority to
-    /// `handle_mismatch`. Only reports differing attributes and directory entries. Skips a
-    /// difference if in-flight changes do not drain in time.
+    /// Confirms and handles the `suspected` differences between the replicas of object `gfid`,
+    /// comparing again while changes to it are blocked. File data is repaired by majority vote, or
+    /// treated as a conflict if there is no majority. Differing attributes and directory entries
+    /// are only reported. A difference is skipped if in-flight changes do not finish in time.
     fn recheck(
         &self,
         gfid: Gfid,
@@ -354,9 +353,10 @@ impl<'a> Scrubber<'a> {
         Ok(())
     }
 
-    /// Blocks new changes to object `gfid`, or only to one of its entries if `what` is a name. Then
-    /// waits until all earlier changes are applied on every in-sync replica. Returns the lock
-    /// guard, or `None` if that wait times out. Fails if the scrub is aborted meanwhile.
+    /// Quiesces object `gfid` so that its replicas can be compared: blocks new changes and waits
+    /// until all in-sync replicas have applied earlier ones. If the mismatch `what` is a directory
+    /// entry, blocks changes to that entry only. Returns the lock guard, or `None` on timeout.
+    /// Fails if the scrub is aborted.
     fn lock_and_drain(
         &self,
         gfid: Gfid,

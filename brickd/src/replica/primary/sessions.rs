@@ -28,11 +28,11 @@ const RECLAIM_TIME: Duration = Duration::from_secs(5);
 const READY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// Initializes a new primary: resets all session timeouts and starts the grace period in which
-    /// clients reclaim their opens.
+    /// Takes over the client sessions when this replica becomes primary: resets their timeouts and
+    /// starts the grace period in which clients reclaim their opens.
     ///
-    /// A background task then loads the orphans (unlinked files). It also removes crash leftovers:
-    /// entries for objects of other replica sets that a local object of the same name hides.
+    /// In the background, loads the list of unlinked files that are not yet freed. Also removes
+    /// cross-set directory entries that a crash left shadowed by a local object of the same name.
     pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
         self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
         let mut session_state = self.lock_session_state();
@@ -48,10 +48,10 @@ impl Replica {
         });
     }
 
-    /// Runs the primary's periodic maintenance; does nothing in other roles. Expires timed-out
-    /// sessions, not counting time in which clients could not renew them, and starts pending
-    /// unlinks in other replica sets. After a new primary's grace period, also frees unlinked files
-    /// that are no longer open and starts any due quarantine pass.
+    /// Expires timed-out client sessions and runs the primary's other periodic cleanup; does
+    /// nothing in other roles. Time in which clients could not renew their sessions does not count.
+    /// The cleanup starts pending unlinks in other replica sets. After the failover grace period,
+    /// it also frees unlinked files that are no longer open and starts any due quarantine pass.
     pub(in crate::replica) fn maintain_sessions(self: &Arc<Self>) {
         if self.role().0 != Role::Primary {
             return;

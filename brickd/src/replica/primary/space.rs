@@ -111,9 +111,10 @@ impl SpaceTracker {
         }
     }
 
-    /// Returns the minimum free bytes and inodes across the local disk and the `in_sync` replicas,
-    /// plus the latter's `statfs` figures. Ignores replicas that have never reported. Calls
-    /// `measure` if the cached local measurement has expired.
+    /// Returns the space available for new changes: the lowest free bytes and inodes among the
+    /// local disk and the `in_sync` replicas. The result also has those replicas' combined `statfs`
+    /// figures. Replicas that have never reported are ignored. `measure` reads the local disk if
+    /// the cached value has expired.
     fn min_free(&self, measure: Measure<'_>, in_sync: &[BrickId]) -> Space {
         let own = self.local_free(measure, MEASUREMENT_TTL);
         let inner = self.lock();
@@ -143,9 +144,9 @@ impl SpaceTracker {
             .any(|(free, disk)| is_low_on_space(free, &disk))
     }
 
-    /// Remeasures the local disk, and returns whether every stored free space report of the
-    /// `in_sync` replicas was requested after `since_ms`. Replicas that have never reported are
-    /// ignored.
+    /// Returns whether the free space figures are recent enough to justify an ENOSPC: each
+    /// `in_sync` replica's report was requested after `since_ms`. Replicas that have never reported
+    /// are ignored. Also refreshes the local figure by calling `measure`.
     fn has_fresh_reports(&self, measure: Measure<'_>, in_sync: &[BrickId], since_ms: u64) -> bool {
         self.local_free(measure, Duration::ZERO);
         let inner = self.lock();

@@ -87,13 +87,12 @@ impl Streams {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a replication stream to brick `to`, replacing any stream to another `incarnation`
-    /// (run) of that brick. `joined` is whether changes must wait for the brick's acks. Returns the
-    /// new stream's serial; the caller must spawn the thread that connects it.
+    /// Registers a replication stream to brick `to` and returns its id; the caller must spawn the
+    /// thread that connects it. Replaces any stream to another `incarnation` (run) of the brick.
+    /// `joined` means that changes must wait for the brick's acks.
     ///
     /// Returns `None` if `is_wanted`, called with the stream table locked, returns false. Also
-    /// returns `None` if the stream already exists, but still marks it as joined if `joined` is
-    /// set.
+    /// returns `None` if the stream already exists; a true `joined` still takes effect.
     pub fn register(
         &self,
         to: BrickId,

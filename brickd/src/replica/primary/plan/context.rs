@@ -99,10 +99,11 @@ pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
     }
 }
 
-/// Computes the privileges that `object` loses when it is modified. Only regular files lose any.
+/// Determines the setuid, setgid and file capability privileges to clear when the regular file
+/// `object` is modified. Other file types lose none.
 ///
-/// Returns the new mode (`None` if unchanged) and whether there is a file capability to drop. The
-/// new mode is `mode` without setuid and, if group-executable, without setgid.
+/// Returns `mode` without those bits (`None` if unchanged), and whether there is a capability xattr
+/// to remove. Setgid is cleared only if the file is group-executable.
 pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool) {
     if !is_file(object) {
         return (None, false);
@@ -187,11 +188,11 @@ impl Context<'_> {
         Ok((gfid, object))
     }
 
-    /// Validates the gfid that a client chose for a new object; fails with EINVAL. The gfid must
-    /// not be the root's or an internal one, and must be unused if it belongs in this replica set.
+    /// Validates the gfid that a client chose for a new object. Fails with EINVAL if it is reserved
+    /// (the root's or an internal one), or belongs in this replica set and is already in use.
     ///
-    /// In a single-set volume it must also encode the hash slot of `parent` and `name`, except
-    /// during a split-brain merge.
+    /// In a volume with one replica set, the gfid must also embed the placement hash of `parent`
+    /// and `name`, except during a split-brain merge.
     pub(super) fn check_new_gfid(
         &self,
         gfid: Gfid,

@@ -155,10 +155,10 @@ fn plan_existing_local(
     Ok(if is_retry { planned.created() } else { planned })
 }
 
-/// Plans a create whose name already exists as `at`, an entry here for an object in another replica
-/// set. Succeeds, without opening the object, for a retry of the same create or a non-exclusive
-/// create of a regular file. If the object no longer exists, has the caller unlink the entry and
-/// plan again.
+/// Handles a create whose name already exists as the entry `at`, which points to an object in
+/// another replica set. A retry of the same create, or a non-exclusive create of an existing
+/// regular file, succeeds without opening the object. Others fail, usually with EEXIST. If the
+/// entry is dangling, has the caller remove it and plan again.
 fn plan_existing_remote(
     op: &Create,
     context: &Context<'_>,

@@ -69,9 +69,10 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![]))
     }
 
-    /// Returns how to finish the migration of `object`, whose directory entry is in another replica
-    /// set. If the object has left this set, that entry must be redirected; if it is still here,
-    /// the migration is aborted. Returns `None` if no migration is recorded for it.
+    /// Decides how to clean up after a migration of `object` out of this replica set, when its
+    /// directory entry is in another set. If the object has left, the action points that entry to
+    /// the new location. If it is still here, the action aborts the migration. Returns `None` if no
+    /// migration is recorded.
     ///
     /// # Errors
     /// Any error from the brick.

@@ -57,12 +57,12 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     Ok(planned.using_bytes(METADATA_BYTES))
 }
 
-/// Plans a hard link whose new entry is here and whose object is in another replica set. First
-/// returns a `Prerequisite` error, which has the caller add an internal link in that set and plan
-/// again. Then plans the entry that points to it.
+/// Plans a hard link in the local directory `parent` to an `object` stored in another replica set.
+/// That set must add a link first: until it has, a `Prerequisite` error makes the caller send the
+/// request and plan again.
 ///
-/// Both are durable before the reply, because the object's other link may be removed right
-/// afterwards.
+/// The remote link and the local entry are both durable before the reply, because the object's
+/// other link may be removed right afterwards.
 fn link_remote(
     op: &Link,
     object: Gfid,

@@ -29,12 +29,12 @@ use super::unlink::without_links;
 use super::{Context, PlanError, Planned};
 use crate::replica::clients::session_state::SessionStatus;
 
-/// Plans one of the two phases of a file's migration, on the source replica set. The first records
-/// the file's future location, invisibly to clients. The second (`op.goes`) unlinks the local file
-/// and releases its opens, which puts that location into effect.
+/// Plans the source side of migrating a file to another replica set, in two calls. The first
+/// records the file's future location, invisibly to clients. The second (`op.goes` is set) switches
+/// clients to that location by unlinking the local file and releasing its opens.
 ///
 /// Fails with EAGAIN if the file cannot migrate now, for example because it has several links.
-/// Fails with ESTALE if `op.name` no longer refers to it, and with EEXIST if the first phase is
+/// Fails with ESTALE if `op.name` no longer refers to it, and with EEXIST if the first call is
 /// repeated.
 pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, PlanError> {
     let (parent, gfid) = (

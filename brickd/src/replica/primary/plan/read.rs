@@ -91,10 +91,12 @@ fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {
     }
 }
 
-/// Serves a getattr on `pointer_id`, a local directory entry for an object in another replica set.
-/// Returns that object's gfid, type and location, and its internal name there. If `pointer_id` is
-/// an internal directory or is malformed, returns its own attributes. Fails with ESTALE if it is
-/// gone.
+/// Reports where a cross-set directory entry points, as the reply to a getattr on the entry's own
+/// gfid `pointer_id`. Such an entry is a symlink that locates an object in another replica set. The
+/// reply has that object's gfid, type, replica set and name in that set.
+///
+/// If `pointer_id` is a directory or is malformed, returns its own attributes. Fails with ESTALE if
+/// it is gone.
 fn describe_pointer(pointer_id: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
     let pointer = match read_pointer(context.store, pointer_id) {
         Err(PlanError::Refused(FsError::NotFound)) => Err(FsError::Stale)?,

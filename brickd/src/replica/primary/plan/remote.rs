@@ -128,9 +128,9 @@ impl PointerEntry {
         is_dir_mode(self.pointer.file_type)
     }
 
-    /// Returns the step that removes this local entry, named `name`, whose object is in another
-    /// replica set. A file that loses its entry is unlinked in that set later, once the step is
-    /// durable.
+    /// Builds the change that removes this directory entry, `name`, which points to an object in
+    /// another replica set. The change does not touch the object: a file is unlinked in its own set
+    /// later, once the removal is durable.
     pub fn unlink_step(&self, name: &Bytes) -> Step {
         Step::Unlink(UnlinkStep {
             shown_in: self.shown_in,
@@ -138,8 +138,9 @@ impl PointerEntry {
         })
     }
 
-    /// Like [`Self::unlink_step`], but leaves the parent directory's timestamps unchanged. Used for
-    /// an entry that clients cannot see, such as one hidden by a local object of the same name.
+    /// Builds the change that removes this cross-set directory entry, `name`, without updating the
+    /// parent directory's timestamps. Used for entries that clients cannot see, such as one
+    /// shadowed by a local object of the same name.
     pub fn hidden_unlink_step(&self, name: &Bytes) -> Step {
         Step::Unlink(self.base_unlink_step(name))
     }
@@ -154,15 +155,16 @@ impl PointerEntry {
         }
     }
 
-    /// Returns whether removing this local entry requires unlinking its object in the other replica
-    /// set afterwards. `false` for a directory, which is removed before its entry. Also `false` if
-    /// an unfinished rename has given the entry a second name.
+    /// Returns whether the file that this entry points to in another replica set must be unlinked
+    /// there once the entry is removed. Returns `false` for a directory, which is removed before
+    /// its entry, and while an unfinished rename keeps the entry under a second name.
     pub fn needs_deferred_unlink(&self) -> bool {
         self.is_last_link && !self.is_dir()
     }
 
-    /// Returns the location of this entry's object, which is in another replica set, if the object
-    /// must be unlinked there after the entry is removed. See [`Self::needs_deferred_unlink`].
+    /// Returns the location of the file to unlink in another replica set once this directory entry,
+    /// which points to it, is removed. Returns `None` for a directory, and while an unfinished
+    /// rename keeps the entry under a second name.
     pub fn deferred_unlink(&self) -> Option<Pointer> {
         self.needs_deferred_unlink().then(|| self.pointer.clone())
     }
@@ -172,8 +174,9 @@ pub(super) fn is_dir_mode(mode: u32) -> bool {
     mode & libc::S_IFMT == libc::S_IFDIR
 }
 
-/// Returns the gfid of the internal directory that accompanies `directory`. It stores the entries
-/// of `directory` whose objects are in other replica sets, and may not exist yet.
+/// Returns the gfid of the hidden directory in which a brick stores the cross-set entries of
+/// `directory`: those that point to objects in other replica sets. The hidden directory may not
+/// exist yet.
 pub fn pointer_dir_of(directory: Gfid) -> Gfid {
     directory.pointer(0)
 }
@@ -213,9 +216,9 @@ impl Context<'_> {
         })
     }
 
-    /// Returns whether the object `gfid` belongs in this replica set; always `true` in a single-set
-    /// volume. `home` is the set that the request names for the object, in wire encoding. If it is
-    /// 0 (none), the volume's layout decides.
+    /// Returns whether this replica set is responsible for the object `gfid`; always `true` in a
+    /// single-set volume. `home` is the client's statement of which set stores the object, in wire
+    /// encoding. If it is 0 (not stated), the volume's layout decides.
     pub(super) fn has_home_here(&self, gfid: Gfid, home: u32) -> bool {
         let this = self.others.as_ref().map(|others| SetIndex(others.this));
         match SetIndex::from_home(home) {
@@ -224,8 +227,9 @@ impl Context<'_> {
         }
     }
 
-    /// Returns this replica set's index if the layout maps the locally stored object `gfid` to
-    /// another set, as it does after a migration. Returns `None` if the layout maps it here.
+    /// Returns the location hint needed to find the locally stored object `gfid` when the layout
+    /// maps it to another replica set, as after a migration. The hint is this set's index. Returns
+    /// `None` if the layout maps the object here.
     pub(super) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
         let others = self
             .others
@@ -311,9 +315,9 @@ impl Context<'_> {
         }
     }
 
-    /// Checks that the object of the local entry `at` still exists in the other replica set.
-    /// Returns a `Prerequisite` error, after which the caller plans again, to have that set queried
-    /// and, if the object is gone, to have the entry unlinked.
+    /// Detects a dangling directory entry: checks that the object to which `at` points still exists
+    /// in its replica set. The query to that set, and the removal of a dangling entry, are each
+    /// returned as a `Prerequisite` error, which the caller executes before it plans again.
     pub(super) fn clear_if_dangling(
         &self,
         at: &PointerEntry,
@@ -397,17 +401,17 @@ impl Context<'_> {
         )
     }
 
-    /// Returns `directory` if changes to its cross-set entries (those whose objects are in other
-    /// replica sets) should update its timestamps. Returns `None` in a single-set volume, or while
-    /// a peer may run an older release that would not update them.
+    /// Returns the directory whose timestamps to update when an entry that points to another
+    /// replica set is added to or removed from `directory`. That is `directory` itself, or `None`
+    /// in a single-set volume or while a peer may run a release too old for such updates.
     pub(super) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
-    /// Plans creating a local entry for an object in another replica set, under the name of an
-    /// existing local object. Clients see the entry only once that local object is removed.
-    /// `pointer_id` is the entry's own gfid.
+    /// Plans creating a directory entry that takes over atomically when the local object `name` in
+    /// `parent` is removed, as in a migration. The entry points to another replica set, and the
+    /// local object shadows it until then. `pointer_id` is the entry's own gfid.
     pub(super) fn plan_hidden_pointer(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -449,12 +453,12 @@ impl Context<'_> {
         })
     }
 
-    /// Plans a create whose entry is here and whose object belongs in another replica set. First
-    /// returns a `Prerequisite` error, which has the caller create the object there and plan again.
-    /// Then plans the entry.
+    /// Plans creating an object in another replica set, with its directory entry in this one. The
+    /// object comes first: until it exists, a `Prerequisite` error makes the caller send the
+    /// request and plan again.
     ///
-    /// `step` is the equivalent local create; `remote_session` is the client's session with that
-    /// set.
+    /// `step` describes the create as if it were local. `remote_session` is the client's session
+    /// with the other set, used if the create also opens the file.
     pub(super) fn create_remote(
         &self,
         step: CreateStep,
@@ -492,8 +496,8 @@ impl Context<'_> {
     }
 }
 
-/// Plans creating an object here whose directory entry is in another replica set; that set has
-/// already validated the operation. The object is linked into an internal directory. Idempotent,
+/// Plans creating an object on behalf of another replica set, which holds its directory entry and
+/// has validated the operation. Here the object is linked into a hidden directory. Idempotent,
 /// since an earlier reply may have been lost. Fails if the layout maps the object elsewhere, unless
 /// it is migrating here.
 pub(super) fn create_pointer_target(

@@ -76,11 +76,10 @@ impl RemoteRequest {
         }
     }
 
-    /// Returns the object that the sender must lock while this request is in flight. Rename, rmdir
-    /// and stat requests need a lock; the others return `None`.
-    ///
-    /// The lock keeps other operations from renaming or cleaning up the object's local directory
-    /// entry, which may dangle for a moment.
+    /// Returns the object to lock while this request to another replica set is in flight. The
+    /// object's local directory entry may dangle for a moment, and the lock keeps other operations
+    /// from renaming or removing it. Returns `None` for create, link and unlink requests, which
+    /// need no lock.
     pub fn object_to_lock(&self) -> Option<Gfid> {
         match self {
             RemoteRequest::Rename(arrive) => arrive.gfid,

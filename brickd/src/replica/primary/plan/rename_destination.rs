@@ -55,9 +55,9 @@ fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsEr
     }
 }
 
-/// Fails a rename from another replica set with `error`. `staged` is the new entry, if it was
-/// already prepared in the staging directory; the returned plan then removes it and replies with
-/// `error`.
+/// Rolls back the destination side of a rename between replica sets, and fails it with `error`.
+/// `staged` is the new directory entry, if it was already prepared in the staging directory; the
+/// returned plan removes it.
 ///
 /// The hard link that was added for `staged` in the object's set is removed first. A background
 /// unlink would keep `staged` on disk, and a retry would mistake that for a completed rename.
@@ -87,9 +87,10 @@ fn abort_rename(
     Ok(planned)
 }
 
-/// Plans a rename whose old entry is in another replica set, while the object and the destination
-/// directory are here. Moves the object out of [`Gfid::REMOTE`], the internal directory for such
-/// objects. Succeeds without a change if the object has already been moved.
+/// Plans the destination side of a rename between replica sets when the renamed `object` is already
+/// stored in this set. Until now its entry was in the source set, so it was kept in the hidden
+/// directory [`Gfid::REMOTE`]. The plan moves it from there to its new name, or does nothing if
+/// that has already happened.
 fn rename_local_object(
     op: &Arrive,
     object: Gfid,

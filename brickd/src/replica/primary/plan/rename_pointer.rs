@@ -78,9 +78,10 @@ pub(super) fn check_cross_set_mode(how: RenameMode) -> Result<(), PlanError> {
     }
 }
 
-/// Checks that a rename may overwrite the local entry `old`, whose object is in another replica
-/// set. Fails if the file types are incompatible or `how` forbids replacing; in the latter case, a
-/// dangling `old` is removed instead. If `old` is a directory, has the other set remove it first.
+/// Prepares a rename to overwrite the entry `old`, which points to an object in another replica
+/// set. Checks that the file types are compatible and, if the object is a directory, has that set
+/// remove it. With `RENAME_NOREPLACE`, fails with EEXIST unless `old` is dangling; then the caller
+/// removes it and plans again.
 pub(super) fn check_replaced(
     op: &Rename,
     how: RenameMode,
@@ -143,12 +144,12 @@ fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
     })
 }
 
-/// Plans renaming the entry `at`, whose object is in another replica set, over an object in this
-/// set.
+/// Plans a rename that atomically overwrites a local object with the entry `at`, which points to an
+/// object in another replica set.
 ///
-/// A `Prerequisite` error first makes the caller link the entry under the new name, where the local
-/// object hides it. The plan then removes that object, which reveals the entry atomically, and
-/// finally the old name.
+/// The entry is first linked under the new name, where the local object shadows it; a
+/// `Prerequisite` error makes the caller do that. The plan then removes the local object, which
+/// reveals the entry, and finally the old name.
 fn replace_local(
     op: &Rename,
     how: RenameMode,

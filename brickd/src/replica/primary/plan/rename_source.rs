@@ -143,10 +143,10 @@ impl Context<'_> {
     }
 }
 
-/// Plans the source half of a rename into a directory of another replica set. At first returns a
-/// `Prerequisite` error, which makes the caller write an intent record and plan again. Once that
-/// record exists, carries out the rename. A different unfinished rename of the object is completed
-/// first.
+/// Plans the source side of a rename into a directory of another replica set. An intent record is
+/// written first, so that an interrupted rename can be completed. Until it exists, a `Prerequisite`
+/// error makes the caller write it and plan again. Any other unfinished rename of the object is
+/// completed first.
 pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     check_cross_set_mode(how)?;
@@ -234,8 +234,8 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     Ok(planned.into())
 }
 
-/// Copies the attributes in `arrived`, the reply of a rename's destination replica set, into the
-/// planned reply to the client. Puts the renamed `object` first.
+/// Adds the attributes of remote objects to the client's reply to a rename between replica sets.
+/// They come from `arrived`, the destination set's reply. The renamed `object` is listed first.
 fn add_remote_objects(planned: &mut Planned, object: Gfid, arrived: Answered) {
     planned.remote_objects = arrived.objects;
     planned

@@ -22,9 +22,9 @@ pub struct Space {
     pub others_fit_pointer: bool,
 }
 
-/// Returns whether a nearly full replica may use its reserved space for a pointer, a directory
-/// entry whose object is in another replica set. That is allowed while `for_heal`, the free bytes
-/// and inodes available to heals, exceeds `KEPT_FOR_HEALS`.
+/// Returns whether a nearly full replica can still store a directory entry that points to another
+/// replica set. Such entries may use the reserved space, but must leave `KEPT_FOR_HEALS` for
+/// self-heal. `for_heal` is the free bytes and inodes that heals may currently use.
 pub fn reserve_fits_pointer(for_heal: DiskSpace) -> bool {
     for_heal.bytes > KEPT_FOR_HEALS.bytes && for_heal.objects > KEPT_FOR_HEALS.objects
 }

@@ -87,11 +87,11 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(rmdir_local(parent, &op.name, gfid, object))
 }
 
-/// Removes a dangling entry that would make an rmdir of `directory` fail. Such an entry points to
-/// an object that another replica set no longer has, and users cannot see it.
+/// Keeps an rmdir of `directory` from failing on a dangling entry: one that points to an object
+/// that another replica set no longer has.
 ///
-/// Checks only the first entry, and only if none refers to a local object. The removal is returned
-/// as a `Prerequisite` error, which the caller executes before it plans again.
+/// If the directory has only entries that point to other sets, checks the first of them. Its
+/// removal is returned as a `Prerequisite` error, which the caller executes before it plans again.
 fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
         return Ok(());

@@ -117,9 +117,10 @@ impl Scrubber<'_> {
         Ok(is_whole.then(|| Bytes::from(bytes).slice(wanted)))
     }
 
-    /// Returns the data of `block` from the first replica that can read it, if any, and whether
-    /// some replica failed to read it. Tries the primary first. With `Search::Primary`, stops at
-    /// the first good read. Fails once this brick has had more than `FETCHED_MAX` bad blocks.
+    /// Looks for a readable copy of the file range `block`, trying the primary first. Returns the
+    /// data, if found, and whether any replica failed to read it. `Search::Primary` stops at the
+    /// first good copy; otherwise every replica is checked. Fails once this brick has had more than
+    /// `FETCHED_MAX` bad blocks.
     fn find_good_block(
         &self,
         gfid: Gfid,

@@ -52,10 +52,13 @@ impl Scrubber<'_> {
         self.recheck(gfid, suspected, findings, versions)
     }
 
-    /// Tries to repair the file range `piece`, which differs between replicas or is unreadable.
-    /// First rewrites bad blocks. Failing that, copies the range from a replica that matches the
-    /// stored checksum, possibly the out-of-sync replica `donor`. Returns the readable subranges
-    /// left for a majority vote, none if repaired.
+    /// Tries to repair the file range `piece`, which is unreadable or differs between replicas.
+    /// Restores unreadable blocks from other replicas, or else copies the range from a replica that
+    /// matches the stored checksum. `donor` is an out-of-sync replica that may serve as that
+    /// source.
+    ///
+    /// Returns nothing on success, and otherwise the readable subranges, for the caller to settle
+    /// by majority vote.
     pub(super) fn repair_piece(
         &self,
         gfid: Gfid,
@@ -126,10 +129,13 @@ impl Scrubber<'_> {
         Ok(false)
     }
 
-    /// Returns the checksums to store for a scrubbed object: the old ones if it was faulty, none if
-    /// it changed or was suspect during the scrub, otherwise the new ones. `version` is the
-    /// object's version when its scrub began. Lists the file as damaged if the replicas agree but
-    /// contradict valid stored checksums.
+    /// Decides which checksums to store for a scrubbed file, so that corrupt data never becomes the
+    /// reference for later scrubs. A repaired or damaged file keeps its old checksums. One that was
+    /// suspect, or has changed since `version` (taken when its scrub began), gets none. Any other
+    /// gets the new ones.
+    ///
+    /// Also lists the file as damaged if the replicas agree with each other but not with valid
+    /// stored checksums.
     pub(super) fn checksums_to_store(
         &self,
         gfid: Gfid,

@@ -191,9 +191,10 @@ impl Replica {
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
 
-    /// Loads the list of damaged files from the brick, omitting deleted files, and marks it to be
-    /// stored again. If a file's size and mtime are unchanged, refreshes the data version counter
-    /// in its record, because a crash also increments that counter.
+    /// Loads from disk the list of files that could not be repaired, omitting deleted ones, and
+    /// schedules it to be stored again. A crash increments a file's data version, which would make
+    /// a damaged file look rewritten. The record therefore takes the current version if the file's
+    /// size and mtime are unchanged.
     fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
         let records = self.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.

@@ -34,8 +34,8 @@ pub enum ScrubError {
 }
 
 impl ScrubError {
-    /// Converts an errno from another replica: EIO becomes `Unreadable`, and anything else
-    /// `Changed`.
+    /// Converts another replica's errno into a scrub error. EIO means that its data is unreadable
+    /// (`Unreadable`); any other errno counts as an interruption of the scrub (`Changed`).
     pub(super) fn from_errno(errno: i32) -> Self {
         match errno {
             libc::EIO => ScrubError::Unreadable,

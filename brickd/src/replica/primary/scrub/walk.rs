@@ -115,9 +115,9 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Finishes scrubbing `bucket`, a group of objects that share one checksum file. If any
-    /// checksum has changed or any object is gone, rewrites that file on all replicas with only the
-    /// current records.
+    /// Saves the checksums of a group of objects (`bucket`) once all of them are scrubbed. The
+    /// group shares one checksum file, which is rewritten on all replicas to drop outdated records.
+    /// Does nothing if no checksum has changed and no object is gone.
     fn close_bucket(&self, bucket: Bucket) -> Result<(), ScrubError> {
         if !bucket.has_changed && bucket.unvisited.is_empty() {
             return Ok(());

@@ -19,10 +19,10 @@ const HEAL_BYTES_MIN: u64 = 1 << 20;
 const HEAL_OBJECTS_MIN: u64 = 2;
 
 impl SpaceTracker {
-    /// Reserves `bytes` and inodes (`objects`) for a heal by subtracting them from the cached free
-    /// space of brick `target`. Returns `(fits, should_query)`. Without a recent report, `fits` is
-    /// true and nothing is reserved. `should_query` tells the caller to request a new report, and
-    /// is true at most once per `QUERY_INTERVAL_MS`.
+    /// Reserves `bytes` and inodes (`objects`) from the last reported free space of brick `target`,
+    /// so that a heal does not overfill it. Returns whether they fit, and whether the caller should
+    /// request a new report (at most once per `QUERY_INTERVAL_MS`). Without a recent report, they
+    /// count as fitting and nothing is reserved.
     fn reserve_for_heal(
         &self,
         target: BrickId,
@@ -118,9 +118,9 @@ impl Replica {
         })
     }
 
-    /// Returns whether `change` heals the attributes of an object that already exists locally, and
-    /// so needs no inode. Rejecting such a change would keep the heal from reaching the removals
-    /// that free space.
+    /// Returns whether `change` is a heal of an object that already exists on this brick, and so
+    /// needs no new inode. A full brick must accept such changes, or the heal would never reach the
+    /// deletions that free space.
     fn heals_existing_object(&self, change: &Change) -> bool {
         let Some(Step::HealObject(step)) = &change.step else {
             return false;

@@ -53,12 +53,12 @@ enum Replied {
 }
 
 impl Replica {
-    /// Spawns a background task that completes interrupted cross-set renames and migrations. The
-    /// task also unlinks files in other replica sets whose directory entry here was deleted. Does
-    /// nothing if there is no such work or the task is already running.
+    /// Spawns the background cleanup of operations that span two replica sets, if there is work and
+    /// the task is not already running. The task completes interrupted renames and file migrations,
+    /// and unlinks files in other sets whose directory entry here was deleted.
     ///
-    /// While `reclaim` says that clients are still reclaiming their open files after a failover,
-    /// the task only completes renames, because other renames wait for them.
+    /// `reclaim` says whether clients are still reclaiming their open files after a failover. Until
+    /// they have finished, the task only completes renames, because those block other renames.
     pub(in crate::replica) fn spawn_deferred_unlinks(self: &Arc<Self>, reclaim: Reclaim) {
         if self.layout().is_none() {
             return;
@@ -151,11 +151,12 @@ impl Replica {
         }
     }
 
-    /// Durably unlinks files in replica set `home` whose directory entries in this set were
-    /// deleted. `pointers` holds those entries, each with its own gfid; an entry is freed once its
-    /// file is gone. Returns whether `home` replied for all of them.
+    /// Finishes deleting files that are stored in replica set `home` and whose directory entries in
+    /// this set are already deleted. `pointers` lists those entries with their gfids; each is freed
+    /// once `home` has durably unlinked its file. Returns whether `home` replied for all of them.
     ///
-    /// A file left in `home` by an aborted migration is kept if it is newer than the original here.
+    /// If this set also stores a file, as after an aborted migration, the copy in `home` is kept if
+    /// it is complete and newer.
     fn unlink_remote_targets(
         self: &Arc<Self>,
         home: SetIndex,
@@ -268,12 +269,12 @@ impl Replica {
         read_pointer(&*self.store, pointer_id).ok()?
     }
 
-    /// Cleans up after interrupted cross-set operations when this replica becomes primary. Does
-    /// nothing in a volume of one replica set.
+    /// Cleans up after renames and file migrations between replica sets that a crash interrupted.
+    /// Runs when this replica becomes primary, in a volume of several sets.
     ///
-    /// Removes each pointer (an entry here for an object in another set) that is hidden by a local
-    /// object of the same name. Also schedules the recovery of interrupted renames and migrations,
-    /// and sets the internal directories to mode 0700.
+    /// A crash can leave one name as both a local object and a pointer (a directory entry for an
+    /// object in another set); such pointers are removed. Also schedules the remaining recovery and
+    /// restricts the brick's internal directories to mode 0700.
     pub(in crate::replica) fn remove_hidden_pointers(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
@@ -319,12 +320,12 @@ impl Replica {
         }
     }
 
-    /// Removes the pointer (an entry here for an object in another replica set) `name` from
-    /// `directory`, if a local object of the same name still hides it. On failure, the pointer is
-    /// left for the next primary.
+    /// Removes the leftover directory entry of an interrupted rename or file migration between
+    /// replica sets. If `name` exists in `directory` both as a local object and as a pointer to an
+    /// object in another set, the pointer is removed. After a failure, the next primary retries.
     ///
-    /// Locks the name from the check to the removal, because a running rename or migration also
-    /// hides its new pointer briefly.
+    /// Locks the name throughout, because a running rename or migration also has both entries
+    /// briefly.
     pub(super) fn remove_hidden_pointer(self: &Arc<Self>, directory: Gfid, name: &Bytes) {
         let mut held = Keys::for_entry(directory, name);
         loop {
@@ -362,8 +363,9 @@ impl Replica {
         })
     }
 
-    /// Returns the directory and name of every cross-set pointer (an entry for an object in another
-    /// replica set) that is hidden by a local object of the same name.
+    /// Finds the leftover directory entries of interrupted renames and file migrations between
+    /// replica sets. Returns the directory and name wherever one name exists both as a local object
+    /// and as a pointer to an object in another set.
     fn hidden_pointers(&self) -> Result<Vec<(Gfid, Bytes)>, BrickError> {
         let mut names = Vec::new();
         for dir in self.list_all_entries(Gfid::POINTERS)? {
@@ -389,10 +391,12 @@ impl Replica {
         self.list_all_entries_as(directory, directory)
     }
 
-    /// Lists all entries of `directory`, sorted by the name hashes that they would have in
-    /// directory `order_of`. This lets an internal directory be listed in the order of the visible
-    /// directory whose cross-set entries it stores. If the store rejects the listing, as for a
-    /// missing directory, returns the entries read so far.
+    /// Lists all entries of `directory`, or those read so far if the store rejects the listing, as
+    /// for a missing directory.
+    ///
+    /// Entries are sorted by a hash of their name that depends on the directory, and `order_of` is
+    /// the directory whose hash is used. An internal directory can thus be listed in the same order
+    /// as the user's directory to which it belongs.
     fn list_all_entries_as(
         &self,
         directory: Gfid,

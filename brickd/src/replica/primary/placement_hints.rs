@@ -69,12 +69,12 @@ impl Replica {
         }
     }
 
-    /// Collects the inputs for choosing the replica set of new children of directory `object`, such
-    /// as its placement policy and recent file sizes. Returns `None` unless `object` is a
-    /// client-visible directory of this set.
+    /// Collects the data that decides in which replica set new files and subdirectories of
+    /// directory `object` are created, such as its placement policy and recent file sizes. Returns
+    /// `None` unless `object` is a client-visible directory of this set.
     ///
-    /// Any directory but the root gets `Depth::Deeper`: only the client knows if its parent is the
-    /// root.
+    /// Top-level directories are reported as `Depth::Deeper` too, because only the client knows
+    /// whether a directory's parent is the root.
     fn placement_inputs(self: &Arc<Self>, layout: &Layout, object: &Object) -> Option<ParentInfo> {
         let set = SetIndex(self.setting().set);
         let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR && !object.elsewhere;
@@ -116,10 +116,10 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// Records a newly created regular file in the size statistics of directory `parent`, and
-    /// periodically re-reads the sizes of its recent files. A file in another replica set is only
-    /// counted. Ignores other file types, and files in the root, whose placement does not depend on
-    /// size.
+    /// Updates the file size statistics of directory `parent` after a create, so that its later
+    /// files can be placed in replica sets according to their expected size. Periodically re-reads
+    /// the sizes of the directory's recent local files. Does nothing unless `created` is a regular
+    /// file outside the root directory.
     fn record_created_file(&self, layout: &Layout, parent: Gfid, created: &Object) {
         let is_file = created.mode & libc::S_IFMT == libc::S_IFREG;
         let Some(gfid) = created.gfid.filter(|_| is_file && parent != Gfid::ROOT) else {

@@ -83,9 +83,11 @@ impl PointerTarget {
 }
 
 impl Replica {
-    /// Records the sum of the epoch numbers of all the volume's replica sets. A changed sum may
-    /// mean that a set was restored or lost. It therefore triggers an early scan for local objects
-    /// whose directory entry in another set is gone.
+    /// Triggers an early scan for objects that have lost their directory entry, if any replica set
+    /// of the volume has changed its epoch. A new epoch may mean that the set was lost or restored
+    /// from a backup, which can drop its entries for objects stored here.
+    ///
+    /// `sum` is the sum of all sets' epoch numbers, and is compared with that of the previous call.
     pub fn set_epochs_of_volume(&self, sum: u64) {
         lock(&self.quarantine.schedule).epochs(sum);
     }
@@ -98,9 +100,10 @@ impl Replica {
         self.quarantine.visible_count.load(Ordering::Relaxed) + stranded
     }
 
-    /// Spawns the next background pass that finds, quarantines or counts local objects whose
-    /// directory entry in another replica set is gone. Does nothing if the volume has only one set,
-    /// no pass is due, or one is running.
+    /// Spawns the background task that quarantines local objects whose directory entry in another
+    /// replica set is gone, much as fsck moves files to `lost+found`. Each run does one step: scan,
+    /// recheck and quarantine, or recount. Does nothing if the volume has only one set, no step is
+    /// due, or the task is running.
     pub(in crate::replica) fn spawn_quarantine_pass(self: &Arc<Self>) {
         let (state, began_ms) = (&self.quarantine, now_ms());
         let Some(layout) = self
@@ -140,11 +143,12 @@ impl Replica {
         });
     }
 
-    /// Scans for non-empty local objects whose directory entry in another replica set is gone.
-    /// Returns the names of those not yet reported, and whether the scan was complete.
+    /// Finds candidates for quarantine: non-empty local objects whose directory entry in another
+    /// replica set is gone. Returns the on-brick names of those not reported before, and whether
+    /// the scan was complete.
     ///
-    /// Also restores quarantined objects whose entry has reappeared. Once per layout version,
-    /// registers the objects that the layout maps to the wrong set.
+    /// Also restores quarantined objects whose entry has reappeared. After a layout change, also
+    /// records in the registry any local objects that clients would look for in the wrong set.
     fn scan_for_missing_pointers(
         &self,
         layout: &Layout,
@@ -194,9 +198,10 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Returns whether the local object `remote`, whose directory entry belongs in another replica
-    /// set, is a non-empty file or directory. Empty objects are not quarantined or reported,
-    /// because an interrupted create leaves them behind.
+    /// Returns whether an object that has lost its directory entry is worth quarantining, that is,
+    /// whether it is a non-empty file or directory. Empty objects are ignored, because an
+    /// interrupted create leaves them behind. `remote` is stored on this brick; only its entry was
+    /// in another replica set.
     fn has_content(&self, remote: &PointerTarget) -> bool {
         let is_empty = |directory| match self.store.is_empty_dir(directory) {
             Ok(is_empty) => is_empty,
@@ -245,11 +250,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether clients could still find the local object `remote` by its gfid after a move
-    /// to the quarantine directory. Returns `None` if another replica set gives no definite reply.
+    /// Returns whether an object that has lost its directory entry would be accessible to clients
+    /// in the quarantine directory. `remote` describes that object, which is stored on this brick.
     ///
-    /// Clients could not if they look for that gfid in another set, or if a set restored from a
-    /// backup has a duplicate of the object.
+    /// Returns `Some(false)` if clients would look for its gfid in another replica set, or if a set
+    /// restored from a backup has a duplicate. Returns `None` if a queried set gives no definite
+    /// reply.
     fn can_be_quarantined(&self, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
         let this = SetIndex(self.setting().set);
         if remote.is_directory || !layout.has_migrated() {
@@ -345,9 +351,12 @@ impl Replica {
         found
     }
 
-    /// Looks up this replica set's quarantine directory in the volume's root, and caches the
-    /// result. Returns `Ok` with its gfid, or `Err` with an unused name if it does not exist.
-    /// Returns `None` if the root's set does not reply or all candidate names are taken.
+    /// Looks up this replica set's quarantine directory (its `lost+found`) in the volume's root,
+    /// and caches the gfid.
+    ///
+    /// Returns `Some(Ok(gfid))` if the directory exists, or `Some(Err(name))` with a free name
+    /// under which to create it. Returns `None` if the lookup gets no reply or other files occupy
+    /// all candidate names.
     fn find_quarantine_dir(&self) -> Option<Result<Gfid, Bytes>> {
         let mut name = format!("{QUARANTINE_DIR}{}", self.setting().set);
         for _ in 0..DIRECTORY_NAMES {
@@ -398,9 +407,9 @@ impl Replica {
         self.find_quarantine_dir()?.ok()
     }
 
-    /// Moves the local object `remote` from directory `from` to directory `to`, keeping its name.
-    /// Used to move it into or out of quarantine. Never overwrites, and returns whether the rename
-    /// succeeded.
+    /// Moves an object into or out of quarantine, by renaming it from directory `from` to directory
+    /// `to` under the same name. `remote` describes the object, which is stored in this replica
+    /// set. Never overwrites, and returns whether the rename succeeded.
     fn move_pointer_target(&self, remote: &PointerTarget, from: Gfid, to: Gfid) -> bool {
         let rename = Rename {
             from_parent: Some(from),

@@ -313,12 +313,12 @@ impl Replica {
         Ok(results)
     }
 
-    /// Executes the operations of a request in order, stopping at the first failure. A mutating
-    /// request records that failure in the reply cache. Returns the results, and whether one was
-    /// read from local state, so that the primary must check its lease before replying.
+    /// Executes the operations of a request in order, stopping at the first failure. Returns the
+    /// results, and whether the primary must check its lease before replying, to rule out a stale
+    /// read.
     ///
-    /// `failed_at` is the index and errno of the operation at which an earlier transmission failed.
-    /// That operation returns the same errno without running again.
+    /// `failed_at` holds the operation index and errno with which an earlier transmission of this
+    /// request failed. That operation returns the same errno without running again.
     fn execute_ops(
         self: &Arc<Self>,
         req: &RequestContext<'_>,
@@ -367,9 +367,9 @@ impl Replica {
         Ok((results, needs_lease))
     }
 
-    /// On a backup, records when a client last reached the primary, as its keepalive reports. If
-    /// the backup cannot reach the primary itself, it then knows that the primary is alive and the
-    /// network is at fault.
+    /// Helps a backup to tell a dead primary from a network partition, by recording when a client
+    /// last reached the primary. The client reports that time in its keepalive `alive`. Does
+    /// nothing on the primary, or if the client names a different primary.
     fn record_primary_contact(&self, alive: &KeepAlive) {
         let mut core = self.lock_core();
         let primary = core.primary().map_or(0, |primary| primary.0);
@@ -455,9 +455,10 @@ impl Replica {
         }
     }
 
-    /// Builds the context for planning an operation of `caller`, without information about other
-    /// replica sets or split-brain merges. `held` lists the locks on objects and names (conflict
-    /// keys) that the operation has acquired.
+    /// Builds the inputs for validating a file operation and planning its changes: the caller's
+    /// credentials and session, the local store, limits and free space. `held` lists the locks on
+    /// objects and names that the operation has acquired. The context omits other replica sets and
+    /// split-brain merges.
     pub(super) fn base_plan_context<'a>(
         &'a self,
         caller: &'a Caller,

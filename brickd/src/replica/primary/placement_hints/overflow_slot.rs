@@ -9,9 +9,12 @@ use mortar_common::placement::{Layout, SetIndex, Slot};
 pub struct OverflowSlot(Option<(Slot, u64)>);
 
 impl OverflowSlot {
-    /// Returns the hash slot of replica set `set` that receives new objects whose usual hash slot
-    /// is full. Switches to the set's emptiest slot once the current one has grown by `SLOT_BYTES`
-    /// or has moved to another set. `bytes_of` returns the bytes stored in a slot.
+    /// Chooses an alternative hash slot for new objects whose usual slot is full. A hash slot is a
+    /// bucket of objects that `layout` assigns to a replica set, and `bytes_of` returns the bytes
+    /// stored in one.
+    ///
+    /// Picks the emptiest slot of `set`, and keeps returning that slot until it has grown by
+    /// `SLOT_BYTES` or is assigned to another set.
     pub fn slot(&mut self, layout: &Layout, set: SetIndex, bytes_of: impl Fn(Slot) -> u64) -> Slot {
         if let Some((slot, limit)) = self.0
             && bytes_of(slot) < limit

@@ -34,9 +34,12 @@ struct DirectoryStats {
 }
 
 impl RecentFiles {
-    /// Returns the last sampled mean size of the files recently created in `directory`, or 0 if
-    /// there is no sample. Also returns 0 after a run of files placed in other replica sets, so
-    /// that the next file is placed here, where its size can be measured.
+    /// Estimates the size of the next file in `directory`, so that large files can be spread over
+    /// replica sets. Returns the mean size of the directory's recent local files, or 0 if none was
+    /// measured.
+    ///
+    /// Also returns 0 after `REMOTE_STREAK_MAX` consecutive files went to other sets. The next file
+    /// is then placed here, where its size can be measured.
     pub fn mean_bytes(&self, directory: Gfid) -> u64 {
         let recent = self
             .get(directory)
@@ -44,8 +47,9 @@ impl RecentFiles {
         recent.map_or(0, |recent| recent.mean_bytes)
     }
 
-    /// Returns the recent files of `directory` if their sizes are due to be sampled, or `None` if
-    /// there are too few or the last sample is still fresh.
+    /// Returns the most recently created files of `directory` when it is time to measure their
+    /// sizes again. Their mean size guides the placement of new files. Returns `None` if there are
+    /// fewer than `SAMPLE_FILES` files or the last measurement is recent.
     pub fn files_to_sample(&self, directory: Gfid, now_ms: u64) -> Option<[Gfid; SAMPLE_FILES]> {
         let recent = self
             .get(directory)
@@ -55,16 +59,18 @@ impl RecentFiles {
         is_due.then_some(recent.files)
     }
 
-    /// Stores the mean of `sizes`, the sizes of the recent files of `directory`, with the sample
-    /// time. May evict the statistics of another directory.
+    /// Updates the mean file size of `directory`, which guides the placement of its new files.
+    /// `sizes` holds the sizes of its most recently created files, measured at `now_ms`. May evict
+    /// another directory's statistics from the table.
     pub fn record_sample(&mut self, directory: Gfid, sizes: [u64; SAMPLE_FILES], now_ms: u64) {
         let recent = self.get_or_reset(directory);
         recent.sampled_at_ms = Some(now_ms);
         recent.mean_bytes = sizes.map(|bytes| bytes / SAMPLE_FILES as u64).iter().sum();
     }
 
-    /// Adds `file`, created in the same replica set as its `directory`, to the recent files whose
-    /// sizes are sampled. Resets the directory's count of consecutive files placed in other sets.
+    /// Remembers the new `file`, so that its size can later be measured to estimate the size of
+    /// future files in `directory`. The file must be stored in the same replica set as the
+    /// directory. Resets the count of consecutive files created in other sets.
     pub fn record_local_create(&mut self, directory: Gfid, file: Gfid) {
         let recent = self.get_or_reset(directory);
         recent.files[recent.local_count % SAMPLE_FILES] = file;
@@ -72,8 +78,9 @@ impl RecentFiles {
         recent.remote_streak = 0;
     }
 
-    /// Counts one more consecutive file of `directory` that was created in another replica set.
-    /// After `REMOTE_STREAK_MAX` of them, [`Self::mean_bytes`] returns 0.
+    /// Records that a file of `directory` was created in another replica set, where its size cannot
+    /// be measured. After `REMOTE_STREAK_MAX` such files in a row, the next one is placed locally
+    /// to refresh the directory's file size estimate.
     pub fn record_remote_create(&mut self, directory: Gfid) {
         self.get_or_reset(directory).remote_streak += 1;
     }

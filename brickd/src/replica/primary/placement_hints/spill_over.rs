@@ -33,9 +33,10 @@ pub struct SpillOver {
 }
 
 impl Replica {
-    /// Returns a hash slot of another replica set in which to place new objects while this set is
-    /// nearly full. Returns `None` if this set has enough space or no other set is known to have
-    /// any. The answer is cached and refreshed in the background.
+    /// Chooses where to create new objects while this replica set is nearly full. Returns a hash
+    /// slot (a placement bucket) that belongs to another set, or `None` if this set has enough
+    /// space or no other set is known to have any. The choice is cached and refreshed in the
+    /// background.
     pub(super) fn spill_over_slot(self: &Arc<Self>, layout: &Layout) -> Option<Slot> {
         let (cache, now) = (&self.placement_hints.spill_over, now_ms());
         if now >= cache.checked_ms.load(Ordering::Relaxed) + CHECK_INTERVAL_MS {

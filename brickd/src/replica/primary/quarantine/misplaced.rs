@@ -18,9 +18,9 @@ use crate::replica::Replica;
 use crate::replica::primary::plan::is_internal;
 
 impl Replica {
-    /// Finds local objects that the layout maps to another replica set, because of clock skew
-    /// during add-brick. Records their real location in the cluster registry, up to its capacity,
-    /// so that clients can reach them. Returns `Partial` if the search must be repeated.
+    /// Makes local objects reachable again that clients look for in the wrong replica set because
+    /// of clock skew during add-brick. Records the objects' real location in the cluster registry,
+    /// for as many as fit there. Returns `Partial` if the search must be repeated.
     pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
         // Read the version first: if the layout changes in between, the registry rejects the stale
         // version.
@@ -101,9 +101,11 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Returns whether clients locate `file` by the layout alone, because its directory entry does
-    /// not record which replica set stores it. The file is here; the entry is in another set.
-    /// Returns `Some(false)` if the entry is missing, and `None` if its set does not reply.
+    /// Returns whether clients must compute the location of the local `file` from the volume's
+    /// layout, and so could look in the wrong replica set. That is the case if the file's directory
+    /// entry, which another set holds, does not record where the file is stored.
+    ///
+    /// Returns `Some(false)` if the entry is missing, and `None` if the entry's set does not reply.
     fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
         let text = self.request_one_op(set, OpKind::Readlink(ReadLink { gfid }))?;

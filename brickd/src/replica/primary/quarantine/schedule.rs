@@ -43,19 +43,21 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Updates the sum of the epoch numbers of all replica sets, and makes a scan due if it has
-    /// changed. A change may mean that a set was restored from a backup or given up, and has lost
-    /// directory entries.
+    /// Schedules an early scan for objects without a directory entry if any replica set's epoch has
+    /// changed. Such a set may have lost entries, for example through a restore from backup. `sum`
+    /// is the sum of all sets' epoch numbers, and is compared with that of the previous call.
     pub fn epochs(&mut self, sum: u64) {
         if std::mem::replace(&mut self.epochs, sum) != sum {
             self.scan_ms = 0;
         }
     }
 
-    /// Returns the quarantine pass that is due at `now_ms`, if any, and advances the schedule. If
-    /// the last scan found objects without a directory entry, no other pass runs until they are
-    /// rechecked. A count is due only if `quarantined`, the number of quarantined objects, is above
-    /// 0.
+    /// Returns the quarantine work that is due at `now_ms`, if any, and advances the schedule. The
+    /// work is a scan for objects without a directory entry, a recheck of the objects found, or a
+    /// recount of those in quarantine.
+    ///
+    /// A pending recheck holds off all other work. Recounts are skipped while `quarantined`, the
+    /// current count, is 0.
     pub fn next_pass(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;
@@ -70,9 +72,10 @@ impl Schedule {
         (quarantined > 0 && now_ms >= self.count_ms).then_some(QuarantinePass::Count)
     }
 
-    /// Records a finished scan for objects without a directory entry, and sets the earliest time of
-    /// the next scan. A partial scan is retried soon. Schedules a recheck of `suspects`, the names
-    /// of the objects found, which precedes their quarantine.
+    /// Schedules the follow-up to a scan for objects without a directory entry. `suspects` names
+    /// the objects found, which are rechecked after a delay and only then quarantined. The pause
+    /// before the next scan grows with this scan's duration, but an incomplete scan is retried
+    /// soon.
     pub fn scan_finished(
         &mut self,
         (began_ms, now_ms): (u64, u64),

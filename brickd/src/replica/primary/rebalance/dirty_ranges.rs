@@ -77,7 +77,8 @@ impl DirtyRanges {
 }
 
 impl DirtyTracker {
-    /// Starts tracking writes to file `gfid`, with no ranges dirty.
+    /// Starts recording which byte ranges of file `gfid` are written, so that its migration can
+    /// copy them again.
     pub fn track(&self, gfid: Gfid) {
         self.lock().insert(gfid, DirtyRanges::default());
         self.is_tracking.store(true, Ordering::SeqCst);
@@ -95,7 +96,8 @@ impl DirtyTracker {
         self.lock().contains_key(&gfid)
     }
 
-    /// Records the ranges that an applied `change` has written in tracked files.
+    /// Records the byte ranges that `change` has written to a file being migrated, so that the
+    /// migration copies them again. Ignores writes to other files.
     pub fn record_change(&self, change: &Change) {
         if !self.is_tracking.load(Ordering::SeqCst) {
             return;
@@ -113,8 +115,8 @@ impl DirtyTracker {
         }
     }
 
-    /// Returns and clears the dirty ranges of file `gfid`. The result is empty if the file is not
-    /// tracked.
+    /// Returns the byte ranges of the migrating file `gfid` that were written since they were last
+    /// taken for copying, and clears them. The result is empty if the file is not being migrated.
     pub fn take(&self, gfid: Gfid) -> DirtyRanges {
         self.lock()
             .get_mut(&gfid)

@@ -23,18 +23,18 @@ type PointerUpdate = (Repoint, [Box<Step>; 2]);
 const REPOINT_BATCH: usize = 64;
 
 impl Replica {
-    /// Sets the flag that makes a background pass process the forwarding records. Each record holds
-    /// the new location of a file that migrated out of this replica set, for the other set that
-    /// holds the file's directory entry.
+    /// Schedules a background update of the directory entries that other replica sets hold for
+    /// files that have migrated out of this set. Only sets a flag;
+    /// [`Self::process_forwarding_records`] does the work.
     pub(in crate::replica::primary) fn schedule_forwarding(&self) {
         self.relocations
             .has_forwarding_records
             .store(true, Ordering::Release);
     }
 
-    /// Returns whether forwarding records may be waiting to be processed. Such a record tracks the
-    /// migration of a file out of this replica set, when the file's directory entry is in another
-    /// set.
+    /// Returns whether other replica sets may still need to be told the new location of files that
+    /// have migrated out of this set. A forwarding record keeps that location until the set that
+    /// holds the file's directory entry has updated the entry.
     pub(in crate::replica::primary) fn has_forwarding_records(&self) -> bool {
         self.relocations
             .has_forwarding_records

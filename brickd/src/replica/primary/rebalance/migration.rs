@@ -90,8 +90,9 @@ enum CopyMode {
 }
 
 impl CopyMode {
-    /// Returns the timeout for the next request to the target set: the default, or the time left
-    /// until the cutover deadline.
+    /// Returns the timeout for a file migration's next request to the target replica set. During
+    /// the cutover, which blocks applications, this is the time left until the deadline; otherwise
+    /// it is `REMOTE_TIMEOUT`.
     fn timeout(self) -> Duration {
         match self {
             CopyMode::Throttled => REMOTE_TIMEOUT,
@@ -192,9 +193,9 @@ impl Replica {
         is_sound()
     }
 
-    /// Returns whether the directory entry of the local `file`, which another replica set holds,
-    /// points to this very copy. Returns `false` if the entry is missing or outdated, or if the
-    /// file's migration to this set has not finished. Fails if the entry's set does not reply.
+    /// Checks, before `file` is migrated, that its directory entry in another replica set points to
+    /// the copy stored here. Returns `false` if the entry is missing or outdated, or if an earlier
+    /// migration of the file to this set has not finished. Fails if the entry's set does not reply.
     fn pointer_resolves_here(&self, file: &Candidate) -> Result<bool, SkipReason> {
         let internal_name = pointer::pointer_to(file.gfid, &file.name);
         let (pointer_id, set) = internal_name.ok_or(SkipReason::Transient(FsError::Stale))?;
@@ -224,10 +225,10 @@ impl Replica {
         Ok(is_here && name_matches && has_left)
     }
 
-    /// Tells each client that has the file open about the migration, and asks for its session id
-    /// with the target replica set. Adds the ids to `target_sessions`, for the transfer of opens
-    /// and locks. Fails with `Busy` if a client reports none, or if the file is open and a peer is
-    /// too old to migrate open files.
+    /// Prepares to transfer a migrating file's opens and locks to the target replica set. Notifies
+    /// each client that has the file open, and stores that client's session id with the target set
+    /// in `target_sessions`. Fails with `Busy` if a client reports no session, or if the file is
+    /// open and a peer is too old to migrate open files.
     fn collect_target_sessions(
         &self,
         file: &Migration,
@@ -247,9 +248,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Creates the file on the target replica set as `internal_name` and copies all its data, while
-    /// applications may still write to it. `named_durably` tells that set that the directory entry
-    /// for the new copy is already durable.
+    /// Performs the initial bulk copy of a migrating file to the target replica set, while
+    /// applications may still write to the file. `internal_name` is the new copy's name on the
+    /// target's bricks. `named_durably` means that the directory entry for the copy is already
+    /// durable, so the target set need not request an fsync of that entry.
     fn copy_whole_file(
         &self,
         file: &Migration,
@@ -322,9 +324,10 @@ impl Replica {
         }
     }
 
-    /// Sends the target replica set the migrating file's last dirty ranges, attributes, opens and
-    /// locks, and fsyncs the copy. `left` holds the ranges not yet copied. Access to the file is
-    /// blocked meanwhile, so this fails after `CUTOVER_TIMEOUT`.
+    /// Completes the target replica set's copy of a migrating file just before clients switch to
+    /// it. Sends the uncopied ranges (`left` and any written since), the attributes, opens and
+    /// locks, and then fsyncs the copy. Fails after `CUTOVER_TIMEOUT`, because applications are
+    /// blocked meanwhile.
     fn send_final_state(
         &self,
         file: &Migration,
@@ -433,11 +436,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether replica set `home` holds a complete migrated copy of the local file
-    /// `original` with a newer ctime, or `None` if that set does not reply.
+    /// Returns whether the copy of a file that a migration left in replica set `home` must be kept,
+    /// because it is complete and has a newer ctime than the local `original`. Returns `None` if
+    /// `home` does not reply.
     ///
-    /// Such a copy must be kept: its migration completed, and `original` exists only because this
-    /// set was later restored from a backup.
+    /// This happens if the migration succeeded and a restore from backup later brought `original`
+    /// back.
     pub(in crate::replica::primary) fn copy_is_newer(
         &self,
         original: &Object,
@@ -522,9 +526,10 @@ impl Replica {
         }
     }
 
-    /// Sleeps in proportion to `work`, the time just spent migrating, to leave disk and network
-    /// time to applications. Adds `work` and the sleep to `paced`, so that neither is throttled
-    /// again. Fails if rebalancing is disabled or the replica stops.
+    /// Throttles a migration by sleeping in proportion to `work`, the time just spent on it, to
+    /// leave disk and network time to applications. Adds `work` and the sleep to the running total
+    /// `paced`, so that the caller does not throttle for that time again. Fails if rebalancing is
+    /// disabled or the replica stops.
     fn throttle_migration(&self, work: Duration, paced: &Cell<Duration>) -> Result<(), SkipReason> {
         let wanted = *lock(&self.relocations.settings);
         let wanted = wanted.ok_or(SkipReason::Transient(FsError::Interrupted))?;

@@ -53,10 +53,11 @@ impl MigrationQueue {
         }
     }
 
-    /// Takes the next file to migrate and charges its size to the byte budget. Blocks while too
-    /// many bytes are in flight, and discards files that exceed the remaining budget. Returns
-    /// `None` if the queue is empty or closed. The caller must call [`MigrationQueue::finish`] for
-    /// the file.
+    /// Returns the next file for a rebalance worker to migrate, or `None` if the queue is empty or
+    /// closed. Blocks while too many bytes are being migrated at once. Drops files that would
+    /// exceed the queue's limit on total migrated bytes.
+    ///
+    /// The caller must call [`MigrationQueue::finish`] for the returned file.
     pub fn next(&self) -> Option<Candidate> {
         let mut state = lock(&self.state);
         loop {
@@ -78,9 +79,9 @@ impl MigrationQueue {
         }
     }
 
-    /// Records that the migration of `file` has ended, and wakes blocked workers. Refunds the
-    /// file's size to the byte budget if it was skipped. Returns the remaining budget plus the
-    /// bytes in flight.
+    /// Records that the migration of `file` has ended, and wakes workers that are waiting for their
+    /// next file. A skipped file does not count against the queue's limit on total migrated bytes.
+    /// Returns the bytes left to migrate under that limit, including files still in flight.
     pub fn finish(&self, file: &Candidate, outcome: FileOutcome) -> u64 {
         let mut state = lock(&self.state);
         state.bytes_in_flight -= file.bytes;

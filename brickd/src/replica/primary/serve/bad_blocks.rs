@@ -14,11 +14,12 @@ use crate::steps::{BLOCK_BYTES, partial_blocks};
 const PIECE_BYTES: u64 = 1 << 20;
 
 impl Replica {
-    /// Looks for a bad block in the data that the brick must read to apply `step`. Returns the file
-    /// and the unreadable range, if any.
+    /// Finds a bad disk block that would make the change `step` fail, so that the block can be
+    /// repaired first. Returns the file and the unreadable range, if any.
     ///
-    /// Checks partially overwritten blocks. Checks the source of a range copy only if this is the
-    /// sole in-sync replica or the source has a range marked as lost.
+    /// Test-reads the blocks that the change overwrites only in part. Also test-reads the source of
+    /// a `copy_file_range`, but only if no other replica is in sync or the source is known to have
+    /// lost data.
     pub(super) fn unreadable_input(&self, step: &Step) -> Option<(Gfid, Range<u64>)> {
         let store = &*self.store;
         let is_bad = |gfid, range: &Range<u64>| {

@@ -127,10 +127,10 @@ impl CallbackChannels {
             .is_some()
     }
 
-    /// Notifies the client of `session` that file `gfid` may migrate to replica set `to`, and waits
-    /// for its reply. First waits for any earlier notice to that client to finish. Returns the
-    /// client's session with `to`, or `None` if it has none, is not polling, or does not reply in
-    /// time.
+    /// Asks the client of `session` for its session id with replica set `to`, so that its opens and
+    /// locks on file `gfid` can migrate there. Blocks until the client replies; such notices go to
+    /// a client one at a time. Returns `None` if the client has no such session, is not polling for
+    /// callbacks, or does not reply in time.
     fn notify_migration(&self, session: SessionId, gfid: Gfid, to: SetIndex) -> Option<SessionId> {
         let state = self.lock();
         let mut state = self.wait(state, session, |channel| channel.migration.is_none())?;
@@ -198,9 +198,10 @@ fn live_channel(
 }
 
 impl Replica {
-    /// Returns the reply to a keepalive. A plain keepalive is answered at once. One that long-polls
-    /// blocks until there is a callback for the client, the poll times out or the brick shuts down.
-    /// Its reply carries the latest callback number and any file migration notice.
+    /// Answers a client's keepalive, which can also serve as a long poll for server-to-client
+    /// callbacks. A plain keepalive returns at once. A long poll blocks until there is a callback,
+    /// the poll times out or the brick shuts down. Its reply carries the latest callback's sequence
+    /// number and any notice that an open file is migrating.
     pub(super) fn serve_keepalive(&self, session: SessionId, alive: &KeepAlive) -> data::Result {
         if alive.attend_ms == 0 {
             return data::Result::default();
@@ -236,10 +237,10 @@ impl Replica {
         self.callbacks.notify_migration(session, gfid, to)
     }
 
-    /// Calls back the client whose lock conflicts with the lock request `op`, so that it sends its
-    /// pending closes, which may release the lock. Returns whether `op` is worth retrying: the
-    /// conflict is gone, or that client has replied. Returns `false` if `op` is not a lock request
-    /// or the holder is in the requester's own session.
+    /// Tries to resolve a file lock conflict by asking the lock holder's client to send its pending
+    /// closes, which may release the lock. Returns whether the lock request `op` is worth retrying:
+    /// the conflict is gone, or that client has replied. Returns `false` if `op` is not a lock
+    /// request or the holder is in the requester's own session.
     pub(super) fn call_back_lock_holder(
         &self,
         op: &Op,
@@ -256,8 +257,9 @@ impl Replica {
         })
     }
 
-    /// Sleeps for one poll interval on behalf of the blocked lock request `op`, registered as a
-    /// waiter for deadlock detection. Fails if this replica may no longer serve reads.
+    /// Waits one poll interval before the blocking file lock request `op` is retried. The request
+    /// is registered as a waiter meanwhile, for deadlock detection. Fails if this replica may no
+    /// longer serve reads, for example because its lease has expired.
     pub(super) fn wait_for_lock(
         &self,
         op: &Op,

@@ -77,10 +77,10 @@ impl Replica {
         done
     }
 
-    /// Rebuilds the result of an already executed operation from its reply cache entry. First
-    /// repeats any fsync or dentry invalidation that a failover may have lost. Omits the attributes
-    /// of directories in other replica sets. The returned flag is always `true`: the primary must
-    /// check its lease before replying.
+    /// Answers a retransmitted operation from its reply cache entry `recorded`, without executing
+    /// it again. First repeats any fsync or dentry invalidation that a failover may have lost.
+    /// Returns the result and `true`, which tells the caller to check the primary's lease before
+    /// replying.
     fn replay_result(
         self: &Arc<Self>,
         op: &Op,
@@ -285,9 +285,10 @@ impl Replica {
         }
     }
 
-    /// Collects what the planner needs to know about the volume's other replica sets. Returns
-    /// `None` if there is only one set (`layout` is `None`). `replies` holds the replies already
-    /// received from other sets for the operation `origin`.
+    /// Builds the inputs for planning an operation that may involve other replica sets. `origin`
+    /// identifies the client's operation, and `replies` holds the requests already made to other
+    /// sets for it, with their results. Returns `None` if `layout` is `None`, as in a volume of one
+    /// set.
     pub(in crate::replica::primary) fn other_sets<'a>(
         &self,
         layout: Option<&'a Layout>,
@@ -337,10 +338,10 @@ impl Replica {
         }
     }
 
-    /// Sends `remote_request` to the replica set that must execute it, and returns the result or
-    /// errno of its first operation. The errno is EAGAIN if the object has migrated out of that
-    /// set. Returns `None` if the outcome is unknown: the set did not reply, or the subsequent
-    /// fsync failed.
+    /// Runs part of a file operation on the other replica set that stores the affected object, and
+    /// returns that set's result or errno. The errno is EAGAIN if the object has migrated out of
+    /// that set. Returns `None` if the outcome is unknown: the set did not reply, or could not make
+    /// the change durable.
     pub(in crate::replica::primary) fn request_home_set(
         &self,
         remote_request: &RemoteRequest,
@@ -366,9 +367,9 @@ impl Replica {
         is_durable.then(|| Ok(first.clone()))
     }
 
-    /// Makes the recently created names of the local file `gfid` as durable as its data. Asks each
-    /// other replica set that holds such a directory entry to fsync it. Fails if one does not
-    /// reply.
+    /// Extends an fsync of the local file `gfid` to its recently created directory entries in other
+    /// replica sets, so that a crash cannot leave the synced file without a name. Fails if one of
+    /// those sets does not reply.
     fn sync_pointers(&self, gfid: Gfid) -> Result<(), NotServed> {
         let unsynced = self.lock_session_state().unsynced_pointers(gfid);
         if unsynced.is_empty() {
@@ -479,8 +480,9 @@ impl Replica {
     }
 }
 
-/// Returns the new file's gfid if `op` is a create requested by another replica set, which holds
-/// the file's directory entry and has already made it durable.
+/// Returns the gfid of the file that `op` creates, if later fsyncs of that file can skip its
+/// directory entry. That is the case if another replica set requests the create and reports that it
+/// has already made the entry durable.
 fn file_with_durable_entry(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::MakeAway(make)) if make.named_durably => make.step.as_ref()?.gfid,

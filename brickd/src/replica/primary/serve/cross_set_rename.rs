@@ -68,11 +68,12 @@ impl Replica {
         home.is_none_or(|home| home == SetIndex(self.setting().set))
     }
 
-    /// Returns the reply cache entry of the operation `origin`, or `None` if it has not been
-    /// executed or a later request has superseded it.
+    /// Returns the reply cache entry of the client operation identified by `origin`, to detect that
+    /// a rename between replica sets has already completed. Returns `None` if the operation has not
+    /// been executed or a later request has superseded it.
     ///
-    /// A cross-set rename caches its reply atomically with the removal of the old name, so a retry
-    /// finds one or the other.
+    /// Such a rename caches its reply atomically with the removal of the old name, so a retry finds
+    /// either the reply or the old name.
     pub(super) fn cached_outcome(&self, origin: Origin) -> Option<Recorded> {
         let Origin {
             session,
@@ -141,14 +142,15 @@ impl Replica {
     }
 }
 
-/// Returns whether `op` is the destination half of a cross-set rename, or an rmdir. These fail with
-/// EAGAIN when an unfinished cross-set rename blocks them.
+/// Returns whether an unfinished rename between replica sets can make `op` fail with EAGAIN. This
+/// applies to an rmdir, and to another set's request to create the destination entry of a rename.
 pub(super) fn can_block_on_rename(op: &Op) -> bool {
     matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_)))
 }
 
-/// Returns whether `op` starts or completes a rename and `planned` refuses it with EAGAIN. This
-/// means that the destination replica set has rejected the rename for now.
+/// Returns whether a rename into another replica set must be retried later, because that set has
+/// rejected it for now. True if `op` starts or completes a rename and the reply prepared in
+/// `planned` is EAGAIN.
 pub(super) fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
     let moves = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
     moves && planned.reply == PlannedReply::Refused(FsError::Again)

@@ -44,10 +44,10 @@ impl Replica {
             .may_be_stale(op, req.session, now_ms())
     }
 
-    /// Sends dentry invalidations after `planned` has unlinked or renamed entries here whose files
-    /// are in other replica sets. Those sets then reject opens through other mounts' stale
-    /// dentries, and their new link counts are added to the reply. If a set cannot be notified,
-    /// sleeps until cached dentries have expired.
+    /// Keeps other mounts from opening a file by its old, cached name after an unlink or rename,
+    /// when the file is stored in another replica set. Notifies the set of each such file in the
+    /// executed operation `planned`, and updates the reply with the file's new link count. If a set
+    /// cannot be notified, sleeps until cached dentries have expired.
     pub(super) fn send_dentry_invalidations(&self, planned: &mut Planned, request: &Request) {
         let removed_at = Instant::now();
         let by = SessionId(request.session);
@@ -80,10 +80,12 @@ impl Replica {
         }
     }
 
-    /// Resends dentry invalidations when `op` is a retransmission of a successful unlink or rename,
-    /// because the old primary may have failed before sending them. Covers the renamed file and
-    /// every pending unlink of a file in another replica set. If there are too many or a send
-    /// fails, sleeps for the dentry TTL instead.
+    /// Keeps other mounts from opening a file by its old, cached name after a failover. If `op` is
+    /// a retransmitted unlink or rename that succeeded, resends the dentry invalidations, which the
+    /// old primary may never have sent to the replica sets that store the files. If there are too
+    /// many or a send fails, sleeps until cached dentries have expired.
+    ///
+    /// `recorded` is the cached result of `op`, and `by` is the session that sent it.
     pub(super) fn resend_dentry_invalidations(&self, op: &Op, recorded: &Recorded, by: SessionId) {
         let removed_at = Instant::now();
         let removes_entry = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
@@ -109,12 +111,12 @@ impl Replica {
         }
     }
 
-    /// Notifies the replica set that stores the file `target` that session `by` has removed or
-    /// renamed its directory entry in this set. `name` is the file's internal name there, or empty
-    /// for a rename.
+    /// Tells the replica set that stores file `target` to reject opens through stale dentries,
+    /// because session `by` has unlinked or renamed the file here. For an unlink, `name` is the
+    /// file's on-brick name in that set; for a rename, it is empty.
     ///
-    /// If the file has migrated, retries at its new location for up to the dentry TTL. Returns the
-    /// reply, or `None` if the set may not have been notified.
+    /// Follows a migrated file to its new set, for up to the dentry TTL. Returns the reply, or
+    /// `None` if the set may not have been notified.
     fn send_dentry_invalidation(
         &self,
         target: &RemoteObject,
@@ -161,9 +163,10 @@ impl Replica {
         pointers.find(|pointer| pointer.object == object)
     }
 
-    /// Handles a notice that another replica set has removed or renamed its directory entry for a
-    /// file stored here. Replicates the invalidation to all in-sync replicas, unless the notice
-    /// names neither an existing link nor the originating mount.
+    /// Handles another replica set's notice that it has unlinked or renamed the directory entry of
+    /// a file stored here. Records the notice on all in-sync replicas, so that opens through stale
+    /// dentries fail even after a failover. Ignores a notice that identifies neither an existing
+    /// link of the file nor the mount that made the change.
     pub(super) fn handle_dentry_invalidation(
         self: &Arc<Self>,
         op: &data::LeaveAway,
@@ -202,9 +205,10 @@ impl Replica {
         self.order_step(step(&lost), Origin::default(), Some(guard))
     }
 
-    /// Records that another replica set has removed or renamed its directory entry for a file
-    /// stored here. For a removal, notes that the file's local link awaits unlinking. If the
-    /// originating session is known, makes other sessions' opens through stale dentries fail.
+    /// Applies another replica set's notice that it has unlinked or renamed the directory entry of
+    /// a file stored here. After an unlink, the link count reported to clients drops at once,
+    /// although the local link is removed later. If the notice identifies the session that made the
+    /// change, other sessions can no longer open the file through a stale dentry.
     pub(in crate::replica) fn record_dentry_invalidation(&self, lost: &LostName) {
         let gfid = lost.gfid.unwrap_or_default();
         if !lost.away.is_empty() {

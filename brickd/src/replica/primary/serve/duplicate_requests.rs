@@ -67,9 +67,10 @@ impl Replica {
         }
     }
 
-    /// Records on every replica the outcome of operation `index`, which changed nothing, so that a
-    /// delayed duplicate of the request gets the same result. Does nothing unless the request is a
-    /// retransmission, because no duplicate exists otherwise.
+    /// Stores the result of a failed or no-op operation in every replica's reply cache, so that a
+    /// delayed duplicate of `request` gets the same result. `index` is the operation's position in
+    /// the request, and `gfid` is the object that it returned, if any. Does nothing unless the
+    /// request is a retransmission, because no duplicate exists otherwise.
     pub(super) fn record_outcome(
         self: &Arc<Self>,
         request: &Request,

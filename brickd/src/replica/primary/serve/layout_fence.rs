@@ -21,11 +21,13 @@ use crate::replica::{Replica, lock};
 pub struct NewestCreate(Mutex<Option<u64>>);
 
 impl Replica {
-    /// Returns the layout with which to plan `op`, or `None` in a volume of one replica set.
+    /// Returns the layout (the mapping of objects to replica sets) under which `op` runs, or `None`
+    /// in a volume of one set.
     ///
-    /// For a create, also records the timestamp in the new gfid, because the next layout must take
-    /// effect after it. If a layout change has paused creates, waits briefly, and fails if the
-    /// pause lasts.
+    /// An object is located by the layout in effect at its creation time, so creates must not race
+    /// with a layout change. A create therefore waits briefly for a change in progress, and fails
+    /// if the change takes longer. Otherwise its timestamp is recorded, so that the next layout can
+    /// start after it.
     pub(super) fn layout_for(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
         let Some(gfid) = created_by(op).filter(|gfid| gfid.is_placed()) else {
             return Ok(self.layout());
@@ -54,9 +56,12 @@ impl Replica {
         }
     }
 
-    /// Returns the latest gfid timestamp (µs) of any create that this replica has started, or
-    /// `None` if there was none. A new layout must take effect after it. First waits for
-    /// `layout_version`, which pauses creates, so that no later create can follow.
+    /// Returns the timestamp (µs) of the newest create that this replica has started, if any, so
+    /// that a new layout can be made to start after it. Objects are located by the layout in effect
+    /// at their creation time, so an earlier start would make some unreachable.
+    ///
+    /// First waits to receive `layout_version`, the version that pauses creates for the layout
+    /// change.
     ///
     /// # Errors
     /// Fails if that layout version does not arrive in time.
@@ -67,8 +72,9 @@ impl Replica {
     }
 }
 
-/// Returns the gfid of the new object if `op` is a client's create. Returns `None` for a create on
-/// behalf of another replica set, which has already recorded the gfid's timestamp.
+/// Returns the gfid of the new object if `op` is a create sent by a client. Returns `None` for all
+/// other operations, including a create forwarded by another replica set, which has already checked
+/// it against layout changes.
 fn created_by(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::Create(create)) => create.gfid,

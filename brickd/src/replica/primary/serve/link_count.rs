@@ -12,12 +12,13 @@ use crate::replica::{Replica, now_ms};
 const NOT_COUNTED: u32 = 1;
 
 impl Replica {
-    /// Corrects `nlink` in `results`. Subtracts local links whose directory entry another replica
-    /// set has already deleted. Reports 1 (unknown) for the root and for directories that may have
-    /// subdirectories in other sets.
+    /// Corrects the link counts in `results`, because on-disk counts can be wrong in a volume of
+    /// several replica sets. Subtracts links whose directory entry another set has already deleted.
+    /// Reports 1 (unknown) for the root and for directories that may have subdirectories in other
+    /// sets.
     ///
-    /// `unlink_count` is the number of such links unlinked before `results` were read. It reveals
-    /// unlinks that completed meanwhile.
+    /// `unlink_count` is the session state's counter of completed unlinks, sampled before `results`
+    /// were read, to detect a racing unlink.
     pub(super) fn fix_link_counts(
         &self,
         layout: &Layout,

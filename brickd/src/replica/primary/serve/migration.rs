@@ -17,12 +17,10 @@ use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{self, Plan, Planned};
 
 impl Replica {
-    /// Tells the client where objects are stored, since after migrations the layout may be wrong.
-    /// Sets `home` to this replica set for every local object in `results`. If the last operation
-    /// failed because its object has migrated, adds the new location to that result.
-    ///
-    /// Objects of other sets keep the `home` that their set reported. It is unset only if the
-    /// layout is still right for them.
+    /// Tells the client which replica set stores each object in a reply, because a migrated file is
+    /// no longer where the volume's layout says. Sets the location field `home` of every local
+    /// object in `results`, and leaves other sets' objects unchanged. If the last operation failed
+    /// because its object has migrated, adds the new location to that result.
     pub(super) fn attach_home_sets(
         &self,
         layout: &Layout,
@@ -110,8 +108,9 @@ impl Replica {
         }
     }
 
-    /// Replicates the `planned` steps that durably redirect a migrated file's directory entry to
-    /// the target replica set. Clients may modify the target's copy only after that.
+    /// Commits a file migration by running the steps in `planned` on all in-sync replicas. The
+    /// steps durably redirect the file's directory entry to the target replica set. Clients may
+    /// modify the target's copy only after that.
     fn commit_migration(self: &Arc<Self>, planned: &Planned) -> Result<(), NotServed> {
         let fsync = planned.dir_to_sync.map(|parent| {
             Step::Fsync(FsyncStep {
@@ -131,8 +130,10 @@ impl Replica {
     }
 }
 
-/// Returns whether `object` in a reply is stored in replica set `set` but does not yet say so in
-/// its `home` field. `is_stored` tests whether a gfid exists on the local brick.
+/// Returns whether a reply must be amended to tell the client that `object` is stored in this
+/// replica set, `set`. True if the object is local and its location field `home` is still unset.
+/// `is_stored` tests whether a gfid exists on the local brick, as that of a file migrated here
+/// does.
 fn needs_home_field(
     set: SetIndex,
     layout: &Layout,

@@ -240,11 +240,11 @@ impl Replica {
         (core.role().clone(), core.epoch().clone())
     }
 
-    /// Returns a reason code for admin commands and a text for `volume status` that explain why
-    /// this replica is not serving. `awaited` is the condition that it waits for.
+    /// Explains why this replica is not serving: returns a reason code for admin commands and a
+    /// message for `volume status`. `awaited` is the condition that the replica waits for.
     ///
-    /// After `registry recover`, the awaited brick may be unknown to the registry. The text then
-    /// includes the command to continue without that brick.
+    /// If it waits for a brick that the registry does not know, as after `registry recover`, the
+    /// message includes the command to continue without that brick.
     pub fn describe_wait(&self, awaited: Awaited) -> (CopyReason, String) {
         let name_of = |brick| self.ports.name_of(brick);
         let known = |brick: &BrickId| self.ports.bricks().contains(brick);
@@ -278,9 +278,9 @@ impl Replica {
         self.lock_session_state().is_open(gfid)
     }
 
-    /// Returns whether this replica is primary and expects to free an unlinked object soon, because
-    /// no client has it open. While clients are still reclaiming their opens after a failover,
-    /// every unlinked object counts.
+    /// Returns whether disk space is about to be freed: this replica is primary and holds an
+    /// unlinked object that no client has open. While clients are still reclaiming their opens
+    /// after a failover, every unlinked object counts.
     pub fn frees_soon(&self) -> bool {
         self.role().0 == Role::Primary && self.lock_session_state().frees_soon()
     }
@@ -327,11 +327,11 @@ impl Replica {
         self.layout_version.load(Ordering::Acquire)
     }
 
-    /// Disconnects the replication stream to `brick`, whose host is unreachable but not proven
-    /// dead. The stream's thread then reconnects.
+    /// Forces a reconnect of the replication stream to `brick`, whose host is unreachable but not
+    /// proven dead.
     ///
-    /// Only that thread reports the stream as down or up to the state machine. A report from here
-    /// could leave the state machine waiting for the reconnect of a stream that never broke.
+    /// This only disconnects the stream. The stream's own thread reports the outage and the
+    /// reconnect, so the state machine never waits for a stream that did not break.
     pub fn on_peer_unreachable(&self, brick: BrickId) {
         self.streams.disconnect(brick);
     }
@@ -410,9 +410,9 @@ impl Replica {
         self.lock_core().pairing()
     }
 
-    /// Reads the replication state of this host's replicas of the volume's other replica sets,
-    /// passes it to the state machine and executes the resulting commands. This makes all replica
-    /// sets pick the same side of a network partition.
+    /// Keeps all replica sets of the volume on the same side of a network partition. Reads the
+    /// state of the volume's other replicas on this host and passes it to this replica's state
+    /// machine.
     pub fn refresh_siblings(self: &Arc<Self>) {
         let siblings = self.ports.siblings();
         self.event(|core, now| core.siblings(siblings, now));

@@ -23,10 +23,10 @@ impl Replica {
         }
     }
 
-    /// Checks that no files were deleted directly from the brick directory, bypassing Mortar.
-    /// Succeeds without checking unless this replica is a primary or backup, and another in-sync
-    /// replica could restore the files. `look` selects whether to fail at once (`Immediate`) or
-    /// only on the second detection (`Periodic`).
+    /// Fails if files were deleted directly from the brick directory, bypassing Mortar. The check
+    /// is skipped unless this replica is in sync and another in-sync replica could restore the
+    /// files. `look` selects whether to fail on the first detection (`Immediate`) or the second
+    /// (`Periodic`).
     pub(in crate::replica) fn check_entries_if_healable(
         &self,
         look: DeletionCheck,
@@ -48,10 +48,10 @@ impl Replica {
         }
     }
 
-    /// Returns the root cause of `failure`, the error with which the brick rejected a change. If
-    /// files were deleted directly from the brick directory, returns that error; otherwise
-    /// `failure`. The check needs another in-sync replica, and is skipped for disk failures and
-    /// lack of resources.
+    /// Returns the error to report after the brick rejected a change with `failure`. If files were
+    /// deleted directly from the brick directory, that deletion is reported as the cause; otherwise
+    /// `failure` is returned. Deletions are looked for only if another replica is in sync, and
+    /// never after a disk failure or a lack of resources.
     pub(in crate::replica) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
         let is_difference =
             matches!(failure, BrickError::Refused { .. }) && !failure.is_out_of_resources();

@@ -289,17 +289,15 @@ impl Core {
         &self.history
     }
 
-    /// Returns whether this replica is fenced after a split-brain, and its current epoch lists only
-    /// one in-sync replica.
+    /// Returns whether this replica was serving alone when it was fenced by a split-brain: it is
+    /// fenced, and its epoch lists only one in-sync replica.
     pub fn is_fenced_sole_member(&self) -> bool {
         self.role == Role::Split && self.epoch.in_sync.len() == 1
     }
 
-    /// Returns whether this replica is primary and `epoch` is neither its current epoch nor an
-    /// ancestor of it.
-    ///
-    /// A client that was last served in such an epoch was on the other side of a split-brain. That
-    /// side's changes are not merged here yet.
+    /// Returns whether a client last served in `epoch` comes from the other side of a split-brain,
+    /// whose changes are not merged here yet. That is the case if this replica is primary and
+    /// `epoch` is neither its current epoch nor an ancestor of it.
     pub fn is_primary_without_epoch(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
         epoch != here && self.is_primary() && !history::descends_from(here, &self.history, epoch)

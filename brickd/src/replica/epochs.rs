@@ -48,10 +48,10 @@ impl Replica {
         }
     }
 
-    /// Records in `.mortar/volume` that all changes up to number `up_to` are durable on this
-    /// replica. Also stores the corresponding numbers reported by the other replicas, and the last
-    /// change number. An in-sync replica also clears the flag that marks its brick as a
-    /// file-by-file copy.
+    /// Persists this replica's sync point in `.mortar/volume`: all changes up to number `up_to` are
+    /// durable. The other replicas' sync points and the last change number are stored with it. If
+    /// this replica is in sync, its brick also stops being flagged as restored from a file-by-file
+    /// copy.
     pub(super) fn store_synced(&self, up_to: u64) -> Result<(), crate::brick::BrickError> {
         let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
         let _one_at_a_time = self

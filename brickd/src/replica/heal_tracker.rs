@@ -143,12 +143,11 @@ impl HealTracker {
         }
     }
 
-    /// Records a change that this replica is about to apply, so that any replica that misses it can
-    /// be healed.
+    /// Records a change before it is applied, so that any replica that misses it can be healed.
     ///
-    /// Every change goes into the brick's coarse write-intent log. Except for a heal's own writes,
-    /// it also goes into the list of unsynced changes and the logs for offline replicas. Those logs
-    /// are synced if the change promises durability, as an fsync does.
+    /// The change goes into the brick's write-intent log, the list of unsynced changes and the logs
+    /// kept for offline replicas. A heal's own writes go only into the write-intent log. The
+    /// offline replicas' logs are synced if the change promises durability, as an fsync does.
     pub fn record_change(&self, change: &Change) -> Result<(), BrickError> {
         self.dirty_spans.mark_before_apply(change, now_ms())?;
         if is_heal(change) {
@@ -221,12 +220,11 @@ impl HealTracker {
         }
     }
 
-    /// Updates the heal logs after this replica has taken `role` in `epoch`. `incarnation`
-    /// identifies its current run, and `last` is the highest known change number.
-    ///
-    /// An in-sync replica deletes the heal logs of the other in-sync replicas and starts tracking
-    /// their unsynced changes. A replica being healed discards its heal logs for all `bricks`,
-    /// because they lack the changes that it missed.
+    /// Drops the heal logs that became obsolete when this replica took `role` in `epoch`. An
+    /// in-sync replica deletes those for the other in-sync replicas, and tracks their unsynced
+    /// changes after number `last` instead. A replica being healed discards those for all `bricks`
+    /// of the set, because they lack the changes that it missed. `incarnation` identifies this
+    /// replica's current run.
     pub fn on_role_change(
         &self,
         role: &Role,
@@ -254,9 +252,9 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Discards the heal logs and unsynced-change lists that this replica keeps for other replicas,
-    /// and deletes the heal log files for `bricks`. The logs of changes made here without quorum
-    /// are kept. The one for `healer`, the heal source, is first loaded or built from its heal log.
+    /// Discards what this replica recorded for healing the other `bricks`, because it is now being
+    /// healed itself, by `healer`. Logs of changes made here without quorum are kept for a
+    /// split-brain merge. The one for `healer` is first loaded, or built from the heal log.
     fn discard_heal_logs(&self, bricks: &[BrickId], healer: BrickId) -> Result<(), BrickError> {
         let mut inner = self.lock();
         self.load_standalone_log(inner.partners.entry(healer).or_default(), healer)?;
@@ -288,8 +286,9 @@ impl HealTracker {
         }
     }
 
-    /// Records that the replica `brick_id` is in sync again. Deletes its heal log and the log of
-    /// changes made here without it, and forgets all split-brain merge sessions.
+    /// Discards the heal and split-brain state kept for replica `brick_id`, which is in sync again.
+    /// Deletes its heal log and the log of changes made here without it, and forgets all
+    /// split-brain merge sessions.
     pub fn on_partner_in_sync(&self, brick_id: BrickId) {
         let mut inner = self.lock();
         inner.merging.clear();
@@ -474,9 +473,10 @@ impl HealTracker {
             .collect()
     }
 
-    /// Trims the brick's coarse write-intent log, which records the time spans in which changes
-    /// were made. Removes the idle spans whose changes are durable on all replicas. Does nothing
-    /// unless this replica and all `others` (the rest of the set) are in sync.
+    /// Trims the brick's write-intent log, so that a later heal has less to scan. The log lists
+    /// time spans in which changes were made; a span is dropped once it is idle and its changes are
+    /// durable on all replicas. Does nothing unless this replica and all `others` in the set are in
+    /// sync.
     pub fn trim_dirty_spans(&self, others: &[BrickId]) -> Result<(), BrickError> {
         let (number, in_sync_from) = {
             let inner = self.lock();

@@ -102,8 +102,9 @@ impl Mode {
         }
     }
 
-    /// Returns the lock mode to hold when both `self` and `other` are needed: that mode if they are
-    /// equal, `Remove` if either is `Remove`, and otherwise `Change`.
+    /// Returns a lock mode strong enough for a request that needs the same lock in both modes,
+    /// `self` and `other`. Two different modes combine to `Remove` if either is `Remove`, and
+    /// otherwise to `Change`.
     fn join(self, other: Mode) -> Mode {
         match (self, other) {
             (one, two) if one == two => one,

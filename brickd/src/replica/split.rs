@@ -112,13 +112,13 @@ impl Replica {
             && lock(&self.merge_wait).must_wait(epoch, now_ms())
     }
 
-    /// Handles the start and end of a split-brain merge on the surviving replica. The first request
-    /// of a merge session queries the other replicas' state and registers the session. A `MergeEnd`
-    /// request completes the merge. Any merge or resolution request counts as progress for waiting
-    /// clients.
+    /// Lets the surviving replica of a split-brain track the merge that replays the other side's
+    /// changes as requests. A merge session's first request triggers a query of the other replicas'
+    /// state, and `MergeEnd` completes the merge. Every merge or conflict resolution request counts
+    /// as progress for waiting clients.
     ///
-    /// Returns the reply if `request` is finished here (EAGAIN if the state query timed out), or
-    /// `None` if it must be executed normally.
+    /// Returns the reply if `request` is finished here (EAGAIN if the query timed out), or `None`
+    /// if it must be executed normally.
     pub(super) fn handle_merge_request(
         self: &std::sync::Arc<Self>,
         request: &Request,
@@ -149,9 +149,9 @@ impl Replica {
         }
     }
 
-    /// Asks the replica `brick`, before a split-brain merge, whether it has restarted. Changes that
-    /// it may have lost in a restart are logged as existing only on this replica. Returns its
-    /// incarnation (process instance id), or `None` if no usable reply arrives in time.
+    /// Prepares a split-brain merge by asking replica `brick` which changes it may lack, for
+    /// example after a restart. Those are logged as existing only on this replica. Returns the id
+    /// of the current run of `brick`, or `None` if no usable reply arrives in time.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -279,9 +279,9 @@ impl Replica {
         }
     }
 
-    /// Serves another replica's request for the log of changes that this replica made during a
-    /// split-brain. First adds to that log the changes that the partner never acknowledged. Returns
-    /// the next batch of records with the gfid to continue from, or an empty result if none remain.
+    /// Returns one page of the log of changes that this replica made during a split-brain, for the
+    /// other replica to merge. Changes that the other replica never acknowledged are included. The
+    /// result holds the records and the gfid to continue from, and is empty after the last page.
     pub(super) fn serve_standalone_log(&self, request: &AloneMarks) -> data::Result {
         let log = match self.heal_tracker.standalone_log(BrickId(request.of_brick)) {
             Ok(log) => log,
@@ -377,17 +377,17 @@ impl Replica {
         summaries.into_iter().map(entry).collect()
     }
 
-    /// Records that a split-brain merge is about to read the changes that this fenced replica made
-    /// while partitioned. The merge may miss changes that are still in flight, so from now on
-    /// clients are not told that those succeeded.
+    /// Stops this fenced replica from reporting in-flight changes to clients as successful. Called
+    /// when a split-brain merge starts reading this replica's changes, because the merge may miss
+    /// any that complete later.
     pub fn on_merge_read_started(&self) {
         let epoch = self.lock_core().epoch_ref().number;
         self.merge_read_epoch.store(epoch, Ordering::SeqCst);
     }
 
-    /// Returns whether the split-brain merge will include a change that was applied while this
-    /// replica was being fenced. That holds if this replica was serving without quorum and the
-    /// merge has not yet started reading its changes.
+    /// Returns whether a change that completed while this replica was being fenced will survive the
+    /// split-brain merge, and so may be reported as successful. It will if this replica was serving
+    /// alone and the merge has not started reading its changes.
     pub(super) fn merge_will_include_change(&self) -> bool {
         let core = self.lock_core();
         core.is_fenced_sole_member()

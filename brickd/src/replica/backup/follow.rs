@@ -80,8 +80,8 @@ impl Follower {
         self.lock().received_max
     }
 
-    /// Raises the highest received change number to `number`, for a change fetched from another
-    /// backup during failover. Returns whether `number` was above the previous maximum.
+    /// Records that change `number` was fetched from another backup during failover. Returns `true`
+    /// if it is newer than every change received so far.
     pub(in crate::replica) fn note_fetched(&self, number: u64) -> bool {
         let mut state = self.lock();
         let new = number > state.received_max;
@@ -340,9 +340,10 @@ impl Replica {
         }
     }
 
-    /// Applies a change received from the primary and returns 0. A replica that is being healed
-    /// first checks its free space. For a sync request, instead waits for all earlier changes,
-    /// flushes the brick to disk, and returns the request's change number.
+    /// Applies a change received from the primary to this brick. Returns the number up to which the
+    /// change made the brick durable: its own number for a sync request, otherwise 0. A sync
+    /// request waits for all earlier changes and then flushes the brick. For other changes, a
+    /// replica that is being healed first checks its free space.
     fn apply_received(self: &Arc<Self>, numbered: &OrderedChange) -> Result<u64, BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {
@@ -416,9 +417,8 @@ fn is_waited_for(step: &Step) -> bool {
     kind_of(step) != StepKind::Open
 }
 
-/// Returns whether the backup acknowledges receipt of a change before applying it, so that the
-/// primary can apply it in parallel. True only for namespace changes: other inline changes finish
-/// faster than an extra ack is sent.
+/// Returns whether the backup should acknowledge a change on receipt, so that primary and backup
+/// can apply it in parallel. Only namespace changes are slow enough to be worth the extra ack.
 fn needs_early_ack(numbered: &OrderedChange) -> bool {
     numbered.change.step.as_ref().map(kind_of) == Some(StepKind::Namespace)
 }

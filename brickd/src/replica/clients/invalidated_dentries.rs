@@ -44,9 +44,9 @@ struct Invalidation {
 }
 
 impl InvalidatedDentries {
-    /// Records each file that loses a directory entry through `change`, which is about to be
-    /// applied, so that stale client dentries can be detected. Skips a local file whose entry is in
-    /// another replica set: that set has already reported the removal.
+    /// Remembers the files whose directory entries `change` is about to remove or replace, so that
+    /// requests through stale client dentries can be detected. Entries in other replica sets are
+    /// skipped, because those sets have already reported the removal.
     pub fn record_change(&self, change: &Change, now_ms: u64) {
         let Some(step) = &change.step else { return };
         for effect in step_info(step).effects() {
@@ -66,9 +66,9 @@ impl InvalidatedDentries {
         }
     }
 
-    /// Records that session `by` removed a directory entry of `file` at `now_ms`, so that other
-    /// clients' cached dentries count as stale. If another session did so recently too, they count
-    /// as stale for every session. Also drops expired records.
+    /// Marks clients' cached dentries for `file` as stale, because session `by` removed one of its
+    /// directory entries. The cache of `by` itself stays valid, unless another session also removed
+    /// an entry of `file` recently. Also drops expired marks.
     pub fn invalidated(&self, file: Gfid, by: SessionId, now_ms: u64) {
         let mut lost = lock(&self.invalidated);
         lost.expire(now_ms);

@@ -223,8 +223,8 @@ impl SessionTable {
 
     /// Returns whether exactly one client has a session with this replica set.
     ///
-    /// Sessions opened by other replica sets are not counted. Such a set either acts for a client
-    /// that also has a session here, or takes longer for a change than a directory listing takes.
+    /// Sessions opened by other replica sets are not counted. They either act for a client that has
+    /// its own session here, or make changes that are slower than a directory listing.
     pub fn has_single_client(&self) -> bool {
         let clients = self.sessions.iter();
         let clients = clients.filter(|(_, session)| session.mount_point != INTER_SET_MOUNT_POINT);
@@ -333,44 +333,45 @@ impl SessionTable {
         self.sessions.session_of(mount)
     }
 
-    /// Records that the link `name` of file `gfid` will soon be unlinked, so that clients no longer
-    /// see it in the link count. The file is in this replica set. The link stands for a directory
-    /// entry in another set, which has already been removed.
+    /// Hides one link of the local file `gfid` from the link count that clients see. Called when
+    /// the file's directory entry in another replica set has been removed, but the matching local
+    /// link, `name`, has not been unlinked yet.
     pub fn add_pending_unlink(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
         self.pointers.add_pending_unlink(gfid, name, now_ms);
     }
 
-    /// Returns the replica set to which `file` was migrated, if its directory entry is in this set
-    /// and the migration is still remembered.
+    /// Returns the replica set to which `file` has migrated, so that requests can be redirected.
+    /// Only migrations of files whose directory entry is in this set are tracked, and they may be
+    /// forgotten; the result is then `None`.
     pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
         self.pointers.migrated_to(file)
     }
 
-    /// Returns how many links of `object` await a deferred unlink; clients see the link count minus
-    /// this number. The object is in this replica set. The links' directory entries were in other
-    /// sets and are already removed. Unlinks pending for two minutes or more are not counted.
+    /// Returns how much to subtract from the link count of the local `object` before reporting it
+    /// to clients. This is the number of its links whose directory entry in another replica set is
+    /// already removed. A link stops being subtracted after two minutes.
     pub fn pending_unlink_count(&self, object: Gfid, now_ms: u64) -> u32 {
         self.pointers.pending_unlinks(object, now_ms)
     }
 
-    /// Returns how many deferred unlinks have completed here. Each removes a link of a local object
-    /// after its directory entry in another replica set was removed. Pass the count to
-    /// [`Self::unlink_completed_since`] later.
+    /// Returns a counter for detecting link counts that went stale while a reply was built; pass it
+    /// to [`Self::unlink_completed_since`] later. It counts the local links that were unlinked
+    /// after their directory entry in another replica set was removed.
     pub fn completed_unlink_count(&self) -> u64 {
         self.pointers.completed_count()
     }
 
-    /// Returns whether a deferred unlink of `object` may have completed since
-    /// [`Self::completed_unlink_count`] returned `count`. Such an unlink follows the removal of the
-    /// object's directory entry in another replica set. Also `true` if the history does not reach
-    /// back that far.
+    /// Returns whether a link count of `object` read earlier may be stale, because a deferred
+    /// unlink has completed since. A deferred unlink drops a local link after its directory entry
+    /// in another replica set was removed. `count` is the earlier value of
+    /// [`Self::completed_unlink_count`]; one that is too old to check yields `true`.
     pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
         self.pointers.completed_since(object, count)
     }
 
-    /// Returns the recently created directory entries of file `gfid` that may not be durable yet.
-    /// The file is in this replica set; the entries are in other sets. Each is returned as the
-    /// entry's own gfid and its replica set.
+    /// Returns the directory entries in other replica sets that an fsync of the local file `gfid`
+    /// must also sync, because they were created recently. Each is returned as the entry's own gfid
+    /// and its replica set.
     pub fn unsynced_pointers(&self, gfid: Gfid) -> Vec<(Gfid, SetIndex)> {
         self.pointers.unsynced_of(gfid)
     }
@@ -381,17 +382,17 @@ impl SessionTable {
         self.pointers.mark_synced(gfid);
     }
 
-    /// Returns the gfids of removed directory entries whose objects still have to be unlinked. Each
-    /// entry was in this replica set and has a gfid of its own; its object is in another set.
+    /// Returns the unlinks that this replica set still has to send to other sets. Each arises from
+    /// removing a directory entry whose object is stored in another set, and is identified by that
+    /// entry's own gfid.
     pub fn deferred_unlinks(&self) -> Vec<Gfid> {
         let orphans = self.orphans.iter().copied();
         orphans.filter(|gfid| gfid.is_pointer()).collect()
     }
 
-    /// Returns the unlinked objects that no session has open; none while sessions are still
-    /// reclaiming their opens after a failover. Omits removed directory entries whose object is in
-    /// another replica set. The primary must lock each object and recheck
-    /// [`SessionTable::may_free`] before freeing it.
+    /// Returns the local objects that can be freed because they are unlinked and no session has
+    /// them open. The list is empty while sessions are reclaiming their opens after a failover. The
+    /// primary must lock each object and recheck [`SessionTable::may_free`] before freeing it.
     pub fn freeable(&self) -> Vec<Gfid> {
         self.orphans
             .iter()

@@ -16,12 +16,11 @@ const RANGED_EPOCHS: u64 = 1 << 23;
 const RANGE_BITS: u32 = 40;
 
 impl Core {
-    /// Handles `view`, the registry's record of this replica set, and returns the resulting
-    /// commands. Adopts the registry's epoch if it is newer, and stops healing bricks that left the
-    /// set.
+    /// Brings this replica in line with `view`, the registry's record of the replica set, and
+    /// returns the commands to execute. Adopts a newer epoch, and stops healing removed bricks.
     ///
-    /// If the two epoch histories have diverged (split-brain), fences this replica, unless the view
-    /// is merely stale or this replica is the only member of both epochs.
+    /// A registry epoch that has diverged from this replica's means split-brain and fences it,
+    /// unless the view is merely stale or this replica is the only member of both epochs.
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.registry_read_done |= view.linearizable;
@@ -144,9 +143,10 @@ impl Core {
         out
     }
 
-    /// Starts storing `epoch`, read from the registry, if it is newer than this replica's; it is
-    /// entered once durable. A primary that the epoch replaces steps down immediately. Fences this
-    /// replica instead if another replica is known to have diverged from `epoch`.
+    /// Switches to `epoch`, read from the registry, if it is newer than this replica's. The switch
+    /// takes effect once the epoch is on disk, but a replaced primary steps down at once. If
+    /// another replica is known to have diverged from `epoch` (split-brain), fences this one
+    /// instead.
     pub(super) fn adopt(&mut self, epoch: Epoch, history: Vec<EpochRef>, out: &mut Vec<Command>) {
         let newest = self
             .storing
@@ -191,20 +191,18 @@ impl Core {
         );
     }
 
-    /// Returns whether another replica is known to be in an epoch that diverges from `epoch`, whose
-    /// ancestors are `history`.
-    ///
-    /// This happens if that replica continued without quorum before the registry committed a
-    /// delayed proposal.
+    /// Returns whether entering `epoch` would mean a split-brain, because another replica is known
+    /// to be in a conflicting epoch. `history` lists the ancestors of `epoch`. This happens if that
+    /// replica continued without quorum before the registry committed a delayed proposal.
     fn diverges_from_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
         self.newer.is_some_and(|newer| {
             newer.number <= epoch.number && newer != epoch_ref(epoch) && !history.contains(&newer)
         })
     }
 
-    /// Handles the registry's commit of this replica's proposal: starts storing the proposed epoch,
-    /// or only rereads the registry if that epoch is already current. Fences this replica instead
-    /// if another replica is known to have diverged from it.
+    /// Switches to the epoch that this replica proposed, now that the registry has committed it.
+    /// The epoch is first written to disk; if it is already current, the registry is only reread.
+    /// If another replica is known to have diverged from it (split-brain), fences this one instead.
     fn on_committed(&mut self, out: &mut Vec<Command>) {
         let Some(proposal) = self.proposal.take() else {
             return;
@@ -250,12 +248,12 @@ impl Core {
         epoch.in_sync == [me] && epoch.primary == self.me.0
     }
 
-    /// Resolves a harmless divergence from the registry's epoch by storing, without quorum, a new
-    /// epoch that descends from both. This replica must be the only member of both. Does nothing
-    /// while another epoch is being stored.
+    /// Avoids a false split-brain when this replica is the only member of both its own epoch and
+    /// the registry's diverged one in `view`. Stores, without quorum, a new epoch that descends
+    /// from both. Does nothing while another epoch is being stored.
     ///
-    /// This happens if the old primary handed over to this replica while this replica was already
-    /// taking over without quorum. No change was made in the registry's epoch, so nothing is lost.
+    /// The case arises if a handover from the old primary races with this replica's own takeover.
+    /// No change was made in the registry's epoch, so nothing is lost.
     fn supersede(&mut self, view: &RegistryView, out: &mut Vec<Command>) {
         if self.storing.is_some() || !self.is_sole_member_of(&self.epoch) {
             return;
@@ -314,9 +312,9 @@ impl Core {
         self.read_registry(now_ms, out);
     }
 
-    /// Handles the registry's confirmation of the current epoch, and clears the stored flag that
-    /// says it was created without quorum. If this replica is that epoch's primary and was fenced
-    /// by a split-brain, it has won, and starts recovering as primary.
+    /// Ends operation without quorum, now that the registry has recorded this replica's current
+    /// epoch. If this replica is that epoch's primary and was fenced by a split-brain, it has won
+    /// and starts recovering as primary.
     fn on_epoch_confirmed(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         self.unregistered = false;
         self.unregistered_ancestors.clear();
@@ -334,11 +332,11 @@ impl Core {
         }
     }
 
-    /// Returns whether this replica, rather than `other`, keeps serving after a split-brain.
+    /// Returns whether this replica, rather than `other`, wins a split-brain and keeps serving.
     ///
-    /// A decision made for all replica sets of the volume takes precedence. Otherwise this replica
-    /// wins if the registry still holds an ancestor of its epoch, and it was primary in that
-    /// ancestor.
+    /// If the volume's replica sets have jointly picked a host, that choice applies. Otherwise this
+    /// replica wins if it was primary in the registry's epoch, and its own epoch descends from
+    /// that.
     pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => StandaloneChanges::None,
@@ -446,9 +444,9 @@ impl Core {
         });
     }
 
-    /// Applies the membership change from epoch `old` on a replica that remains primary. Starts a
-    /// heal log for each evicted replica and stops waiting for its acks. Ends the heals of the
-    /// replicas that joined, and restarts an unfinished recovery.
+    /// Updates a continuing primary for the replicas that left or joined since epoch `old`. Starts
+    /// a heal log for each evicted replica and stops waiting for its acks. Ends the heals of the
+    /// replicas that joined, and restarts an unfinished failover recovery.
     fn change_members(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
         for (brick, incarnation) in old.in_sync.iter().map(history::member_ids) {
             let stays = history::member_incarnation(&self.epoch, brick) == Some(incarnation);
@@ -541,12 +539,12 @@ impl Core {
         }
     }
 
-    /// Makes the heal of the evicted `brick` compare its objects with the local ones, instead of
-    /// relying on the heal log alone. The brick may hold changes from epoch `old` that this replica
-    /// never received.
+    /// Schedules a heal scan of the evicted `brick`, because it may hold changes from epoch `old`
+    /// that never reached this replica and are therefore in no heal log.
     ///
-    /// Skipped if `brick` was the primary of `old`, and either inherited no changes (epoch 1) or
-    /// has forwarded them here. A primary applies other changes only after all replicas have them.
+    /// No scan is needed if `brick` was the primary of `old` and passed on all that it inherited
+    /// from its predecessor, if any: a primary applies its own changes only once all replicas have
+    /// them.
     fn suspect_divergence(
         &self,
         brick: BrickId,

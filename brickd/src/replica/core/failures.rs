@@ -109,11 +109,11 @@ impl Core {
         }
     }
 
-    /// Stops this replica until it is restarted, because its disk has failed.
+    /// Takes this replica out of service until it is restarted, because its disk has failed. The
+    /// caller should then send a shutdown notice (`Goodbye`), so that a backup takes over at once.
     ///
-    /// A primary proposes a backup as its successor, unless the set has two in-sync replicas and
-    /// the registry two voters. The caller should then send a shutdown notice (`Goodbye`), so that
-    /// the backup takes over immediately.
+    /// A primary also proposes a backup as its successor. With two in-sync replicas and two
+    /// registry voters, it leaves the takeover to the backup.
     pub fn disk_failed(&mut self, reason: String, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail(reason, &mut out);
@@ -287,8 +287,9 @@ impl Core {
         self.death_of(brick, incarnation).is_some()
     }
 
-    /// Returns whether `incarnation` (one run) of replica `brick` ended because its whole brickd
-    /// process ended. That host then cannot vote in the registry's Raft group either.
+    /// Returns whether the death of replica `brick` also cost the registry's Raft group that host's
+    /// vote, because the whole brickd process ended. `incarnation` identifies the run of the
+    /// replica in question.
     pub(super) fn died_with_its_vote(&self, brick: BrickId, incarnation: Incarnation) -> bool {
         self.death_of(brick, incarnation).is_some_and(|death| {
             matches!(

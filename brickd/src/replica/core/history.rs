@@ -56,11 +56,11 @@ pub struct EpochLineage<'a> {
 }
 
 impl EpochLineage<'_> {
-    /// Returns whether the epoch of `older` is this epoch or one of its ancestors. Epoch 0 always
-    /// is.
+    /// Returns whether this epoch is, or descends from, the epoch of `older`. Every epoch descends
+    /// from epoch 0.
     ///
-    /// If the history is truncated, any epoch older than its oldest entry counts as an ancestor. An
-    /// epoch created without quorum does not, because it may hold changes that exist nowhere else.
+    /// An epoch too old to appear in a truncated history is assumed to be an ancestor, unless it
+    /// was created without quorum and so may hold changes that exist nowhere else.
     fn descends_from(&self, older: &EpochLineage<'_>) -> bool {
         let past = older.epoch;
         if past.number == 0 || self.epoch == past || self.history.contains(&past) {
@@ -73,8 +73,8 @@ impl EpochLineage<'_> {
     }
 }
 
-/// Returns whether `past` is `epoch` itself or one of its ancestors, which `history` lists. Epoch 0
-/// always counts. If `history` is full, so do all epochs older than its oldest entry.
+/// Returns whether `epoch` is, or descends from, the epoch `past`. `history` lists the ancestors of
+/// `epoch`. Epoch 0, and any epoch too old to appear in a truncated history, count as ancestors.
 pub fn descends_from(epoch: EpochRef, history: &[EpochRef], past: EpochRef) -> bool {
     let lineage = |epoch, history| EpochLineage {
         epoch,

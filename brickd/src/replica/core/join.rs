@@ -376,9 +376,9 @@ impl Core {
         }
     }
 
-    /// Updates the set of replicas to heal. A replica qualifies if it is out of sync, has replied
-    /// recently, and is in the current epoch or an ancestor of it (no split-brain). Also raises the
-    /// last assigned change number to that of each new heal target.
+    /// Decides which replicas this primary should heal: those that are out of sync, have replied
+    /// recently and have not diverged (split-brain). Also advances the change counter, so that new
+    /// changes are numbered above any that those replicas have used.
     fn find_heal_targets(&mut self, now_ms: u64) {
         let bricks = self
             .view
@@ -420,8 +420,9 @@ impl Core {
         }
     }
 
-    /// Blocks reads until every backup has acknowledged the previous primary's changes up to
-    /// `number`. Also marks all replication streams as down, so that they are reopened.
+    /// Prevents a new primary from serving data that its backups lack: blocks reads until every
+    /// backup has acknowledged the previous primary's changes up to `number`. Also marks all
+    /// replication streams as down, so that they are reopened.
     pub(super) fn expect_tail(&mut self, number: u64, now_ms: u64) {
         for link in self.links.values_mut() {
             link.unacked_tail = Some(InheritedTail {

@@ -36,10 +36,10 @@ impl Core {
         self.client_heard_ms = Some(now_ms);
     }
 
-    /// Records the time of a request or keepalive from a client with a session.
+    /// Records that a client is active, on a request or keepalive from its session.
     ///
-    /// If the registry has two voters, the first request after an idle period restarts the liveness
-    /// timeouts of the other replicas: this host's own network may just have come back.
+    /// With two registry voters, the first request after an idle period also gives the other
+    /// replicas a fresh timeout, because this host's own network may just have come back.
     pub fn note_client_request(&mut self, now_ms: u64) {
         let recent = self
             .client_request_ms
@@ -114,11 +114,11 @@ impl Core {
         out
     }
 
-    /// Handles a heartbeat reply from replica `from`, which is in `epoch`. `sent` is the
-    /// heartbeat's send time.
+    /// Renews the primary's read lease when replica `from` answers a heartbeat. The lease runs from
+    /// `sent`, the heartbeat's send time.
     ///
-    /// Renews the read lease from `sent` if `epoch` is current, or is being proposed or stored
-    /// here. Any other newer epoch makes this replica step down and read the registry.
+    /// `epoch` is the epoch of `from`, and must be the current one or the one that this replica is
+    /// switching to. Any other newer epoch makes this replica step down and read the registry.
     pub fn on_heartbeat_reply(
         &mut self,
         from: BrickId,
@@ -234,9 +234,8 @@ impl Core {
     /// Returns whether the backup described by `link` has timed out: it has not replied, or its
     /// replication stream has been down, for the ping timeout.
     ///
-    /// With two in-sync replicas and two registry voters, the stream gets the stall timeout
-    /// instead. An eviction could otherwise be committed after that backup has taken over without
-    /// quorum.
+    /// With two in-sync replicas and two registry voters, a broken stream counts only after the
+    /// stall timeout. This avoids evicting a backup that has meanwhile taken over without quorum.
     pub(super) fn is_silent(&self, link: &Link, now_ms: u64) -> bool {
         let timeout_ms = self.timing.ping_timeout_ms;
         let stream_ms = if self.is_two_voter_pair() {

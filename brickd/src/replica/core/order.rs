@@ -133,8 +133,9 @@ impl Core {
         out
     }
 
-    /// Returns whether change `number` is still pending and at least one in-sync backup has applied
-    /// it. A backup also counts if the change does not wait for its ack.
+    /// Returns whether at least one in-sync backup has applied the pending change `number`. A
+    /// backup whose ack the change does not need counts as having applied it. Returns `false` if
+    /// the change is not pending.
     pub fn is_applied_elsewhere(&self, number: u64) -> bool {
         let has_applied = |pending: &PendingChange| {
             let mut others = self.links.keys();

@@ -178,8 +178,9 @@ impl Core {
         self.open_streams(now_ms, out);
     }
 
-    /// Unblocks new changes if the epoch that adds a healed replica cannot be committed because the
-    /// registry has no quorum. This is safe because changes already wait for that replica's acks.
+    /// Lets writes resume when a healed replica's rejoin is stuck because the registry has no
+    /// quorum. Writes are paused during a rejoin. Resuming early is safe because they already wait
+    /// for that replica's acks.
     fn resume_without_quorum(&mut self) {
         let no_quorum = self
             .proposal
@@ -208,9 +209,10 @@ impl Core {
         }
     }
 
-    /// Cancels the pending join of the healed replica `brick` into the in-sync set. Stops its heal,
-    /// closes its stream, and returns its unacknowledged changes to its heal log. Does nothing if
-    /// the current epoch lists it, or if changes do not wait for its acks yet.
+    /// Cancels the attempt to add the healed replica `brick` back to the in-sync set. Stops its
+    /// heal, closes its stream, and puts its unacknowledged changes back in its heal log. Does
+    /// nothing if it has already joined, or has not reached the stage at which changes wait for its
+    /// acks.
     pub(super) fn abort_join(&mut self, brick: BrickId, out: &mut Vec<Command>) {
         if history::member_incarnation(&self.epoch, brick).is_none()
             && let Some(link) = self.links.remove(&brick)
@@ -260,9 +262,11 @@ impl Core {
         self.propose_members(in_sync, self.me, now_ms, out);
     }
 
-    /// Returns whether this backup should take over now, because the primary is dead or has timed
-    /// out. Backups wait for staggered delays. With two in-sync replicas and two registry voters, a
-    /// timeout does not count: the primary must be proven dead and have sent a heartbeat recently.
+    /// Returns whether this backup should start a failover now, because the primary is dead or has
+    /// timed out. Each backup waits for a different delay, so that they do not compete.
+    ///
+    /// With two in-sync replicas and two registry voters, a timeout is not enough: the primary may
+    /// be serving without quorum. It must be proven dead shortly after its last heartbeat.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
         let Some(incarnation) = history::member_incarnation(&self.epoch, primary) else {
@@ -334,9 +338,9 @@ impl Core {
         }
     }
 
-    /// Proposes the current epoch to the registry if the registry still holds an ancestor of it,
-    /// for example after running without quorum. Fences this replica instead if it has lost a
-    /// split-brain. Does nothing while it must wait for the volume's other replica sets.
+    /// Brings a lagging registry up to date by proposing this replica's current epoch, for example
+    /// after running without quorum. A replica that has lost a split-brain is fenced instead. Does
+    /// nothing while the volume's replica sets are still settling which host's data to keep.
     fn register_current_epoch(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(expect) = self.stale_registry_epoch() else {
             return;
@@ -385,9 +389,9 @@ impl Core {
             .collect()
     }
 
-    /// Returns the epochs in this replica's history that are newer than `expect`, the registry's
-    /// epoch. A registry restored from a backup lacks them, and without them a replica still in one
-    /// would assume a split-brain.
+    /// Returns the past epochs that a registry restored from a backup has forgotten: those in this
+    /// replica's history after `expect`, the registry's epoch. They must be registered again, or a
+    /// replica still in one of them would assume a split-brain.
     ///
     /// Only number and id are filled in. Epochs already listed in `unregistered_ancestors` are
     /// skipped.

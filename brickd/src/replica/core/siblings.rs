@@ -41,9 +41,9 @@ pub enum Pairing {
 }
 
 impl Pairing {
-    /// Returns whether a replica in this state can be one side of a split-brain. When the
-    /// administrator chooses which host's data to keep, the choice applies to all such replicas of
-    /// that host.
+    /// Returns whether a replica in this state can be one side of a split-brain, because it serves
+    /// alone or is fenced. An administrator's choice of which host's data to keep applies to all
+    /// such replicas of that host.
     pub fn is_split_brain_candidate(self) -> bool {
         match self {
             Pairing::Standalone | Pairing::Sole | Pairing::Fenced => true,
@@ -81,9 +81,9 @@ pub enum Siblings {
 }
 
 impl Siblings {
-    /// Summarizes this host's replicas of a volume for the lead set, the replica set that picks the
-    /// side of a network partition for the whole volume. `others` are the states of the replicas in
-    /// the other sets. `changed` is whether the host made changes without quorum.
+    /// Builds the summary from which a volume's lead replica set decides, for all sets, which host
+    /// keeps serving in a network partition. `others` are the states of this host's replicas in the
+    /// other sets. `changed` is whether this host made changes without quorum.
     pub fn for_lead(others: impl Iterator<Item = Pairing>, changed: StandaloneChanges) -> Self {
         let (mut all_in_sync, mut all_followed) = (true, true);
         for pairing in others {
@@ -142,8 +142,9 @@ impl Core {
         out
     }
 
-    /// Returns whether this replica is a primary that was fenced after a split-brain but can resume
-    /// serving. It can if the registry still holds an ancestor of its epoch.
+    /// Returns whether this replica, a primary fenced after a split-brain, can resume serving. It
+    /// can if the registry has not committed the other side's epoch, and still holds an ancestor of
+    /// this replica's.
     fn can_unfence(&self) -> bool {
         let serves = self.is_member() && self.epoch.primary == self.me.0;
         self.role == Role::Split && serves && self.stale_registry_epoch().is_some()
@@ -156,12 +157,13 @@ impl Core {
         self.siblings_allow_timeout(now_ms) && self.has_active_client(now_ms)
     }
 
-    /// Returns whether the volume's other replica sets (siblings) let this replica continue without
-    /// quorum after a timeout. Always `true` if this set is not coordinated with others.
+    /// Returns whether this replica may continue without quorum after a timeout, given that all
+    /// replica sets of the volume must continue on the same host. Always `true` for a set that
+    /// decides independently; any other needs an active client.
     ///
-    /// Otherwise a client must be active. The lead set, which decides for the volume, needs all
-    /// other sets to be in sync on this host. Any other set needs this host to hold the lead set's
-    /// only in-sync replica, in an epoch that the registry has committed.
+    /// One set, the lead, decides first, and needs every set to have an in-sync replica on this
+    /// host. The others may follow once the registry lists this host as the lead set's only in-sync
+    /// replica.
     pub(super) fn siblings_allow_timeout(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
@@ -170,9 +172,10 @@ impl Core {
         }
     }
 
-    /// Returns whether this replica must leave its in-sync partner and continue without quorum,
-    /// because this host's replica of the lead set has done so. The lead set picks the side of a
-    /// network partition for the whole volume. Always `false` for a fenced or stopped replica.
+    /// Returns whether this replica must drop its partner and continue without quorum, to keep all
+    /// replica sets of the volume on the same host. It must once this host's replica of the lead
+    /// set, which decides for the volume, has done so. Always `false` for a fenced or stopped
+    /// replica.
     pub(super) fn must_follow_lead_standalone(&self) -> bool {
         self.siblings == Siblings::Follow(Pairing::Standalone)
             && self.votes() == VotingMode::Two
@@ -197,9 +200,9 @@ impl Core {
         }
     }
 
-    /// Returns whether another replica has reported its state since this replica entered its epoch.
-    /// Also `true` once the ping timeout has passed since the registry was first read with quorum
-    /// in this epoch.
+    /// Returns whether the wait for another replica's state, which is needed to judge a
+    /// split-brain, is over. It ends when a replica reports its state during the current epoch, or
+    /// one ping timeout after the registry was first read with quorum in this epoch.
     fn partner_reported_or_timed_out(&self, now_ms: u64) -> bool {
         let mut others = self.states.values();
         let since_ms = self.entered_ms;
@@ -208,8 +211,9 @@ impl Core {
                 .is_some_and(|quorum_ms| now_ms >= quorum_ms + self.timing.ping_timeout_ms)
     }
 
-    /// Returns whether this replica is known to be the losing side of a split-brain. Always `false`
-    /// unless its replica set is the one that decides split-brains for the whole volume.
+    /// Returns whether another replica has diverged from this one and wins the resulting
+    /// split-brain. Only the volume's lead replica set, which picks the winning host for all sets,
+    /// makes this judgement; in other sets the result is `false`.
     pub(super) fn loses_split_brain(&self) -> bool {
         let has_diverged = |state: &PartnerState| self.relation_to(state) == Relation::Diverged;
         let mut others = self.states.values().map(|reported| &reported.state);
@@ -217,11 +221,11 @@ impl Core {
             && others.any(|state| has_diverged(state) && !self.is_survivor(state))
     }
 
-    /// Returns whether this replica wins a split-brain according to the volume-wide rules, or
-    /// `None` if the registry must decide.
+    /// Returns whether this replica wins a split-brain under the rule that all replica sets of a
+    /// volume keep the same host's data, or `None` if the registry must decide.
     ///
-    /// One replica set decides for the volume, and the others follow it. In that set, a host wins
-    /// if it alone made changes during the partition. `theirs` is whether the other host made any.
+    /// One set, the lead, picks the host, and the others follow it. If only one host made changes
+    /// during the partition, that host wins. `theirs` is whether the other host made any.
     pub(super) fn is_survivor_by_siblings(&self, theirs: StandaloneChanges) -> Option<bool> {
         match self.siblings {
             Siblings::Follow(Pairing::Sole) => Some(true),
@@ -233,9 +237,9 @@ impl Core {
         }
     }
 
-    /// Returns whether this host made changes while running without quorum, which helps pick the
-    /// winner of a split-brain. Only the replica set that decides for the volume tracks this; the
-    /// others always report changes.
+    /// Returns whether this host made changes while running without quorum; a host that made none
+    /// loses a split-brain to one that did. Only the lead replica set, which picks the winner for
+    /// the whole volume, tracks this. Other sets always report changes.
     pub fn standalone_changes(&self) -> StandaloneChanges {
         match self.siblings {
             Siblings::Lead { changed, .. } => changed,

@@ -143,9 +143,9 @@ impl Core {
         out
     }
 
-    /// Flags this replica's disk as rolled back if, according to another replica's `state`, it once
-    /// synced a higher change number than it had at startup. Does nothing once this replica has
-    /// accepted changes since startup.
+    /// Detects that this replica's disk was rolled back, as by a snapshot restore, and flags it.
+    /// The evidence is another replica's `state`, if it shows that this replica once synced more
+    /// changes than it had at startup. Does nothing once this replica has accepted new changes.
     fn detect_rollback(&mut self, state: &PartnerState) {
         let mine = |synced: &&CopySynced| synced.brick == self.me.0;
         let known = state.recorded.iter().find(mine);
@@ -188,11 +188,9 @@ impl Core {
         true
     }
 
-    /// Returns whether to delay resolving a split-brain because some replica has not reported its
-    /// epoch since `since_ms`. Waits at most `STATES_WITHIN_MS`.
-    ///
-    /// The new epoch must list that replica's epoch as an ancestor, or the replica would stay
-    /// fenced.
+    /// Returns whether resolving a split-brain must still wait for a replica to report its epoch.
+    /// The wait begins at `since_ms` and lasts at most `STATES_WITHIN_MS`. A replica stays fenced
+    /// unless its epoch is made an ancestor of the epoch that ends the split-brain.
     fn awaits_partner_epochs(&self, since_ms: u64, now_ms: u64) -> bool {
         let has_reported = |brick: &BrickId| {
             let is_recent = |reported: &ReportedState| reported.at_ms >= since_ms;
@@ -386,9 +384,8 @@ impl Core {
         self.states.iter().find(is_better).map(|(brick, _)| *brick)
     }
 
-    /// Sets the role of a replica that is not in the newest epoch. It becomes `Out` (awaiting a
-    /// heal) if the primary is alive. Otherwise it reports, after a short startup delay, that it
-    /// waits for that primary.
+    /// Makes an evicted replica wait to be healed. Its role becomes `Out` if the primary is alive.
+    /// Otherwise it reports, after a short startup delay, that it is waiting for that primary.
     fn reconcile_evicted(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let primary = BrickId(self.epoch.primary);
         if self.is_known_alive(primary, now_ms) {
@@ -397,9 +394,11 @@ impl Core {
         self.report_waiting(now_ms, Awaited::Newer(primary), out);
     }
 
-    /// Returns the other members of the epoch that may hold newer data: those not proven dead. If
-    /// the registry has two voters, a dead member may have continued without quorum. It is then
-    /// included until it restarts and reports this replica's epoch or an ancestor.
+    /// Returns the replicas that may hold newer data than this one: the other members of the epoch
+    /// that are not proven dead.
+    ///
+    /// With two registry voters, even a dead member may have served alone before it died. It is
+    /// included until it restarts and reports an epoch that shows otherwise.
     fn members_not_known_dead(&self) -> Vec<BrickId> {
         let others = self
             .epoch
@@ -418,9 +417,9 @@ impl Core {
             .collect()
     }
 
-    /// Returns whether `brick` has restarted since its run `partner_incarnation`, and has reported
-    /// this replica's epoch or an ancestor. That proves that it did not continue on its own without
-    /// quorum.
+    /// Returns whether `brick` has restarted and is known not to have served alone before that: it
+    /// reports this replica's epoch or an ancestor. `partner_incarnation` identifies its run before
+    /// the restart.
     fn restarted_without_diverging(
         &self,
         brick: BrickId,
@@ -433,11 +432,11 @@ impl Core {
         })
     }
 
-    /// Returns whether the dead replica `brick` may have continued without quorum before it died.
-    /// Always `false` unless there are two in-sync replicas and two registry voters.
+    /// Returns whether the dead replica `brick` may have served alone before it died, and so may
+    /// hold newer data. This is possible only with two in-sync replicas and two registry voters.
     ///
-    /// That is possible if it was last heard from (`heard_ms`) at least a ping timeout before its
-    /// death. It is ruled out once the replica restarts and reports a compatible epoch.
+    /// It must have been silent for a ping timeout between `heard_ms`, its last message, and its
+    /// death. The suspicion ends when it restarts and reports this replica's epoch or an ancestor.
     pub(super) fn may_have_gone_standalone(
         &self,
         brick: BrickId,
@@ -462,10 +461,9 @@ impl Core {
         })
     }
 
-    /// Returns whether this restarted member of the epoch may serve without quorum. The registry
-    /// must have two voters, and no quorum within a ping timeout of the start. Also, either this
-    /// replica ran without quorum before the restart, or this host's replica of the lead set (which
-    /// decides for the volume) does so now.
+    /// Returns whether this restarted replica may serve alone because a two-voter registry has had
+    /// no quorum for a ping timeout since startup. It must have been serving without quorum before
+    /// the restart, or be following the volume's lead replica set, which now does so on this host.
     fn may_resume_standalone(&self, now_ms: u64) -> bool {
         let lead_is_standalone = self.siblings == Siblings::Follow(Pairing::Standalone);
         self.votes() == VotingMode::Two
@@ -546,9 +544,9 @@ impl Core {
         }
     }
 
-    /// Stops waiting for the supposedly newer epoch `theirs`, which has turned out to be the losing
-    /// side of a split-brain. Resumes as primary if this replica had stepped down for it and is the
-    /// only member of its own epoch.
+    /// Undoes stepping down for another replica's epoch `theirs`, which looked newer but has lost a
+    /// split-brain. This replica stops waiting for that epoch, and resumes as primary if it is the
+    /// only member of its own.
     fn dismiss_diverged_epoch(&mut self, theirs: EpochRef, now_ms: u64, out: &mut Vec<Command>) {
         if self.newer != Some(theirs) {
             return;
@@ -564,10 +562,10 @@ impl Core {
         }
     }
 
-    /// Reports that this replica is blocked by a newer epoch whose members it does not know yet.
-    /// Applies only to a replica that is starting or waiting, or to a backup whose primary has
-    /// timed out. Its role becomes `Waiting`, and names the replica that reported the epoch, if
-    /// any.
+    /// Reports that this replica cannot serve until it learns the members of a newer epoch that it
+    /// has heard of. Its role becomes `Waiting`, naming the replica that reported the epoch, if
+    /// any. Does nothing unless it is starting, already waiting, or a backup whose primary has
+    /// timed out.
     pub(super) fn await_newer(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(newer) = self.newer else { return };
         let silent_ms = self.timing.ping_timeout_ms + self.timing.client_activity_ms;

@@ -9,9 +9,9 @@ use super::{HealTracker, standalone};
 use crate::heal::HealLog;
 
 impl HealTracker {
-    /// Deletes both logs kept for the replica `brick_id`: its heal log and the log of changes made
-    /// here without quorum. `log` holds those that are open. Files from before a restart are
-    /// deleted too, or they would be trusted at the next eviction. Errors are only logged.
+    /// Deletes the heal log and the split-brain change log kept for replica `brick_id`, so that
+    /// they are not trusted at its next eviction. `log` holds whichever of the two are open; files
+    /// left from before a restart are deleted too. Errors are only logged.
     ///
     /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
     pub(super) fn delete_logs(&self, brick_id: BrickId, log: [Option<Arc<HealLog>>; 2]) {

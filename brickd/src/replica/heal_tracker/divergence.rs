@@ -23,12 +23,12 @@ pub(super) struct SuspectedDivergence {
 }
 
 impl HealTracker {
-    /// Makes the heal of replica `brick` compare the recently modified objects of both replicas,
-    /// because `brick` was evicted from `epoch` and may hold changes never received here. If
-    /// `cleared_by` names a primary, a change from it in a later epoch proves that nothing is
-    /// missing here and cancels the comparison.
+    /// Schedules a heal scan of recently modified objects, because `brick`, evicted from `epoch`,
+    /// may hold changes that never reached this replica. Does nothing if `brick` has no heal log or
+    /// a scan is already scheduled.
     ///
-    /// Does nothing if `brick` has no heal log or a comparison is already scheduled.
+    /// `cleared_by` is the primary that may still deliver those changes, if any. The scan is
+    /// cancelled when it sends a change of a later epoch.
     pub fn suspect_divergence(
         &self,
         brick: BrickId,
@@ -54,11 +54,10 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Cancels heal scans that are no longer needed, after a change ordered in `epoch` arrived from
-    /// the primary `from`.
-    ///
-    /// A scan is scheduled when an evicted replica may hold changes of `from` that never arrived
-    /// here. If `epoch` is later than that eviction, all those changes have now arrived.
+    /// Cancels the heal scans that were scheduled in case an evicted replica had received changes
+    /// from the primary `from` that this replica had not. Call when a change ordered in `epoch`
+    /// arrives from that primary. If `epoch` is later than the eviction, all those changes have
+    /// arrived too.
     pub fn clear_suspected_divergence(
         &self,
         from: BrickId,

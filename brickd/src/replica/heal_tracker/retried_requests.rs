@@ -40,10 +40,10 @@ pub(super) struct RetriedRequests {
 }
 
 impl RetriedRequests {
-    /// Remembers a change that was in flight when the other replica was evicted, because both
-    /// replicas may have applied it. `ordered` says which of the two was the primary for it.
-    /// Returns `false`, without remembering it, if it was ordered here and `UNACKED_MAX` such
-    /// changes are already held.
+    /// Remembers a change that was in flight when the other replica was evicted, so that a
+    /// split-brain merge does not treat it as a conflict if both applied it. `ordered` says which
+    /// replica was its primary. Returns `false` if the change is not remembered because
+    /// `UNACKED_MAX` changes from this primary are already tracked.
     pub(super) fn track_in_flight(&mut self, change: &Change, ordered: Ordered) -> bool {
         match ordered {
             Ordered::There => {
@@ -58,12 +58,11 @@ impl RetriedRequests {
         }
     }
 
-    /// Returns whether `change`, which is about to be applied here, was sent to the evicted replica
-    /// and never acknowledged.
+    /// Tracks `change` if both sides of a split-brain may execute it, so that the merge does not
+    /// treat it as a conflict. That applies to the first request on each session slot (as in
+    /// NFSv4.1) since the other replica's eviction, which may be a client's retry.
     ///
-    /// Otherwise remembers the change if it belongs to the first client request on its session slot
-    /// (as in NFSv4.1) since the eviction. That request may be a retry of one that both replicas
-    /// executed.
+    /// Returns `true` only if `change` was already sent to that replica and never acknowledged.
     pub(super) fn record_change(&mut self, change: &Change) -> bool {
         if self.unacked.contains_key(&change.number) {
             return true;
@@ -88,16 +87,16 @@ impl RetriedRequests {
         self.unacked.values().map(change_id).collect()
     }
 
-    /// Returns the ids in `ids`, the partner's unacknowledged changes, that this replica has
-    /// applied too.
+    /// Returns which of the changes `ids` this replica has applied. The other side of a split-brain
+    /// asks this about changes for which it got no ack, so that they do not count as conflicts.
     pub(super) fn applied(&self, ids: &[u64]) -> Vec<u64> {
         let applied_ids = ids.iter().filter(|id| self.applied.contains(id));
         applied_ids.copied().collect()
     }
 
-    /// Drains the changes that the partner replica never acknowledged, and returns those that it
-    /// did not apply: those not in `applied_ids`. Returns `None` if there were no unacknowledged
-    /// changes.
+    /// Returns the changes that were in flight at the start of a split-brain and never reached the
+    /// other replica. `applied_ids` are the ones that it reports having applied. Stops tracking all
+    /// in-flight changes, and returns `None` if there were none.
     pub(super) fn take_missing(&mut self, applied_ids: &[u64]) -> Option<Vec<Change>> {
         let unanswered = std::mem::take(&mut self.unacked);
         let is_missing = |change: &Change| !applied_ids.contains(&change_id(change));

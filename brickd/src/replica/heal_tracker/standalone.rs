@@ -44,19 +44,20 @@ impl HealTracker {
         }
     }
 
-    /// Returns the hash of boot id and mount id that `partner` sent in its last replication
-    /// handshake. Returns `None` unless that handshake came from the process instance
-    /// `incarnation`.
+    /// Returns the page cache identity of replica `partner`, which is compared later to detect that
+    /// it has lost unsynced writes. The identity is a hash of boot id and mount id from its last
+    /// replication handshake. Returns `None` unless that handshake came from its run `incarnation`.
     pub fn page_cache_of(&self, partner: BrickId, incarnation: Incarnation) -> Option<u64> {
         let (reported_by, page_cache) = self.lock().partners.get(&partner)?.page_cache?;
         (reported_by == incarnation).then_some(page_cache)
     }
 
-    /// Starts the log of the changes that this replica makes without `partner`, for a later
-    /// split-brain merge. Call when `partner` is being evicted, before its heal log is created. An
-    /// open log is reused; a new one is created durably.
+    /// Starts logging the changes that this replica makes without `partner`, so that a split-brain
+    /// can be merged later. Call when `partner` is being evicted, before its heal log is created.
+    /// An open log is reused; a new one is created durably.
     ///
-    /// Adds the changes `in_flight`; `ordered` says which of the two replicas was their primary.
+    /// `in_flight` are the changes unfinished at the eviction, which are logged first. `ordered`
+    /// says which of the two replicas was their primary.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -128,9 +129,9 @@ impl HealTracker {
         Ok(Some(Arc::clone(log)))
     }
 
-    /// Loads the log of the changes made here without `partner` from disk into `state`, unless it
-    /// is already loaded. If that log is missing but the partner has a heal log, creates it as a
-    /// copy of the heal log.
+    /// Ensures that `state` holds the log that a split-brain merge needs: the changes made here
+    /// without `partner`. Loads it from disk, or else copies it from the heal log for `partner`.
+    /// Does nothing if neither log exists.
     pub(super) fn load_standalone_log(
         &self,
         state: &mut Partner,
@@ -208,23 +209,24 @@ impl HealTracker {
         state.map_or_else(Vec::new, |state| state.retried.unacked())
     }
 
-    /// Returns the change ids in `ids`, the unacknowledged changes reported by `partner`, that
-    /// this replica has applied too.
+    /// Returns which of the changes `ids` this replica has applied. Before a split-brain merge,
+    /// `partner` asks this about changes for which it got no ack, so that they do not count as
+    /// conflicts.
     pub fn applied_change_ids(&self, partner: BrickId, ids: &[u64]) -> Vec<u64> {
         let inner = self.lock();
         let state = inner.partners.get(&partner);
         state.map_or_else(Vec::new, |state| state.retried.applied(ids))
     }
 
-    /// Corrects the log of the changes made here without `partner`, before a split-brain merge.
-    /// Does nothing if there is no such log.
+    /// Works out, before a split-brain merge, which changes exist only on this replica, and
+    /// corrects the log of them. Does nothing if there is no such log for `partner`.
     ///
-    /// `partner` reported the other arguments. `applied_ids` are the unacknowledged changes that it
-    /// did apply. If `incarnation` shows a restart, and `page_cache` (a hash of its boot and mount
-    /// ids) is new or 0, it may have lost unsynced changes: its whole heal log is then added.
+    /// `partner` reported the other arguments. `applied_ids` are the changes that it applied but
+    /// never acknowledged. `incarnation` (its current run) and `page_cache` (a hash of its boot and
+    /// mount ids, 0 if unknown) show whether it may have lost unsynced changes in a restart.
     ///
-    /// The heal log is not added needlessly, because once a merge has started, it also lists the
-    /// merged changes, which did not originate here.
+    /// Only in that case is its whole heal log added, because the heal log may also list changes
+    /// that an earlier merge attempt brought over from `partner`.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -280,9 +282,9 @@ impl HealTracker {
         self.lock().merging.contains(&session)
     }
 
-    /// Returns whether `step`, a change sent by a split-brain merge, would overwrite or remove
-    /// something that this replica changed while any of `others` was unreachable. If those changes
-    /// were not logged, everything counts as changed. `link` says whether an unlink in the step
+    /// Returns whether a split-brain merge would destroy this replica's own changes by applying
+    /// `step`. Those are the changes made while any of the replicas `others` was unreachable; if
+    /// they were not logged, everything counts as changed. `link` says whether an unlink in `step`
     /// removes the object's last link.
     ///
     /// # Errors

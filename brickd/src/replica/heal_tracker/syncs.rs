@@ -60,12 +60,11 @@ impl HealTracker {
         inner.unsynced.confirm_sync(brick, number);
     }
 
-    /// Records the change number up to which each other replica has synced, as reported by the
-    /// primary.
+    /// Records how far each other replica has synced its disk, from the change numbers in `synced`
+    /// that the primary reported.
     ///
-    /// The entry for this replica is ignored. The primary's number can include syncs during a heal,
-    /// which this brick has not persisted in `.mortar/volume` and so could not report after a
-    /// restart.
+    /// The entry for this replica is ignored. It can include syncs made during a heal, which this
+    /// brick has not recorded and so could not confirm after a restart.
     pub fn import_sync_points(&self, synced: &[CopySynced]) {
         for synced in synced.iter().filter(|synced| synced.brick != self.me.0) {
             self.confirm_sync(BrickId(synced.brick), synced.number);

@@ -106,11 +106,10 @@ pub(super) struct Pointers {
 }
 
 impl Pointers {
-    /// Updates three records from an applied `change`, and drops the oldest entries:
-    /// - new directory entries in other replica sets that point to local files and may not be
-    ///   durable;
-    /// - local links that were unlinked after their entry in another set was removed;
-    /// - files that migrated to another set while their entry stays here.
+    /// Updates the tracking of pointers (directory entries whose object is in another replica set)
+    /// after `change` was applied. Notes new pointers to local files, which an fsync must also
+    /// sync, and completed unlinks of such pointers' files. Also notes where migrated files went,
+    /// and drops the oldest records.
     pub fn apply(&mut self, change: &Change) {
         let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
@@ -159,8 +158,9 @@ impl Pointers {
         }
     }
 
-    /// Returns the replica set to which `file` was migrated, if its directory entry is in this set
-    /// and the migration is still remembered.
+    /// Returns the replica set to which `file` has migrated, so that requests can be redirected.
+    /// Only migrations of files whose directory entry is in this set are tracked, and they may be
+    /// forgotten; the result is then `None`.
     pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
         let number = self.migrated.files.get(&file)?;
         self.migrated.pointers.get(number).map(|(_, home)| *home)
@@ -171,26 +171,26 @@ impl Pointers {
         pending.insert(name.to_vec(), now_ms);
     }
 
-    /// Returns how many links of `object` await a deferred unlink. The object is in this replica
-    /// set. The links' directory entries were in other sets and are already removed. Unlinks
-    /// pending for `PENDING_UNLINK_TTL_MS` or longer are not counted.
+    /// Returns how much to subtract from the link count of the local `object` before reporting it
+    /// to clients. This is the number of its links whose directory entry in another replica set is
+    /// already removed. A link stops being subtracted after `PENDING_UNLINK_TTL_MS`.
     pub fn pending_unlinks(&self, object: Gfid, now_ms: u64) -> u32 {
         let pending = self.pending_unlinks.get(&object);
         let leaves = |since_ms: &&u64| now_ms < *since_ms + PENDING_UNLINK_TTL_MS;
         pending.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
-    /// Returns how many deferred unlinks have completed here. Each removes a link of a local object
-    /// after its directory entry in another replica set was removed. Pass the count to
-    /// [`Self::completed_since`] later.
+    /// Returns a counter for detecting link counts that went stale while a reply was built; pass it
+    /// to [`Self::completed_since`] later. It counts the local links that were unlinked after their
+    /// directory entry in another replica set was removed.
     pub fn completed_count(&self) -> u64 {
         self.completed_count
     }
 
-    /// Returns whether a deferred unlink of `object` may have completed since
-    /// [`Self::completed_count`] returned `count`. Such an unlink follows the removal of the
-    /// object's directory entry in another replica set. Also `true` if the bounded history does not
-    /// reach back that far.
+    /// Returns whether a link count of `object` read earlier may be stale, because a deferred
+    /// unlink has completed since. A deferred unlink drops a local link after its directory entry
+    /// in another replica set was removed. `count` is the earlier value of
+    /// [`Self::completed_count`]; one that is too old to check yields `true`.
     pub fn completed_since(&self, object: Gfid, count: u64) -> bool {
         // A replica that has rejoined counts from 0 again; the difference then wraps and the result
         // is `true`.

@@ -7,12 +7,12 @@ use crate::replica::core::history::{self, epoch_ref, extended};
 use crate::replica::core::{Command, Core, Role, StoringEpoch, VotingMode};
 
 impl Core {
-    /// Returns whether this replica may now start serving alone, without registry quorum. Always
-    /// `false` unless the registry has two voters and is not known to lack the current epoch.
+    /// Returns whether this replica may start serving alone, without registry quorum. This is
+    /// allowed only with two registry voters, and only if the other replica has died, has failed,
+    /// or has timed out while clients are active here. A replica chosen to win a split-brain also
+    /// qualifies once its proposal has found no quorum.
     ///
-    /// The other replica must be dead, failed or timed out; a timeout also depends on client
-    /// activity. A replica chosen to resolve a split-brain qualifies once that proposal has found
-    /// no quorum.
+    /// Always `false` if the registry is known to lack the current epoch, or a newer epoch exists.
     pub(super) fn may_go_standalone(&self, now_ms: u64) -> bool {
         if self.votes() != VotingMode::Two || self.newer.is_some() || self.unregistered {
             return false;
@@ -59,9 +59,12 @@ impl Core {
         }
     }
 
-    /// Starts storing a new epoch with this replica as its only member, without waiting for
-    /// registry quorum. A proposal in flight may still be committed, so its epoch is reused if it
-    /// lists only this replica, and otherwise becomes an ancestor.
+    /// Switches this replica to serving alone, without registry quorum, by storing an epoch with
+    /// itself as the only member.
+    ///
+    /// The registry may still commit a proposal in flight, which must not look like a split-brain.
+    /// The proposed epoch is therefore reused if it lists only this replica, and otherwise recorded
+    /// as an ancestor.
     pub(in crate::replica::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,

@@ -116,9 +116,10 @@ impl Brick {
         Some(reserve.free_space(&disk, SpaceClass::Users))
     }
 
-    /// Returns the creation time, in microseconds, of the newest user object on the brick at
-    /// `path`, or `None` if there is none. The time is read from the gfid. Ignores objects created
-    /// while the volume had only one replica set. The brick need not be open.
+    /// Returns when the newest user file or directory on the brick at `path` was created, in
+    /// microseconds, or `None` if there is none. A layout change uses this time to tell existing
+    /// objects from later ones. Ignores objects created while the volume had only one replica set.
+    /// The brick need not be open.
     pub fn newest_clock_us(path: &Path) -> Result<Option<u64>, BrickError> {
         newest_gfid::clock_us(path).map_err(|error| {
             BrickError::NotThisBrick(format!(
@@ -140,8 +141,9 @@ impl Brick {
         prepare::initialize(path, identity, force)
     }
 
-    /// Returns the identity of the brick at `path` if it is at least `age` old and was never used:
-    /// it has stored no epoch (replica set membership) and applied no change.
+    /// Detects an unused brick at `path`, such as one that an interrupted command left behind, and
+    /// returns its identity. Unused means that the brick has applied no change and stored no epoch
+    /// (replica set membership). Returns `None` for a brick younger than `age`.
     pub fn identity_if_unused(path: &Path, age: Duration) -> Option<BrickIdentity> {
         prepare::identity_if_unused(path, age)
     }
@@ -208,15 +210,16 @@ impl Brick {
         &self.inner.path
     }
 
-    /// Returns the shared record of the brick's disk: its device number, and how many of the
-    /// volume's replica sets have a brick on it.
+    /// Returns the record used to divide a disk's free space among bricks that share the disk. It
+    /// holds the device number and the number of the volume's replica sets with a brick on that
+    /// device.
     pub fn disk(&self) -> Arc<SharedDisk> {
         Arc::clone(&self.inner.disk)
     }
 
-    /// Returns a weak reference that expires once the brick is fully closed and its directory can
-    /// be reopened. Closing syncs the brick first, so the reference expires some time after the
-    /// drop begins.
+    /// Returns a token for detecting when this brick is fully closed, so that its directory can be
+    /// reopened. The weak reference expires only after the dropped brick has finished its final
+    /// sync.
     pub fn open_token(&self) -> Weak<()> {
         Arc::downgrade(&self.open_token)
     }

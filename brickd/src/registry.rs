@@ -182,10 +182,9 @@ impl Registry {
         self.inner.instance().applied.subscribe()
     }
 
-    /// Returns whether this peer's registry is current or obsolete. It is obsolete if `registry
-    /// recover` on another peer has restarted the pool without this one. After a restart, the
-    /// status may be `Unknown` until the other peers are polled. A peer outside any pool is
-    /// `Current`.
+    /// Returns whether this peer's registry is obsolete because `registry recover` on another peer
+    /// has re-created the Raft cluster without it. After a restart, the status may be `Unknown`
+    /// until the other peers are polled. A peer outside any pool is `Current`.
     pub fn generation_status(&self) -> GenerationStatus {
         let node = self.inner.node();
         node.map_or(GenerationStatus::Current, |node| {
@@ -193,9 +192,9 @@ impl Registry {
         })
     }
 
-    /// Returns the ids of peers that are in a separate Raft cluster since a `registry recover`, and
-    /// must be probed again to rejoin. The set is empty unless this peer is in a pool and its own
-    /// registry is known to be current.
+    /// Returns the ids of peers that a `registry recover` left in a separate Raft cluster; they
+    /// need a new `peer probe` to rejoin. The set is empty if this peer is in no pool, or if its
+    /// own registry may be obsolete.
     pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         let node = self.inner.node();
         node.map_or_else(BTreeSet::new, |node| {
@@ -454,8 +453,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Shuts down the current Raft node, wipes the registry database and sets the in-memory state
-    /// to `state`. If `pool` is given, then stores it and starts a new node with an empty log.
+    /// Discards this peer's Raft node and registry database, in order to leave, join or re-create a
+    /// pool. `state` becomes the new in-memory registry. If `pool` is given, stores it and starts a
+    /// new Raft node with an empty log.
     async fn reset_instance(
         self: &Arc<Self>,
         pool: Option<PoolMeta>,

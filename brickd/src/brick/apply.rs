@@ -122,11 +122,11 @@ impl Inner {
         }
     }
 
-    /// Runs `make` to create the directory entry `name` for `gfid`, and resolves EEXIST.
+    /// Idempotently creates the directory entry `name` for the object `gfid`, by calling `make`.
+    /// `dir` is the open directory and `parent` is its gfid.
     ///
-    /// If the existing entry has no gfid, it is moved to `.mortar/stray` and `make` is retried. If
-    /// it already refers to `gfid`, the change was applied before and the call succeeds. If it
-    /// refers to another object, the call fails with EEXIST.
+    /// Succeeds if the entry already refers to `gfid`, and fails with EEXIST if it refers to
+    /// another object. An existing entry without a gfid is moved aside to `.mortar/stray`.
     fn create_entry(
         &self,
         parent: Gfid,
@@ -182,9 +182,9 @@ fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
     gfid.ok_or(Errno::INVAL)
 }
 
-/// Returns the priority (user data or metadata) with which `step` may use the brick's ballast, the
-/// emergency space that is released when the disk is full. Returns `None` for a heal of an object
-/// or its data, which may not use the ballast because it can be resent later.
+/// Decides whether the change `step` may use the brick's emergency space when the disk is full, and
+/// whether it counts as user data or as metadata. Returns `None` if it may not. That is the case
+/// for heals of an object or its data, which can be resent later.
 fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
         Step::HealObject(_) | Step::HealData(_) => None,

@@ -78,9 +78,10 @@ impl Brick {
         *lock(&self.inner.check_cache) = CheckCache::default();
     }
 
-    /// Returns the lowest existing bucket number that is at least `from`, or `None` if there is
-    /// none. A bucket is a subdirectory of `.mortar/handle`. The list of buckets is cached until a
-    /// call returns `None`, so new buckets may be missed.
+    /// Finds the next bucket for `volume check` to scan; a bucket is a numbered subdirectory of the
+    /// gfid index `.mortar/handle`. Returns the lowest bucket number that is at least `from`, or
+    /// `None` at the end. The bucket list is cached until the end is reached, so new buckets may be
+    /// missed.
     ///
     /// # Errors
     /// Fails on a disk I/O error.
@@ -114,9 +115,9 @@ impl Brick {
         self.map_errno("listing .mortar/handle", self.inner.bucket_usage(bucket))
     }
 
-    /// Returns the names of up to 16 entries in the directory `gfid` that have no gfid, such as
-    /// files created directly on the brick. `listed` is the number of entries that clients see; if
-    /// the directory has exactly that many on disk, the search is skipped.
+    /// Finds files in the directory `gfid` that were created directly on the brick and so have no
+    /// gfid, and returns up to 16 of their names. `listed` is the number of entries that clients
+    /// see. The search is skipped if the directory has exactly that many entries on disk.
     ///
     /// # Errors
     /// Fails if the directory cannot be read.

@@ -29,9 +29,10 @@ pub(super) struct DirtySpanFile {
 }
 
 impl DirtySpanFile {
-    /// Reads the dirty time spans from `.mortar/touched`. Each span is a range of gfid creation
-    /// times; some object created in that range was modified recently. Returns (entry index,
-    /// encoded span) pairs, or `None` if the file is missing or corrupt.
+    /// Loads `.mortar/touched`, the coarse record of recently modified objects that limits how much
+    /// a heal must compare. Like a write-intent bitmap, it marks whole groups as dirty; each group
+    /// (span) is the objects created in one time range. Returns (entry index, encoded span) pairs,
+    /// or `None` if the file is missing or corrupt.
     pub fn read(&mut self, private: BorrowedFd<'_>) -> Result<Option<Vec<(u32, u32)>>, Errno> {
         let Some(file) = self.open(private)? else {
             return Ok(None);
@@ -62,11 +63,11 @@ impl DirtySpanFile {
         Ok(Some(codes))
     }
 
-    /// Writes the dirty time span `code` to entry number `slot` of `.mortar/touched` and syncs it.
-    /// A span identifies recently modified objects by their range of creation times.
+    /// Durably marks a group of objects as dirty, so that a heal after a crash compares them with
+    /// the other replicas. `code` encodes the group (the objects created in one time range), and
+    /// `slot` is its entry index in `.mortar/touched`.
     ///
-    /// `None` clears the entry without a sync, so a crash may undo that. Fails with EIO if the file
-    /// is missing.
+    /// `None` clears the entry without a sync. Fails with EIO if the file is missing.
     pub fn write(
         &mut self,
         private: BorrowedFd<'_>,
@@ -83,9 +84,9 @@ impl DirtySpanFile {
         Ok(())
     }
 
-    /// Atomically and durably replaces all entries of `.mortar/touched` with the dirty time spans
-    /// `codes`. A span identifies recently modified objects by their range of creation times. Spans
-    /// beyond [`DIRTY_SPANS_MAX`] are dropped.
+    /// Atomically and durably rewrites `.mortar/touched`, the record of which objects a heal must
+    /// compare after a crash. Each of `codes` marks one group as dirty: the objects created in one
+    /// time range. Codes beyond [`DIRTY_SPANS_MAX`] are dropped.
     pub fn replace(&mut self, private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
         self.file = None;
         replace(private, codes)
@@ -103,9 +104,10 @@ impl DirtySpanFile {
     }
 }
 
-/// Atomically and durably creates or replaces the file `touched` in `private`, the `.mortar`
-/// directory. It holds the dirty time spans `codes`, which identify recently modified objects by
-/// their range of creation times. Spans beyond [`DIRTY_SPANS_MAX`] are dropped.
+/// Atomically and durably creates or rewrites `.mortar/touched`, the record of which objects a heal
+/// must compare after a crash. `private` is the `.mortar` directory. Each of `codes` marks one
+/// group as dirty: the objects created in one time range. Codes beyond [`DIRTY_SPANS_MAX`] are
+/// dropped.
 pub(super) fn replace(private: BorrowedFd<'_>, codes: &[u32]) -> Result<(), Errno> {
     let mut bytes = MAGIC.to_vec();
     for code in codes.iter().take(DIRTY_SPANS_MAX as usize) {

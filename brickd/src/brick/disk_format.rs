@@ -173,8 +173,9 @@ impl ObjectXattr {
     }
 }
 
-/// Restores a truncated 48-bit counter: returns the highest number up to `number_max` whose low
-/// bits equal `short`, or `short` itself if there is none.
+/// Reconstructs a 64-bit version counter from `short`, the low 48 bits that on-disk format 1
+/// stores. `number_max` is the highest value that the counter can have. Returns the highest number
+/// up to `number_max` with those low bits, or `short` if there is none.
 fn widen_counter(short: u64, number_max: u64) -> u64 {
     let upper = number_max >> SHORT_COUNTER_BITS;
     let at = |upper: u64| upper << SHORT_COUNTER_BITS | short;

@@ -73,13 +73,12 @@ fn is_file(stat: &Stat) -> bool {
 }
 
 impl Inner {
-    /// Checks a sample of files and fails with `BrickError::Emptied` if files were deleted directly
-    /// from the brick directory. The deletion is recorded in `.mortar/volume`, so that the brick
-    /// gets a full heal when it is next opened.
+    /// Detects files deleted directly from the brick directory, bypassing Mortar, by checking a
+    /// sample. If any were, fails with `BrickError::Emptied` and durably flags the brick for a full
+    /// heal.
     ///
-    /// A suspicion must be confirmed by a second look: after a 500 ms sleep if `mode` is
-    /// `Immediate`, otherwise at the next call. Errors while sampling are ignored, except disk
-    /// failures.
+    /// To rule out races, missing files are checked twice: 500 ms later if `mode` is `Immediate`,
+    /// otherwise at the next call. Sampling errors other than disk failures are ignored.
     pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
         let mut sample = std::mem::take(&mut *lock(&self.file_sample));
         let lost = self.detect_deletion(&mut sample, mode);
@@ -136,13 +135,12 @@ impl Inner {
         Ok(indicates_deletion(still.count(), sample.files.len()))
     }
 
-    /// Flags the brick for a full heal if files were deleted directly from its directory, as
-    /// recorded earlier or shown by a sample. Otherwise does nothing. Runs while the brick is
-    /// opened.
+    /// Prepares the brick for a full heal if files were deleted directly from its directory,
+    /// bypassing Mortar. Runs when the brick is opened.
     ///
-    /// Also marks files that have only their gfid handle left as orphans, for the heal to relink or
-    /// free. Removes the handles of deleted directories, because each access to one would trigger a
-    /// scan of the whole tree.
+    /// Deleted files that survive as hard links in the gfid index `.mortar/handle` are marked as
+    /// orphans, for the heal to relink or free. Index entries of deleted directories are removed,
+    /// because each access to one would trigger a scan of the whole tree.
     pub fn recover_external_deletion(&self) -> Result<(), Errno> {
         if !lock(&self.state).is_emptied() && !self.was_emptied()? {
             return Ok(());

@@ -202,8 +202,9 @@ impl Inner {
         Ok(self.inode_cache.cache_descriptor(inode, opened))
     }
 
-    /// Returns how attribute system calls should address an object: by descriptor if it is a
-    /// directory or already open, otherwise by its path in `.mortar/handle`, which avoids an open.
+    /// Returns a descriptor or a path on which to call stat, chmod or the xattr system calls for
+    /// `inode`. Directories and already open files get a descriptor. Other objects get their path
+    /// in the gfid index `.mortar/handle`, which saves an open.
     pub fn target(&self, inode: &CachedInode) -> Result<Target, Errno> {
         if inode.is_dir() {
             return Ok(Target::Fd(self.descriptor(inode)?));
@@ -214,7 +215,8 @@ impl Inner {
         })
     }
 
-    /// Converts `target` to the form that the xattr functions take and passes it to `then`.
+    /// Runs the xattr operation `then` on the object `target`, passing it either the object's
+    /// descriptor or its name in the gfid index `.mortar/handle`.
     pub fn with_xattr_target<T>(
         &self,
         target: &Target,
@@ -360,9 +362,9 @@ impl Inner {
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)
     }
 
-    /// Opens the directory `gfid` through the kernel file handle stored in `.mortar/handle`. If
-    /// that stays stale after a few tries, rebuilds all handles with one tree walk. If it is still
-    /// stale, the directory is gone: removes the handle and fails with ENOENT.
+    /// Opens the directory `gfid` without a path lookup, using the kernel file handle stored in
+    /// `.mortar/handle`. If the handle is persistently stale, rebuilds all handles with a tree walk
+    /// and retries. If the directory no longer exists, removes its handle and fails with ENOENT.
     fn open_dir(&self, gfid: Gfid) -> Result<OwnedFd, Errno> {
         if gfid == Gfid::ROOT {
             return rustix::io::fcntl_dupfd_cloexec(&self.root, 0);
@@ -450,9 +452,9 @@ impl Inner {
         }
     }
 
-    /// Runs `make` to create the gfid handle `name`. On ENOENT, creates the handle's parent
-    /// directory (bucket) in `.mortar/handle` and retries once. Also removes the handle from the
-    /// negative cache.
+    /// Adds the entry `name` to the gfid index `.mortar/handle` by calling `make`. If the index
+    /// subdirectory (bucket) for `name` is missing, creates it and calls `make` again. Also removes
+    /// `name` from the negative lookup cache.
     pub fn in_bucket<T>(
         &self,
         name: &HandleName,

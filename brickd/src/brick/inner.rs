@@ -158,9 +158,10 @@ impl Inner {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Returns a lower bound for the version counters of an object whose latest counter updates a
-    /// crash may have lost. That is the case if `disk_ms`, its on-disk ctime, lies between the last
-    /// sync before a crash and the restart. Returns `None` otherwise.
+    /// Returns the value to which an object's version counters must be raised so that they do not
+    /// go backwards after a crash. `disk_ms` is the object's on-disk ctime. Returns `None` unless
+    /// that time lies between the last sync before a crash and the restart, when cached counter
+    /// updates may have been lost.
     pub fn crash_counter_floor(&self, disk_ms: u64) -> Option<u64> {
         let within = |crash: &&CrashWindow| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
         self.crashes
@@ -221,9 +222,9 @@ impl Inner {
         }
     }
 
-    /// Records the change with sequence number `number` in an inode's cached state and queues the
-    /// inode for write-back. `what` selects which timestamps move to `time` and which version
-    /// counters rise to `number`. Values from a later change are kept.
+    /// Updates an inode's cached timestamps and version counters after a change, and queues the
+    /// inode for write-back. `what` is the kind of change (metadata, preallocation or data), `time`
+    /// its timestamp and `number` its sequence number. Values set by a later change are kept.
     pub fn touch(&self, inode: &CachedInode, what: Touch, time: Time, number: u64) {
         self.update(inode, |state| state.touch(what, time, number));
     }
@@ -288,9 +289,9 @@ impl Inner {
         }
     }
 
-    /// Ensures that the change number `number` is within the range durably reserved in
-    /// `.mortar/volume`, so that no number is reused after a crash. Extends the range if needed.
-    /// Also raises `last_applied` to `number`, even on failure.
+    /// Ensures that the change sequence number `number` is never reused after a crash. Numbers are
+    /// reserved in batches in `.mortar/volume`, so this writes to disk only when the current batch
+    /// is used up. Also raises the in-memory last applied number to `number`, even on failure.
     pub fn reserve_number(&self, number: u64) -> Result<(), BrickError> {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
         if number <= self.number_ceiling.load(Ordering::Acquire) {

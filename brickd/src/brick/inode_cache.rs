@@ -110,9 +110,10 @@ impl InodeState {
         }
     }
 
-    /// Records the change with sequence number `number` in the cached state and marks the inode
-    /// dirty. Always raises ctime to `time` and the attribute version to `number`. Depending on
-    /// `what`, also updates mtime and the data version. Values from a later change are kept.
+    /// Updates the cached timestamps and version counters after a change, and marks the inode
+    /// dirty. `time` is the change's timestamp and `number` its sequence number. Every change
+    /// advances ctime and the attribute version; `what` says whether mtime and the data version
+    /// advance too. Values set by a later change are kept.
     pub fn touch(&mut self, what: Touch, time: Time, number: u64) {
         let time = clamp_time(time);
         if (time.secs, time.nanos) > (self.ctime.secs, self.ctime.nanos) {
@@ -276,9 +277,9 @@ impl InodeCache {
         }
     }
 
-    /// Returns the cached inode of `gfid` and marks it as recently used. On a miss, the error holds
-    /// the cache shard's generation, which changes whenever an inode is removed or created. Pass it
-    /// to [`InodeCache::insert`] to detect a stale disk read.
+    /// Looks up `gfid` in the inode cache and marks a hit as recently used. On a miss, returns
+    /// `Err` with a generation number. After loading the inode from disk, pass that number to
+    /// [`InodeCache::insert`], which uses it to detect a concurrent create or removal.
     pub fn find(&self, gfid: Gfid) -> Result<Arc<CachedInode>, u64> {
         let shard = self.shard(gfid);
         match shard.objects.get(&gfid) {
@@ -290,12 +291,12 @@ impl InodeCache {
         }
     }
 
-    /// Inserts an inode loaded from disk, or returns the one that is already cached. Returns
-    /// `Retry` if the load may be stale because the cache shard has changed since
-    /// [`InodeCache::find`] returned `generation`.
+    /// Caches an inode that was loaded from disk after a miss, unless another thread cached it
+    /// first. `generation` is the number that [`InodeCache::find`] returned for the miss. Returns
+    /// `Retry` if a concurrent create or removal may have made the loaded inode stale.
     ///
-    /// Dirty inodes that are due for eviction are added to `to_write`; the caller must write them
-    /// back.
+    /// The caller must write back the dirty inodes added to `to_write`, so that they can be
+    /// evicted.
     pub fn insert(
         &self,
         inode: CachedInode,

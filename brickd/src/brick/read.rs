@@ -204,12 +204,12 @@ impl Inner {
         self.gfid_at(dir.as_fd(), c"..")?.ok_or(Errno::NOENT)
     }
 
-    /// Returns the brick's statfs figures for the class of writer `purpose`: users, heals or an
-    /// out-of-sync replica. Subtracts the reserved space that the class may not use, and counts
-    /// pending deletions as free.
+    /// Returns the brick's statfs figures, with free space limited to what the writer `purpose` (a
+    /// user, a heal or replication to an out-of-sync replica) may use. Space of deleted files that
+    /// is still being released counts as free.
     ///
-    /// Also refills the preallocated emergency space (ballast). If the disk is too full for that,
-    /// reports no available blocks.
+    /// Also refills the brick's preallocated emergency space, and reports no available blocks if
+    /// the disk is too full for that.
     pub fn stat_fs_for(&self, purpose: SpaceClass) -> Result<StatFs, Errno> {
         let ballast = self.ballast.restore(self.private.as_fd());
         let pending = self.reclaim.pending_space();
@@ -347,9 +347,10 @@ impl Inner {
         paths
     }
 
-    /// Translates the on-brick path of a pointer to the path that clients see. A pointer is a
-    /// directory entry stored here, in a hidden directory, whose object is in another replica set.
-    /// Returns `None` if `path` is not below that hidden directory or cannot be resolved.
+    /// Converts the internal path of a pointer (a directory entry whose object is in another
+    /// replica set) to the path that clients see. Pointers are stored below a hidden directory, in
+    /// a subdirectory named after their parent's gfid. Returns `None` if `path` is not of that form
+    /// or the parent cannot be resolved.
     fn path_of_pointer(&self, path: &str) -> Option<String> {
         let below = path.strip_prefix('/')?.strip_prefix(POINTERS_DIR)?;
         let below = below.strip_prefix('/')?;

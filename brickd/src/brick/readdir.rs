@@ -128,9 +128,9 @@ impl ScannedRange {
         self.entries.len() * size_of::<Entry>() + self.names.len()
     }
 
-    /// Halves the memory of an oversized directory scan: sorts the entries by name hash, keeps the
-    /// first half, and ends the scanned range at the last one kept. A later scan reads the rest
-    /// again.
+    /// Bounds the memory used to list a huge directory, by discarding the second half, in name hash
+    /// order, of the entries scanned so far. Records the last entry kept, so that a later scan can
+    /// continue from there.
     fn halve(&mut self) {
         self.sort();
         self.entries.truncate(self.entries.len().div_ceil(2));
@@ -395,11 +395,12 @@ impl Inner {
         Ok(Some(entry))
     }
 
-    /// Returns up to `count` names of the directory `gfid` that follow the cursor `after`, in name
-    /// hash order. `named_as` is the gfid that seeds the name hash.
+    /// Returns the next `count` names, at most, for a readdir of the directory `gfid`, following
+    /// the cursor `after` in name hash order. Uses the cached listing, which may include removed
+    /// entries, or scans `dir` if none covers the cursor.
     ///
-    /// Scans the directory and caches the result if no cached listing covers the cursor. The names
-    /// may include entries that were removed since the scan.
+    /// Names are hashed as if they were in the directory `named_as`, so that a hidden directory can
+    /// be listed in the order of its visible counterpart.
     fn next_names(
         &self,
         (gfid, named_as): (Gfid, Gfid),
@@ -500,9 +501,12 @@ fn merge(
     }
 }
 
-/// Reads the directory `gfid`, open as `dir`, and returns the entries that follow the cursor
-/// `after`, in name hash order. Omits `.mortar`. If they exceed 16 MiB, keeps only the first ones
-/// and records where the range ends. `named_as` is the gfid that seeds the name hash.
+/// Builds a listing of the directory `gfid`, open as `dir`, for the readdir cache. The listing
+/// holds up to 16 MiB of the entries after the cursor `after`, in name hash order, and omits
+/// `.mortar`.
+///
+/// Names are hashed as if they were in the directory `named_as`, so that a hidden directory can be
+/// listed in the order of its visible counterpart.
 fn scan(
     (gfid, named_as): (Gfid, Gfid),
     dir: &OwnedFd,

@@ -105,10 +105,10 @@ impl ReclaimQueue {
 }
 
 impl Inner {
-    /// Keeps a non-directory open while its last link is removed, so that a background thread can
-    /// free its blocks by closing it. Uses the cached descriptor if there is one. Otherwise opens
-    /// the object only if it is a regular file with allocated blocks. Returns `None` if no
-    /// descriptor was obtained.
+    /// Holds a file open before its last link is removed, so that the slow freeing of its blocks
+    /// happens later, when a background thread closes it. Reuses the cached descriptor, or else
+    /// opens the file if it is a regular file with allocated blocks. Returns `None` if nothing is
+    /// held open; the unlink then frees the blocks itself.
     pub(super) fn pin_for_reclaim(&self, gfid: Gfid, stat: &Stat) -> Option<PinnedInode> {
         let bytes = stat.st_blocks.max(0).cast_unsigned() * 512;
         if let Some(descriptor) = self
@@ -129,8 +129,9 @@ impl Inner {
         Some(PinnedInode { descriptor, bytes })
     }
 
-    /// Pins an already removed directory with its cached descriptor, so that its blocks are freed
-    /// in the background. Returns `None` if no descriptor is cached.
+    /// Keeps a just-removed directory open, so that its blocks are freed later, when a background
+    /// thread closes it. Returns `None` if the inode cache has no open descriptor for the
+    /// directory.
     pub(super) fn pin_dir_for_reclaim(&self, gfid: Gfid) -> Option<PinnedInode> {
         let descriptor = self.inode_cache.find(gfid).ok()?.descriptor()?;
         let stat = rustix::fs::fstat(&descriptor).ok()?;

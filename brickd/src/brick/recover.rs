@@ -23,13 +23,13 @@ use mortar_proto::data::Time;
 const SWEEP_SLACK_MS: u64 = 60_000;
 
 impl Inner {
-    /// Recovers the brick before use: resolves interrupted operations and frees files that were
-    /// left without a directory entry. That search covers changes since `swept_from_ms`; `None`
-    /// skips it.
+    /// Runs crash recovery when the brick is opened: completes or rolls back interrupted
+    /// operations. If `swept_from_ms`, the time of the last sync, is given, also frees files left
+    /// without a directory entry since then.
     ///
-    /// `new_handles` is `Some` after a copy or restore, and holds the root's current kernel file
-    /// handle. Recovery then also rebuilds all gfid handles and deletes `.mortar/touched`, the
-    /// outdated record of recently modified objects.
+    /// For a brick that was copied or restored from a backup, pass the root's current kernel file
+    /// handle as `new_handles`. Recovery then rebuilds the gfid index and discards the outdated
+    /// record of recently modified objects.
     pub fn recover(
         &self,
         new_handles: Option<String>,

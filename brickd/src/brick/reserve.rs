@@ -70,9 +70,10 @@ impl Reserve {
         (disk_objects / 100 * u64::from(self.percent)).max(least)
     }
 
-    /// Converts `disk` to the statfs figures for the class of writer `purpose`: users, heals or an
-    /// out-of-sync replica. Subtracts the reserved space that the class may not use. `held` is
-    /// reserved space that is already preallocated in files, and so is not subtracted again.
+    /// Computes the statfs figures to report for the file system `disk`, hiding the part of the
+    /// brick's reserve that the writer `purpose` may not use. Users may use none of the reserve;
+    /// heals and out-of-sync replicas may use part. `held` is reserve that emergency files already
+    /// occupy, and so is not subtracted again.
     pub(super) fn adjust_stat_fs(
         &self,
         disk: &StatVfs,

@@ -106,9 +106,9 @@ fn read_counts(private: BorrowedFd<'_>) -> Option<Box<[AtomicU64]>> {
     Some(counts_of(|slot| u64::from_le_bytes(numbers[slot])))
 }
 
-/// Returns the bytes that an object adds to the disk usage of its hash slot: the allocated blocks
-/// of a regular file. Returns 0 for other file types, and for files created while the volume had
-/// only one replica set.
+/// Returns the bytes to count for an object in the per-hash-slot disk usage, which guides the
+/// placement of new files. A regular file counts with its allocated blocks. Other file types count
+/// as 0, as do files created while the volume had only one replica set.
 pub(super) fn chargeable_bytes(gfid: Gfid, stat: &Stat) -> u64 {
     match stat.st_mode & libc::S_IFMT {
         libc::S_IFREG if gfid.is_placed() => stat.st_blocks.max(0).cast_unsigned() * 512,
@@ -117,9 +117,10 @@ pub(super) fn chargeable_bytes(gfid: Gfid, stat: &Stat) -> u64 {
 }
 
 impl Inner {
-    /// Re-measures a file's allocated size and updates the disk usage of its hash slot and the size
-    /// recorded in `state`. Does nothing if stat fails, or for a freed object, a non-regular file,
-    /// or a file created while the volume had only one replica set.
+    /// Refreshes a file's share of the per-hash-slot disk usage, which guides the placement of new
+    /// files. Measures the file's allocated size and remembers it in `state`. Skips freed objects,
+    /// non-regular files, and files created while the volume had only one replica set. Ignores stat
+    /// errors.
     pub fn update_slot_usage(&self, inode: &CachedInode, state: &mut InodeState) {
         if state.freed || !inode.is_file() || !inode.gfid.is_placed() {
             return;

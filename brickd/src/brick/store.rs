@@ -146,9 +146,9 @@ pub fn handle_bucket(gfid: Gfid) -> u32 {
     (gfid.clock_us() >> CLOCK_BITS_IN_BUCKET) as u32
 }
 
-/// Returns the key by which `volume check` sorts a brick's objects. The key is the number of the
-/// `.mortar/handle` subdirectory that holds `gfid`, then the creation time (0 unless `order` is by
-/// age), then the gfid.
+/// Returns the sort key that defines the order in which `volume check` lists a brick's objects.
+/// Objects sort first by their subdirectory in the gfid index `.mortar/handle`. Within a
+/// subdirectory they sort by gfid, or oldest first if `order` is by age.
 pub fn check_sort_key(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
     let age = match order {
         CheckOrder::CheckByGfid => 0,
@@ -284,19 +284,21 @@ pub trait Store: Send + Sync {
     /// Returns the names of the heal logs in `.mortar/heal`.
     fn record_files(&self) -> Result<Vec<String>, BrickError>;
 
-    /// Reads the dirty time spans from `.mortar/touched`. Each span is a range of gfid creation
-    /// times; some object created in that range was modified recently. Returns (entry index,
-    /// encoded span) pairs, or `None` if the file is missing or corrupt.
+    /// Loads `.mortar/touched`, the coarse record of recently modified objects that limits how much
+    /// a heal must compare. Like a write-intent bitmap, it marks whole groups as dirty; each group
+    /// (span) is the objects created in one time range. Returns (entry index, encoded span) pairs,
+    /// or `None` if the file is missing or corrupt.
     fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError>;
-    /// Writes the dirty time span `code` to entry number `slot` of `.mortar/touched` and syncs it.
-    /// A span identifies recently modified objects by their range of creation times.
+    /// Durably marks a group of objects as dirty, so that a heal after a crash compares them with
+    /// the other replicas. `code` encodes the group (the objects created in one time range); `None`
+    /// clears the entry without a sync.
     ///
-    /// `None` clears the entry without a sync, so a crash may undo that. The file must exist, and
-    /// `slot` must be below [`DIRTY_SPANS_MAX`].
+    /// `slot` is the entry's index in `.mortar/touched` and must be below [`DIRTY_SPANS_MAX`]. The
+    /// file must exist.
     fn write_dirty_span(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError>;
-    /// Atomically and durably replaces all entries of `.mortar/touched` with the dirty time spans
-    /// `codes`. A span identifies recently modified objects by their range of creation times. Spans
-    /// beyond [`DIRTY_SPANS_MAX`] are dropped.
+    /// Atomically and durably rewrites `.mortar/touched`, the record of which objects a heal must
+    /// compare after a crash. Each of `codes` marks one group as dirty: the objects created in one
+    /// time range. Codes beyond [`DIRTY_SPANS_MAX`] are dropped.
     fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError>;
 }
 
@@ -331,9 +333,9 @@ pub trait HealSource: Store {
     }
     /// Returns the xxh3 checksum of `len` bytes of the file `gfid` at `offset`.
     fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, BrickError>;
-    /// Returns the buckets for which scrub checksums are stored. A bucket ([`handle_bucket`])
-    /// groups the objects created in the same 268-second window. Returns an empty list on an error,
-    /// and by default.
+    /// Lists the groups (buckets) of files for which scrub has stored checksums, so that each group
+    /// can be loaded. A bucket ([`handle_bucket`]) holds the objects created in the same 268-second
+    /// window. Returns an empty list on an error, and by default.
     fn checksum_buckets(&self) -> Vec<u32> {
         Vec::new()
     }

@@ -128,9 +128,10 @@ impl VolumeFile {
             && self.set == identity.set
     }
 
-    /// Updates the state after a crash; does nothing after a clean shutdown. Records the period
-    /// from the last sync to `now_ms` as one in which cached metadata may have been lost. Skips all
-    /// change numbers that were reserved before the crash, so that none is reused.
+    /// Adjusts the brick's saved state after a crash, so that change numbers and version counters
+    /// never go backwards. Skips all change numbers reserved before the crash. Records the period
+    /// from the last sync to `now_ms`, in which cached inode updates may have been lost. Does
+    /// nothing after a clean shutdown.
     pub fn recover(&mut self, now_ms: u64) {
         if !self.running {
             return;
@@ -230,10 +231,10 @@ impl StateFile {
         }
     }
 
-    /// Returns the replication state from the in-memory copy of `.mortar/volume`. `last_number` is
-    /// raised to `last_applied`, because the file is not rewritten for every change. `copied` is
-    /// set if the kernel file handle of `.mortar` differs from the recorded one. `applied` is left
-    /// at 0.
+    /// Returns the brick's saved replication state, such as its epoch and last change number,
+    /// without reading the disk. `last_applied`, the latest applied change number, overrides an
+    /// older saved one. The result's `copied` flag is set if the brick directory was copied or
+    /// restored, and its `applied` field is left at 0.
     pub fn stored(&self, last_applied: u64) -> StoredState {
         StoredState {
             epoch: self.file.epoch.clone(),
@@ -266,8 +267,9 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Durably reserves a batch of change numbers beyond `number` and marks the brick as running.
-    /// Returns the highest reserved number.
+    /// Durably reserves a batch of change sequence numbers beyond `number`, so that none is reused
+    /// after a crash. Returns the highest reserved number. Also marks the brick as running, so that
+    /// the next start can detect an unclean shutdown.
     pub fn reserve_numbers(&mut self, private: BorrowedFd<'_>, number: u64) -> Result<u64, Errno> {
         let number_ceiling = number.saturating_add(NUMBERS_RESERVED);
         let next = VolumeFile {
@@ -310,8 +312,9 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Updates, in memory only, the start time of the last completed file system sync. The next
-    /// write of `.mortar/volume` persists it; until then, crash recovery uses the previous time.
+    /// Notes that all changes before `begun_ms`, the start of a completed file system sync, are
+    /// durable, so that crash recovery can skip them. The time is kept in memory until the next
+    /// write of `.mortar/volume`.
     pub fn record_sync(&mut self, begun_ms: u64) {
         self.file.synced_at_ms = begun_ms;
     }

@@ -22,9 +22,10 @@ const FETCH_INTERVAL: Duration = Duration::from_secs(2);
 pub struct CatchUp(Mutex<(Option<Instant>, Option<Arc<View>>)>);
 
 impl Registry {
-    /// Returns the newest copy of the registry fetched from another peer, if it is newer than the
-    /// local copy. Also starts a background fetch from all peers, at most every 2 s. Does not wait
-    /// for that fetch, so a later call may succeed after `None`.
+    /// Returns a newer copy of the registry fetched from another peer, or `None` if none is known
+    /// yet. A peer that was offline needs it to recognize, and admit, a Raft leader that joined in
+    /// the meantime. Never waits: calls start a background fetch at most every 2 s, so a later call
+    /// may succeed.
     pub fn newer_view(&self) -> Option<Arc<View>> {
         let own = self.view();
         let catch_up = self.inner.catch_up.0.lock();

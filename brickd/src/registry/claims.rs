@@ -45,9 +45,10 @@ pub(super) const RENEW_MS: u64 = 500;
 /// renewal takes.
 const RECONNECT_GRACE_MS: u64 = 5000;
 
-/// Returns whether `command` expires a claim (a leased lock or group membership) but was issued in
-/// a Raft term other than `term`. Such a command must be ignored. A voluntary release carries no
-/// term and is never stale.
+/// Returns whether `command` is an outdated decision to expire the lease of a lock or group
+/// membership, and so must be ignored. A leader's expiry decision is valid only in its own Raft
+/// term, which must equal `term`. Returns false for all other commands, including voluntary
+/// releases.
 pub fn is_stale_expiry(command: &Command, term: u64) -> bool {
     matches!(&command.what, Some(What::EndClaim(end)) if end.term != 0 && end.term != term)
 }
@@ -105,10 +106,10 @@ impl Inner {
         }
     }
 
-    /// Renews the lease of claim `id` (a lock or group membership) with the Raft leader, retrying
-    /// for `RENEW_MS`. The reply says whether the claim is still held. If no leader replies, fails,
-    /// except that a voter whose only fellow voter is unreachable confirms the claim from its own
-    /// log.
+    /// Renews the lease of claim `id` (a lock or group membership) with the Raft leader, and
+    /// returns whether the claim is still held. Fails if no leader replies within `RENEW_MS`. The
+    /// exception is a two-voter pool whose other voter is unreachable: no one can revoke the claim
+    /// then, so the local log decides.
     async fn renew_claim(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
         let deadline = Instant::now() + Duration::from_millis(RENEW_MS);
         loop {
@@ -161,10 +162,10 @@ impl Inner {
         Some(reply(held))
     }
 
-    /// Confirms from the local Raft log that claim `id` (a leased lock or group membership) is
-    /// still held. Succeeds only if the pool has two voters and the other is unreachable: that
-    /// voter cannot revoke the claim without this one. Fails if the claim is gone or the pool was
-    /// recovered without this peer.
+    /// Lets the holder of claim `id` (a leased lock or group membership) keep it while one of two
+    /// Raft voters is down. This is safe because the unreachable voter cannot revoke the claim
+    /// alone. Fails in any other quorum situation, if the local log no longer has the claim, or if
+    /// the pool was recovered without this peer.
     async fn confirm_without_quorum(
         self: &Arc<Self>,
         id: u64,

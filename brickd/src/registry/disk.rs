@@ -174,9 +174,9 @@ impl Disk {
         ))
     }
 
-    /// Queues the database mutations `puts` for the writer thread, blocking while the queue is
-    /// full. `then` is notified when they are durable or have failed, unless it is
-    /// `Completion::Lazy`.
+    /// Queues the database writes `puts` for the writer thread, blocking while the queue is full.
+    /// The completion `then` is notified once they are durable or have failed. With
+    /// `Completion::Lazy`, no one is notified and the commit may be delayed.
     pub fn write(&self, puts: Vec<Put>, then: Completion) {
         let queue = lock(&self.shared.queue).clone();
         let write = Write {
@@ -325,9 +325,9 @@ fn read(database: &Database) -> Result<Stored, String> {
     Ok(stored)
 }
 
-/// Runs the writer thread until the queue closes: commits queued writes, one transaction per batch,
-/// and reports the results. After one failed commit, all later writes fail. `instance` is
-/// incremented by each database reset; writes from handles with an older value are rejected.
+/// Runs the registry database's writer thread: commits queued writes in batches and reports the
+/// results, until the queue closes. After one failed commit, all later writes fail. `instance`
+/// counts database resets, so that late writes from a Raft node that predates a reset are rejected.
 fn run_writer(database: Database, writes: Receiver<Write>, instance: &AtomicU64) {
     // After a failed write the file lags behind Raft's state, so all later writes must fail too.
     let mut failed: Option<io::Error> = None;

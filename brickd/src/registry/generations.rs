@@ -80,12 +80,13 @@ struct GenerationReport {
     is_active: bool,
 }
 
-/// Decides from the other peers' `reports` whether `registry recover` has restarted the pool
-/// without this peer (`Superseded`). `now` is the previous status and `mine` is this peer's pool
-/// metadata. Assumes that this peer has no quorum.
+/// Decides whether this peer's registry is obsolete (`Superseded`) because `registry recover`
+/// re-created the pool without it. That is so if one of the other peers' `reports` shows a higher
+/// recovery count than `mine`, this peer's pool metadata. `now` is the previous status. Assumes
+/// that this peer has no quorum.
 ///
-/// A starting peer stays `Current` if its own Raft cluster is still active. A superseded peer
-/// becomes `Current` again only when the peer that reported the recovery joins its cluster.
+/// A restarting peer stays `Current` if its own Raft cluster is still active. A superseded peer
+/// stays so until the peer that reported the recovery joins this peer's cluster.
 fn next_status(
     now: &GenerationStatus,
     mine: &PoolMeta,
@@ -137,10 +138,10 @@ pub async fn run(inner: Weak<Inner>) {
 }
 
 impl Inner {
-    /// Polls other peers to detect that the pool was recovered without this peer, then updates and
-    /// returns that status. A `Current` peer that still has quorum stays `Current`. While the
-    /// status is `Unknown`, all peers are queried; otherwise at most `QUERIES_MAX`, from list
-    /// offset `from`.
+    /// Polls other peers to learn whether `registry recover` has re-created the pool without this
+    /// peer, and stores and returns the resulting status. A `Current` peer that still has quorum
+    /// stays `Current`. The first poll after a restart queries all peers. Later polls query at most
+    /// `QUERIES_MAX`, starting at index `from` of the peer list.
     pub(super) async fn poll_generations(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -171,8 +172,9 @@ impl Inner {
         next
     }
 
-    /// Returns whether the recovered pool described by `newer` is still running. That is the case
-    /// if the peer that reported the recovery replies, belongs to this pool, and has a higher
+    /// Returns whether the pool that `registry recover` re-created without this peer is still
+    /// running, so that this peer could rejoin it. Queries the peer named in `newer`, which
+    /// reported the recovery. That peer must reply, belong to this pool, and have a higher
     /// generation (recovery count) than this peer.
     pub(super) async fn is_generation_reachable(&self, newer: &NewerGeneration) -> bool {
         let (Some(node), Some(peer)) = (self.node(), self.peer(newer.peer)) else {
@@ -226,9 +228,10 @@ impl Inner {
             .ok()?
     }
 
-    /// Sets whether the pool was recovered without this peer to `next`, and wakes the registry's
-    /// subscribers. Persists the status first, except for a change from `Unknown` to `Current`; a
-    /// write error is only logged. Does nothing if `node` is no longer the current Raft node.
+    /// Stores `next`, the verdict on whether `registry recover` has made this peer's registry
+    /// obsolete, and wakes the registry's subscribers. The verdict is persisted, because the other
+    /// peers may be offline at the next start; a write error is only logged. Does nothing if `node`
+    /// is no longer the current Raft node.
     async fn set_generation_status(&self, node: &Arc<Node>, next: GenerationStatus) {
         let instance = self.instance();
         if !instance
@@ -272,9 +275,10 @@ pub struct GenerationTracker {
 }
 
 impl GenerationTracker {
-    /// Creates, for a restarted peer, the tracker of whether `registry recover` has restarted the
-    /// pool without it. `superseded_by` is such a recovery as saved in the registry database. If it
-    /// is `Some`, the status starts as `Superseded`; otherwise as `Unknown`.
+    /// Creates the tracker with which a restarted peer determines whether `registry recover` has
+    /// made its registry obsolete. `superseded_by` is the recovery that the peer already knew of
+    /// before the restart, if any. With one, the status starts as `Superseded`; otherwise it is
+    /// `Unknown` until other peers are polled.
     pub fn for_restart(superseded_by: Option<NewerGeneration>) -> Self {
         let status = superseded_by.map_or(GenerationStatus::Unknown, GenerationStatus::Superseded);
         GenerationTracker {

@@ -328,12 +328,12 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
 }
 
 impl Inner {
-    /// Removes peer `id` from the Raft membership. Runs on the leader before `change` detaches the
-    /// peer from the pool, so that a detached peer may safely discard its log. If `id` is the
-    /// leader itself, transfers leadership instead. Refuses if `change` would be rejected, `id` is
-    /// the last peer, or the remaining voters would lack quorum.
+    /// Removes peer `id` from the Raft membership as the first step of `peer detach`, so that the
+    /// peer can safely discard its log. Returns `None` if the leader may now commit the detach
+    /// command `change`, or else the result to report.
     ///
-    /// Returns `None` if the caller may now commit `change`, or else the result to report for it.
+    /// Refuses if `change` is invalid, `id` is the last peer, or the remaining voters would lack
+    /// quorum. If `id` is the leader itself, only transfers the leadership.
     pub(super) async fn remove_from_raft(
         &self,
         node: &Node,
@@ -386,8 +386,8 @@ impl Inner {
     }
 }
 
-/// Returns one unresponsive voter (from `silent`) if the responsive `voters` do not form a
-/// majority, otherwise `None`.
+/// Checks whether `voters` still have a majority without the unresponsive peers in `silent`.
+/// Returns `None` if they do, or else one unresponsive voter to name in the error.
 fn voter_blocking_quorum(voters: &BTreeSet<u64>, silent: &BTreeSet<u64>) -> Option<u64> {
     let missing = || voters.intersection(silent);
     (2 * missing().count() >= voters.len()).then(|| missing().next().copied())?

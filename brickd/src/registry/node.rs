@@ -218,9 +218,9 @@ impl Node {
         state
     }
 
-    /// Returns whether this node has no initial commands of a new or recovered pool left to commit.
-    /// Always true on a peer that joined an existing pool. No other change is accepted before then,
-    /// because the initial state would overwrite it.
+    /// Returns whether the pool is fully initialized, so that the registry may accept changes.
+    /// False while the peer that created or recovered the pool has yet to commit the initial state,
+    /// which would overwrite other changes. Always true on a peer that joined an existing pool.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.load(Ordering::SeqCst)
     }

@@ -322,9 +322,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Decides how this peer joins the inviting pool: with its current id, with a new id, or not at
-    /// all because it has already accepted an invitation. Fails if it is already a member, or if
-    /// joining would discard peers or volumes that must be kept. `host` names this peer in errors.
+    /// Validates an invitation to join a pool, and returns whether this peer keeps its id, needs a
+    /// new one, or has already joined. Fails if this peer is an established member of that pool, or
+    /// if joining would discard its own peers or volumes. `host` names this peer in errors.
     fn check_join(&self, request: &JoinRequest, host: &str) -> Result<JoinMode, RegistryError> {
         let Some(node) = self.node() else {
             return Ok(JoinMode::KeepIdentity);
@@ -388,9 +388,9 @@ impl Inner {
         Ok(renewed)
     }
 
-    /// Leaves the pool: takes a new peer id and wipes the registry state. Ignores `request` and
-    /// sets `failed` in the reply if it predates this peer's join, comes from a different Raft
-    /// cluster, or this peer is in no pool.
+    /// Handles the notification that this peer was detached from its pool: takes a new peer id and
+    /// wipes the registry state. Ignores a stale `request`, one that predates this peer's join or
+    /// concerns a Raft cluster that this peer is not in. The reply then has `failed` set.
     pub(super) async fn leave(
         self: &Arc<Self>,
         request: &LeaveRequest,
@@ -475,9 +475,10 @@ impl Inner {
         ))
     }
 
-    /// Replaces this peer's Raft cluster with a new one that has this peer as its only member. The
-    /// registry contents carry over, including uncommitted log entries. The new generation
-    /// (recovery count) exceeds `after` and every generation known locally.
+    /// Re-creates the registry as a new Raft cluster with this peer as its only member, as
+    /// `registry recover` does. The contents carry over, including uncommitted log entries. The new
+    /// cluster's generation (recovery count) is higher than `after` and than every generation that
+    /// this peer knows of.
     pub(super) async fn start_generation(
         self: &Arc<Self>,
         after: u64,
@@ -496,9 +497,10 @@ impl Inner {
             .await
     }
 
-    /// Wipes the registry database and starts a new Raft cluster for `pool`, with `view` as its
-    /// contents and `me` as the only member. `generation` is the pool's new recovery count. `me`
-    /// takes over the bricks of the peer with id `replaces`, unless that is 0.
+    /// Starts a new single-member Raft cluster to recover or restore the pool with the id `pool`,
+    /// wiping the registry database first. `view` is the registry contents to start from, and
+    /// `generation` the pool's new recovery count. `me`, this peer's record, takes over the bricks
+    /// of the peer with id `replaces`, unless that is 0.
     async fn bootstrap_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),

@@ -107,9 +107,9 @@ impl PeerPositions {
         }
     }
 
-    /// Records that `peer` has acknowledged the Raft log entry and vote term in `position`, and
-    /// queues a lazy write to the registry database. Recorded values never decrease. A new peer is
-    /// ignored once `POSITIONS_MAX` peers are recorded.
+    /// Remembers the latest Raft log entry and vote term that `peer` has acknowledged, so that it
+    /// can later detect a rollback of its data directory. Recorded positions never decrease and are
+    /// persisted lazily. A new peer is ignored once `POSITIONS_MAX` peers are recorded.
     pub fn record(&self, peer: u64, position: Position) {
         let mut peers = self.peers();
         let known = peers.get(&peer).copied();
@@ -244,10 +244,11 @@ impl Inner {
         Ok(())
     }
 
-    /// Tells the requesting peer the highest Raft log entry and vote that this peer has seen it
-    /// acknowledge. The requester uses them to detect a rollback of its data directory. The reply
-    /// also carries the committed Raft membership, and is empty if the two are not in the same Raft
-    /// cluster. If the requester was detached, returns `Err` with the log index of its removal.
+    /// Answers a restarted peer that is checking whether its data directory was rolled back, for
+    /// example to a backup. Replies with the latest Raft log entry and vote that the requester is
+    /// known to have acknowledged, and the committed Raft membership. The reply is empty if the
+    /// requester is in another Raft cluster. If it was detached, returns `Err` with the log index
+    /// of its removal.
     pub(super) fn handle_recall(&self, request: &RecallRequest) -> Result<RecallReply, u64> {
         let instance = self.instance();
         let Some(node) = instance.node else {
@@ -273,8 +274,9 @@ impl Inner {
     }
 }
 
-/// Decodes another peer's report of the Raft log entry and vote that this peer has acknowledged.
-/// Returns `None` if the report is malformed or its sender is not in this Raft cluster.
+/// Decodes another peer's reply to the startup check for a rolled-back data directory. The reply
+/// states the latest Raft log entry and vote that this peer had acknowledged. Returns `None` if the
+/// reply is malformed or its sender is not in this Raft cluster.
 fn decode_report(reply: &RecallReply) -> Option<PeerReport> {
     let membership = match reply.membership.as_slice() {
         [] => StoredMembership::default(),

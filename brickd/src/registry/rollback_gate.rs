@@ -88,9 +88,10 @@ impl RollbackGate {
         RollbackGate(Arc::default())
     }
 
-    /// Creates the gate that blocks the Raft traffic of the restarted peer `me`. It opens once a
-    /// quorum confirms that `past`, the state read from disk, is not older than what the peer had
-    /// acknowledged. It is open at once if `past` lists no other Raft member.
+    /// Creates the gate that keeps the restarted peer `me` out of Raft until a quorum confirms that
+    /// its data directory was not rolled back. `past` is the Raft state read from disk, which must
+    /// not be older than what the peer had acknowledged to others. The gate is open at once if
+    /// `past` lists no other member.
     pub fn for_restart(me: u64, past: StartupState) -> Self {
         RollbackGate(Arc::new(Mutex::new(GateState {
             me,
@@ -113,20 +114,21 @@ impl RollbackGate {
         self.lock().is_open()
     }
 
-    /// Returns whether `peer` has reported, since startup, how much of the Raft log this peer had
-    /// acknowledged. Always true if this peer started with an empty log.
+    /// Returns whether `peer` has answered this peer's startup check for a rolled-back data
+    /// directory. Raft messages from `peer` are not handled before it has been queried. Always true
+    /// if this peer started with an empty log and so needs no check.
     pub fn has_reply_from(&self, peer: u64) -> bool {
         let state = self.lock();
         state.past.is_none() || state.peers.contains(&peer)
     }
 
-    /// Records another peer's `report` of the Raft log entry and vote that this peer has
-    /// acknowledged. A report ahead of this peer's startup state reveals a rollback of its data
-    /// directory. Only each peer's first report is compared, because later ones include progress
-    /// made since startup.
+    /// Evaluates another peer's reply to the startup check for a rolled-back data directory. A
+    /// rollback is detected if `report` shows that this peer once acknowledged a later Raft log
+    /// entry or vote than it found on disk. Only each peer's first reply is compared, because later
+    /// ones include progress since startup.
     ///
-    /// `own` is the newest Raft membership in the local log. A newer one in the report is used to
-    /// count the quorum of replies, and also reveals a rollback if this peer was the only voter.
+    /// `own` is the newest Raft membership in the local log. A newer one in `report` decides whose
+    /// replies form a quorum, and proves a rollback if this peer was the only voter.
     pub fn record_reply(&self, report: PeerReport, own: &StoredMembership) {
         self.lock().record_reply(report, own);
     }
@@ -162,16 +164,17 @@ impl RollbackGate {
         others.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Records that one round of queries to the other Raft members has finished. After a restart,
-    /// Raft traffic stays blocked for at least one round, while they check this peer's state for a
-    /// rollback.
+    /// Records that the startup check for a rolled-back data directory has queried every other Raft
+    /// member once more. A restarted peer stays out of Raft until at least one such round has
+    /// finished.
     pub fn end_round(&self) {
         self.lock().rounds += 1;
     }
 
-    /// Returns whether the caller must start polling other peers to check for a rollback of the
-    /// data directory, and if so marks the polling as running. False if the check has passed or
-    /// polling is already running. Poll until [`RollbackGate::end_polling`] returns true.
+    /// Ensures that only one task polls other peers to check whether this peer's data directory was
+    /// rolled back. Returns true if the caller is to be that task; it must then poll until
+    /// [`RollbackGate::end_polling`] returns true. Returns false if the check has passed or another
+    /// task is polling.
     pub fn begin_polling(&self) -> bool {
         let mut state = self.lock();
         let begins = !state.is_open() && state.polling == Polling::Idle;
@@ -181,8 +184,8 @@ impl RollbackGate {
         begins
     }
 
-    /// Returns whether the check for a rollback of the data directory has passed. If so, marks the
-    /// task that polls the other peers as finished.
+    /// Returns whether the task that polls other peers for signs of a rolled-back data directory
+    /// may stop, because the check has passed. If so, records that the task has ended.
     pub fn end_polling(&self) -> bool {
         let mut state = self.lock();
         let ends = state.is_open();

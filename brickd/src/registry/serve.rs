@@ -59,9 +59,9 @@ pub struct RaftService {
 }
 
 impl RaftService {
-    /// Queries the sender of a Raft RPC, at `address`, for the log position that this peer has
-    /// acknowledged, to detect a rollback of the local state. Runs on the registry's runtime, so it
-    /// completes even if the sender cancels the RPC.
+    /// Checks with the sender of a Raft RPC, at `address`, that this peer's data directory was not
+    /// rolled back to an older state. Queries the sender for the last log position that this peer
+    /// acknowledged, and records the reply. The query completes even if the sender cancels its RPC.
     async fn query_sender(&self, node: &Arc<Node>, address: String) -> Result<(), Status> {
         let node = Arc::clone(node);
         let query = self.registry.run(move |inner| async move {
@@ -384,11 +384,11 @@ impl Pool for RegistryService {
 
 type Watch = tokio::sync::watch::Receiver<Arc<View>>;
 
-/// Produces the next registry snapshot of a watch stream, along with the stream's next state, or
-/// `None` when the registry is gone.
+/// Waits for the next registry snapshot to send to a watching client, and returns it with the
+/// stream's state for the next call. Returns `None` once the registry is gone.
 ///
-/// On the first call, `first` holds the version that the client already has (0 for none), and a
-/// differing snapshot is returned immediately. In all other cases, waits for an update.
+/// `first` is `Some` only on the first call, and holds the version that the client already has. If
+/// that is 0 or not the current version, the current snapshot is returned without waiting.
 async fn next_view(
     (mut views, first): (Watch, Option<u64>),
 ) -> Option<(View, (Watch, Option<u64>))> {

@@ -471,10 +471,10 @@ fn set_brick_status(view: &mut View, command: &SetBrickStatus) -> Result<(), Str
     Ok(())
 }
 
-/// Replaces a replica set's epoch (its primary and in-sync replicas) if the current epoch is the
-/// expected one and the new one is valid. Appends the old epoch to the bounded history, followed by
-/// any epochs that the proposer created without quorum. Succeeds without a change if the new epoch
-/// is already current or in the history.
+/// Changes a replica set's epoch (its primary and in-sync replicas) by compare-and-swap. Fails if
+/// the current epoch is not the expected one or the new epoch is invalid; repeating an applied
+/// change succeeds. The old epoch moves to the set's bounded history, followed by any epochs that
+/// the proposer created without quorum.
 fn change_epoch(view: &mut View, command: &ChangeEpoch) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     let name = volume.name.clone();

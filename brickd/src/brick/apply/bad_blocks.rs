@@ -21,11 +21,11 @@ use crate::steps::{BLOCK_BYTES, partial_blocks};
 const COPIED_BAD_BLOCKS_MAX: usize = 128;
 
 impl Inner {
-    /// Punches out the unreadable blocks that `step` partially overwrites and records them as lost,
-    /// so that reads of them keep failing. Returns whether any block was discarded.
+    /// Removes bad disk blocks that made the change `step` fail with EIO, so that the change can be
+    /// retried. Returns whether any block was removed.
     ///
-    /// Called after `step` failed with EIO: the kernel must read a block before it can overwrite
-    /// part of it.
+    /// The kernel cannot overwrite part of a block that it cannot read. Each such block is replaced
+    /// by a hole and recorded as lost, so that reads of it keep failing.
     pub(super) fn discard_bad_blocks(&self, step: &Step) -> Result<bool, Errno> {
         let size_of = |gfid| self.object(gfid).ok().map(|object| object.size);
         let Some((gfid, blocks)) = partial_blocks(step, size_of) else {
@@ -43,9 +43,10 @@ impl Inner {
         Ok(has_discarded)
     }
 
-    /// Copies a file range block by block. The destination of each unreadable source block is
-    /// zero-filled and recorded as lost, so that reads of it fail with EIO. Fails with EIO after
-    /// 128 such blocks, and with ERANGE if the source is too short.
+    /// Copies a file range block by block, tolerating bad blocks in the source. For each unreadable
+    /// block, the destination is zero-filled and recorded as lost, so that reads of it fail with
+    /// EIO. Fails with EIO if more than 128 blocks are unreadable, and with ERANGE if the source is
+    /// too short.
     pub(super) fn copy_readable(&self, step: &CopyRangeStep) -> Result<(), Errno> {
         let from = required_gfid(step.from)?;
         let (inode, to) = self.file(required_gfid(step.to)?)?;

@@ -187,9 +187,9 @@ impl Inner {
         })
     }
 
-    /// Turns an object into a stray, a file that is on the brick but not in the volume, by removing
-    /// its gfid xattr, handle and orphan marker. Used when its file type differs from the heal
-    /// source's. The file stays in place until the heal of its directory entry moves it to
+    /// Removes an object from the volume without deleting its data, when a heal finds that its file
+    /// type differs from the source replica's. Strips the object's gfid xattr, gfid handle and
+    /// orphan marker. The file stays in place until the heal of its directory entry moves it to
     /// `.mortar/stray`.
     fn demote_to_stray(&self, inode: &CachedInode) -> Result<(), Errno> {
         let target = self.target(inode)?;

@@ -62,10 +62,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Clears a file's privileges after a data change, as the primary decided. Sets the mode to
-    /// `new_mode` (setuid or setgid cleared), if given. Removes `security.capability` if
-    /// `drop_capability` is set. Always records in the inode cache that the file has no
-    /// capabilities, because the kernel removes them on a write.
+    /// Drops a file's setuid and setgid bits and capabilities when its data changes. `new_mode` is
+    /// the mode without those bits, or `None` to keep the mode. `drop_capability` removes
+    /// `security.capability` explicitly. The inode cache always records the capabilities as gone,
+    /// because the kernel removes them on a write.
     pub(super) fn clear_privileges(
         &self,
         inode: &CachedInode,

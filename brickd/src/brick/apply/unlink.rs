@@ -64,11 +64,10 @@ impl Inner {
         self.touch_visible_parent(stamp, step.shown_in)
     }
 
-    /// Updates the mtime, ctime and version counters of `directory` after one of its pointers has
-    /// changed. Does nothing if `directory` is `None` or no longer exists.
-    ///
-    /// A pointer is an entry stored here whose object is in another replica set. Pointers are kept
-    /// in a hidden directory, so changing one does not update the directory that users see.
+    /// Updates the mtime, ctime and version counters of `directory` after a change to an entry
+    /// whose object is in another replica set. Such entries are stored in a separate hidden
+    /// directory, so the parent that users see needs this explicit update. Does nothing if
+    /// `directory` is `None` or no longer exists.
     pub(super) fn touch_visible_parent(
         &self,
         stamp: ChangeStamp,
@@ -168,11 +167,9 @@ impl Inner {
         })
     }
 
-    /// Runs `remove_handle`, dropping `gfid` from the inode cache both before and after.
-    ///
-    /// The first drop prevents write-back to a removed object. The second is needed because a
-    /// concurrent read may reload the object in between. It would then stay cached, and later
-    /// requests would treat it as existing.
+    /// Deletes the object `gfid` by calling `remove_handle`, and ensures that no stale inode stays
+    /// cached. The inode is uncached before the call, to prevent write-back to a deleted object. It
+    /// is uncached again afterwards, because a concurrent read may have reloaded it.
     fn uncache_around(
         &self,
         gfid: Gfid,

@@ -84,9 +84,9 @@ impl Inner {
         }
     }
 
-    /// Writes back `evicted`, dirty inodes that the cache wants to evict, so that a later pass can
-    /// drop them. An inode is requeued if space or other resources are exhausted. Other errors,
-    /// except ENOENT, mark the disk as failed.
+    /// Writes back the dirty inodes in `evicted`, so that the full inode cache can later drop them.
+    /// An inode stays dirty and is retried later if space, descriptors or memory run out. Other
+    /// errors, except ENOENT, mark the disk as failed.
     pub fn write_back_evicted(&self, evicted: &[Arc<CachedInode>]) {
         for inode in evicted {
             let _requeued = self.write_back_or_requeue(inode, &mut inode.state());

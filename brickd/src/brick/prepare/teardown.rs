@@ -117,8 +117,9 @@ pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno
     Ok(())
 }
 
-/// Removes from the brick root `path` the hidden directories that Mortar uses for cross-set
-/// directory entries, and their immediate subdirectories. Only empty directories are removed.
+/// Cleans up Mortar's hidden directories in the root of the former brick `path`. They are used when
+/// a directory entry and its object are in different replica sets. Removes them and their immediate
+/// subdirectories only if they are empty.
 fn remove_empty_internal_dirs(path: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;

@@ -28,9 +28,10 @@ impl RenewalTracker {
         true
     }
 
-    /// Returns the ids of the `claims` (leased locks and group memberships) whose TTL has run out,
-    /// and blocks their renewal. A claim with no record in Raft term `term` starts its TTL at `now`
-    /// plus `grace`. Records of claims that are not in `claims` are dropped.
+    /// Finds the `claims` (leased locks and group memberships) whose holders did not renew them in
+    /// time, and returns their ids. Later renewals of those claims are rejected. A claim first seen
+    /// in the Raft term `term` gets its full TTL plus `grace`, counted from `now`. Forgets claims
+    /// that no longer exist.
     pub fn expire(
         &mut self,
         term: u64,

@@ -270,10 +270,10 @@ impl Inner {
         members.any(|peer| has_host_name(peer, host) && peer.port == u32::from(port))
     }
 
-    /// Returns whether this peer must raise its pool generation (recovery count) before admitting
-    /// the probed host, which sent `greeting`. Clients follow the highest generation they have
-    /// seen. True if this peer is the only Raft member, and the host recovered the same pool
-    /// separately to an equal or higher generation.
+    /// Returns whether this peer must raise its pool generation (recovery count) before admitting a
+    /// probed host, because clients follow the highest generation they have seen. True if the
+    /// host's `greeting` shows that it recovered the same pool separately, to an equal or higher
+    /// generation. Always false if this peer's Raft cluster has other members.
     fn needs_new_generation(&self, node: &Node, greeting: &Greeting) -> bool {
         let is_other = greeting.pool == node.pool.pool
             && greeting.generation_id != node.pool.generation_id
@@ -282,9 +282,9 @@ impl Inner {
         is_other && metrics.membership_config.membership().nodes().count() == 1
     }
 
-    /// Returns the old peer record of a host that has lost its data directory: a peer registered at
-    /// `host` and `port` whose id is not `responder`. `responder` is the id of the brickd that now
-    /// replies there. Primary host names take precedence over aliases.
+    /// Finds the old peer record of a probed host that has lost its data directory and so has a new
+    /// peer id. `responder` is the id that now replies at `host` and `port`. Returns a peer
+    /// registered at that address under another id, preferring a primary host name to an alias.
     fn former_peer(&self, responder: u64, host: &str, port: u16) -> Option<Peer> {
         let instance = self.instance();
         let state = instance.applied.state();
@@ -541,9 +541,10 @@ fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
     ))
 }
 
-/// Sends a dry-run join request and fails if the probed peer would refuse to join even after this
-/// peer raises its pool generation (recovery count). A peer whose release has no dry run is assumed
-/// to accept.
+/// Checks with a dry run that the probed peer would accept the join `request`, and fails with its
+/// reason otherwise. The dry run claims the highest possible pool generation (recovery count),
+/// because this peer can raise its own before the real join. A peer whose release has no dry run is
+/// assumed to accept.
 async fn check_would_join(channel: Channel, request: JoinRequest) -> Result<(), RegistryError> {
     let ask = JoinRequest {
         asks_only: true,

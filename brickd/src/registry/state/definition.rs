@@ -24,9 +24,10 @@ pub fn of(view: &View, volume: &Volume) -> View {
     }
 }
 
-/// Returns whether two volume definitions are equal. Ignores the registry version and the pool's
-/// feature level (op-version). Also ignores each replica set's epoch, epoch history and record of
-/// the last flushed change.
+/// Returns whether two definitions describe the same volume configuration, so that the copy stored
+/// on a brick need not be rewritten. Ignores frequently changing fields: the registry version, and
+/// each replica set's epoch, epoch history and last flushed change. Also ignores the pool's feature
+/// level (op-version).
 pub fn is_same(one: &View, other: &View) -> bool {
     let lasting = |view: &View| {
         let mut view = View {
@@ -42,9 +43,9 @@ pub fn is_same(one: &View, other: &View) -> bool {
     lasting(one) == lasting(other)
 }
 
-/// Marks every volume in the registry backup `backup` as restored. The mark holds the restore's
-/// `id` and the volume's version, bricks and options, so that a newer definition found on a brick
-/// can be detected later.
+/// Tags every volume in the registry backup `backup` as restored, so that a newer definition found
+/// later on one of its bricks can update it. The tag holds `id`, which identifies this restore, and
+/// the volume's version, bricks and options in the backup.
 pub fn mark_restored(backup: &mut View, id: u64) {
     let mut volumes = std::mem::take(&mut backup.volumes);
     for volume in volumes.values_mut() {
@@ -53,10 +54,10 @@ pub fn mark_restored(backup: &mut View, id: u64) {
     backup.volumes = volumes;
 }
 
-/// Returns whether the volume definition `stored` on a brick is newer than the registry backup that
-/// `volume` was restored from. It also counts as newer if it records a rebalance and `volume` does
-/// not. Returns false if `volume` was never restored, or if `stored` was written after that restore
-/// or describes another volume.
+/// Returns whether `volume` was restored from an outdated registry backup, judging by the
+/// definition `stored` on one of its bricks. True if `stored` has a later version than the backup,
+/// or records a rebalance that `volume` lacks. Always false if `volume` was never restored, or if
+/// `stored` was written after the restore or describes another volume.
 pub fn is_later(stored: &View, volume: &Volume) -> bool {
     let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
     else {
@@ -68,9 +69,10 @@ pub fn is_later(stored: &View, volume: &Volume) -> bool {
             || theirs.rebalance.is_some() && volume.rebalance.is_none())
 }
 
-/// Returns the version of `volume` in the registry copy `stored`, as (pool recovery count, registry
-/// version). A volume restored from a backup keeps the backup's version until its bricks change. A
-/// newer definition on a host that missed the restore thus still takes precedence.
+/// Returns the version that decides which of two definitions of a volume is newer, as (pool
+/// recovery count, registry version). This is normally the version of `stored`, the registry copy
+/// that contains `volume`. A volume restored from a backup keeps the backup's version until its
+/// bricks change, so that a newer definition on a brick still wins.
 fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     match &volume.restored {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),

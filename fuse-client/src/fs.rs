@@ -217,7 +217,8 @@ impl Fs {
         &self.pending_releases
     }
 
-    /// Returns the table of threads that may be retrying a path operation after ESTALE.
+    /// Returns the tracker that detects when the loss of a session disrupts the kernel's retry of a
+    /// system call after ESTALE. Such a retry fails with EIO instead of a second ESTALE.
     pub fn path_retries(&self) -> &Arc<PathRetries> {
         &self.path_retries
     }
@@ -255,10 +256,10 @@ impl Fs {
         home.unwrap_or_else(|| self.router.home_of(gfid))
     }
 
-    /// Sends `ops` in one request to the replica set that stores the first operation's target, and
-    /// updates the inode table from the reply. All operations must belong to that set. `effect`
-    /// says whether a retry is safe. If it is `Overwrites` or `NonIdempotent`, the request fails
-    /// with EIO when the calling process has lost a file lock.
+    /// Sends `ops` in one request to the replica set that stores their objects, and updates the
+    /// inode table from the reply. All operations must belong to one set. `effect` says whether a
+    /// retry is safe. To protect data that was guarded by a lock, an `Overwrites` or
+    /// `NonIdempotent` request fails with EIO if the calling process has lost a file lock.
     fn send_ops(
         &self,
         caller: Caller,
@@ -284,12 +285,12 @@ impl Fs {
         self.send_ops_fenced(needs, caller, ops, payload, effect)
     }
 
-    /// Sends `ops` to the replica set that stores the first operation's target, and resends them if
-    /// the file has migrated. Fails with EIO if a file lock in `needs` was lost with its session.
+    /// Sends `ops` to the replica set that stores the first operation's object, unless the caller
+    /// has lost a file lock that the request depends on (EIO). `needs` names those locks.
     ///
-    /// If that operation relies on a dentry cached by the kernel, revalidates the dentry first.
-    /// Updates the cached attributes and locations from the reply. Marks the set as full if a write
-    /// gets ENOSPC.
+    /// If the first operation relies on a dentry cached by the kernel, revalidates the dentry
+    /// first. Resends the request if the file has migrated to another set. Updates the client's
+    /// caches from the reply.
     fn send_ops_fenced(
         &self,
         needs: NeededLocks<'_>,
@@ -350,9 +351,10 @@ impl Fs {
         Ok(reply)
     }
 
-    /// Returns whether `object` is a non-authoritative copy of the root directory or of an internal
-    /// directory in it. Every replica set has such a copy, but clients must use only the first
-    /// set's. Older releases include the others in replies.
+    /// Returns whether the client must ignore `object` in a reply because it is a non-authoritative
+    /// copy of the root directory, or of an internal directory in the root. Every replica set has a
+    /// copy of these directories, but only the first set's is authoritative. Bricks of older
+    /// releases include the other copies in replies.
     fn is_root_stand_in(&self, object: &Object) -> bool {
         let root = object.gfid.filter(|gfid| gfid.is_in_every_set());
         let home = SetIndex::from_home(object.home);
@@ -360,9 +362,10 @@ impl Fs {
             .is_some_and(|(root, home)| self.router.home_of(root) != home)
     }
 
-    /// Returns `object` with full attributes, and the time at which they were requested. A reply
-    /// lacks them if the object is in a different replica set than its directory entry; they are
-    /// then fetched from the object's set. Otherwise returns `object` and `sent_at` unchanged.
+    /// Fetches the attributes of `object` if the reply that named it lacks them, as happens when an
+    /// object is stored in a different replica set than its directory entry. Returns the complete
+    /// object and the time at which its attributes were requested. If nothing is missing, returns
+    /// `object` and `sent_at` unchanged.
     fn with_full_attrs(
         &self,
         caller: Caller,
@@ -434,8 +437,9 @@ impl Fs {
         }
     }
 
-    /// Builds the directory entry to return to the kernel for `object` and increments the inode's
-    /// lookup count. Also records which content version the kernel is being told about.
+    /// Builds the reply to a FUSE lookup, create or link that resolved to `object`, and increments
+    /// the inode's lookup count. Remembers the file's content version, so that a later open can
+    /// detect that the kernel's cached size is stale.
     fn entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let entry = self.tentative_entry(object, sent_at)?;
         self.inodes
@@ -443,10 +447,10 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Builds the directory entry for `object` and increments the inode's lookup count. The
-    /// attribute TTL is zero if the kernel's cached ACLs may be stale. Does not record that the
-    /// kernel has received the attributes, because the entry may not fit into the READDIRPLUS
-    /// buffer.
+    /// Builds the FUSE entry (node ID, attributes and TTLs) for `object` and increments the inode's
+    /// lookup count. The caller must record that the kernel received the attributes, because the
+    /// entry may not fit into a READDIRPLUS buffer. If the kernel's cached ACLs may be stale, the
+    /// attribute TTL is zero, which forces a refresh.
     fn tentative_entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
         let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
@@ -462,11 +466,13 @@ impl Fs {
         })
     }
 
-    /// Caches a directory entry that is being returned to the kernel. A non-directory also becomes
-    /// a candidate for eviction from the kernel's cache, which happens above the inode limit.
+    /// Caches a directory entry that is being returned to the kernel, and detects whether it is a
+    /// directory that another mount has moved from a different parent. If so, returns the old
+    /// location, whose kernel dentry must be invalidated, unless that name now refers to another
+    /// object.
     ///
-    /// If the entry is a directory that the kernel still caches under another parent or name,
-    /// returns that old location, unless it now refers to another object. Otherwise returns `None`.
+    /// A non-directory is also listed for eviction from the kernel's cache, in case the mount
+    /// exceeds its inode limit.
     fn record_dentry(
         &self,
         parent: NodeId,

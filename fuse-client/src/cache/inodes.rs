@@ -201,10 +201,10 @@ impl Inodes {
         Ok((node, attrs))
     }
 
-    /// Returns the newest known attributes of `object`, which comes from a request sent at
-    /// `sent_at`. Caches them only if the inode is in the table. Returns `None` if `object` has no
-    /// gfid. If it reports that such an inode was deleted, expires the attributes and returns
-    /// `None`.
+    /// Updates an inode's cached attributes from `object`, part of the reply to a request sent at
+    /// `sent_at`, and returns the newest known attributes. Caches nothing if the inode is not in
+    /// the table. Returns `None` if `object` has no gfid, or if it reports the deletion of an inode
+    /// in the table.
     pub fn update_attrs(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
         let (gfid, attrs) = Attrs::from_object(object)?;
         let node = self.node(gfid);
@@ -253,8 +253,9 @@ impl Inodes {
         moved.insert(self.node(gfid), (home, Instant::now()));
     }
 
-    /// Returns whether `attrs` come from the file's previous replica set and were requested before
-    /// its migration was detected.
+    /// Returns whether `attrs` are a late reply from the replica set that a file has migrated away
+    /// from, and must therefore be ignored. A reply is late if its request was sent (`sent_at`)
+    /// before this mount detected the migration.
     fn is_from_previous_set(&self, attrs: &Attrs, sent_at: Instant) -> bool {
         let moved = self.migrated.lock().unwrap_or_else(PoisonError::into_inner);
         let moved = moved.get(&NodeId(attrs.ino));
@@ -306,8 +307,9 @@ impl Inodes {
         inode.is_some_and(|inode| inode.acl_counter != acl_counter_of(attrs))
     }
 
-    /// Records `data_counter` as the content version whose size and times the kernel is being
-    /// given. Does nothing if the inode has no cached attributes.
+    /// Remembers which version of a file the kernel has received the size of, so that a later open
+    /// can detect a stale size. `data_counter` is the file's content version in the reply to the
+    /// kernel. Does nothing if the inode has no cached attributes.
     pub fn record_reported(&self, node: NodeId, data_counter: u64) {
         let mut shard = self.shard(node);
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
@@ -315,10 +317,10 @@ impl Inodes {
         }
     }
 
-    /// Returns whether the file size last reported to the kernel belongs to a content version other
-    /// than `data_counter`; `false` if no report is on record. The kernel does not refresh the size
-    /// on open. The attribute TTL is ignored, because the client cannot know when the kernel
-    /// started it.
+    /// Returns whether the kernel's cached size of a file may be stale, so that an open must
+    /// invalidate it. True if the attributes last sent to the kernel were of another content
+    /// version than the current one, `data_counter`; `false` if that is unknown. The attribute TTL
+    /// is ignored, because the client cannot know when the kernel started it.
     pub fn is_kernel_size_stale(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         let reported = shard
@@ -363,7 +365,8 @@ impl Inodes {
         }
     }
 
-    /// Clears the inode's locally-unlinked flag after this mount has linked it into a directory.
+    /// Records that this mount has created a hard link to `node`, so that the inode no longer
+    /// counts as unlinked (as an O_TMPFILE file does until then).
     pub fn record_link(&self, node: NodeId) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.unlinked_locally = false;
@@ -397,10 +400,10 @@ impl Inodes {
             .is_some_and(|inode| inode.pages_counter == data_counter && !inode.written)
     }
 
-    /// Checks the kernel's cached pages of a file against its current content version
-    /// `data_counter`, on open or lock grant. Clears the inode's written flag. If no pages are
-    /// cached, records that version for future pages. An unknown inode or version 0 counts as
-    /// stale.
+    /// Decides whether the kernel may keep its cached pages of a file when the file is opened or
+    /// locked. The pages are valid if they were read at the current content version,
+    /// `data_counter`. If no pages are cached, remembers that version for future pages. An unknown
+    /// inode or version 0 counts as stale.
     ///
     /// After [`PageCacheState::Stale`], invalidate the pages before replying, then call
     /// [`Inodes::record_pages_invalidated`]. Until then every call returns `Stale`, so that a
@@ -442,9 +445,10 @@ impl Inodes {
         }
     }
 
-    /// Records a write by this mount that raised the file's content version to `data_counter`. The
-    /// kernel's cached pages stay valid only if they contain the write and no other change came in
-    /// between. Except for writeback, also forgets which version's size the kernel was given.
+    /// Records a write by this mount, so that the next open can tell whether the kernel's cached
+    /// pages are still valid. `data_counter` is the file's content version after the write. The
+    /// pages stay valid only if they contain the written data, which depends on `origin`, and no
+    /// other change came in between.
     pub fn record_write(&self, node: NodeId, data_counter: u64, origin: WriteOrigin) {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {
@@ -505,9 +509,9 @@ impl Inodes {
         attrs
     }
 
-    /// Frees expired attributes if more than `ATTRS_MAX` inodes have attributes cached. Runs at
-    /// most once per `SWEEP_AGE` or attribute TTL, whichever is longer, and frees only older
-    /// attributes.
+    /// Limits memory use by freeing expired attributes once more than `ATTRS_MAX` inodes have
+    /// attributes cached. Runs at most once per `SWEEP_AGE` or attribute TTL, whichever is longer,
+    /// and frees only attributes older than that.
     fn sweep_if_due(&self) {
         if self.boxed.load(Ordering::Relaxed) <= ATTRS_MAX {
             return;

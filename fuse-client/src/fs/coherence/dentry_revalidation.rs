@@ -92,10 +92,10 @@ impl KernelDentries {
         }
     }
 
-    /// Returns the dentries of `node` that the kernel may still cache and that were last verified
-    /// more than 1 s ago. Bricks detect a stale dentry only for 1 s after its lookup, so the client
-    /// must revalidate these. Returns at most `REVALIDATIONS_MAX + 1`, enough to tell that there
-    /// are too many.
+    /// Returns the kernel's cached dentries of the file `node` that must be looked up again before
+    /// use, because another mount may have renamed the file. These are the dentries last verified
+    /// more than 1 s ago; for younger ones, the bricks detect the rename themselves. Returns at
+    /// most `REVALIDATIONS_MAX + 1`, enough to tell that there are too many.
     fn needing_revalidation(&self, node: NodeId) -> Vec<Name> {
         let Some(table) = self.table() else {
             return Vec::new();
@@ -127,9 +127,10 @@ impl KernelDentries {
 }
 
 impl Fs {
-    /// Repeats the lookup of each kernel dentry of `file` that was last verified more than 1 s ago,
-    /// after which bricks no longer detect a stale one. Fails with ESTALE if one no longer refers
-    /// to the file, or if there are more than 8; the kernel then resolves the path again.
+    /// Checks that the kernel's cached dentries of `file` still refer to it, so that a path
+    /// operation does not reach a file that another mount has renamed. Looks up each dentry last
+    /// verified more than 1 s ago; the bricks check younger ones themselves. Fails with ESTALE,
+    /// which makes the kernel resolve the path again, if one is stale or more than 8 need a lookup.
     pub(in crate::fs) fn revalidate_dentries(&self, caller: Caller, file: Gfid) -> FsResult<()> {
         let node = self.inodes.node(file);
         let names = self.kernel_dentries.needing_revalidation(node);

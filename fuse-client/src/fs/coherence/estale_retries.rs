@@ -60,8 +60,8 @@ impl EstaleRetries {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Returns whether `thread` received ESTALE and the kernel may still be retrying its system
-    /// call. Clears the thread's record in either case.
+    /// Returns whether the current request of `thread` may be the kernel's automatic retry of a
+    /// system call that failed with ESTALE. Returns `true` at most once per recorded ESTALE.
     pub fn take_estale(&self, thread: u32) -> bool {
         self.take(thread).is_some()
     }
@@ -76,9 +76,10 @@ impl EstaleRetries {
                 .is_some_and(|retry| retry.last.elapsed() < RETRY_WINDOW)
     }
 
-    /// Runs `request` and returns its result. The kernel's retry after ESTALE is recognized only
-    /// within 500 ms. If `thread` is in such a retry, the time spent in `request` does not count
-    /// toward that limit.
+    /// Runs the blocking `request` without letting its duration hide a retry after ESTALE. The
+    /// kernel repeats a system call that failed with ESTALE, and the client recognizes the repeat
+    /// only if `thread` continues within 500 ms. Time spent in `request` does not count toward that
+    /// limit.
     pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
         let began = self.is_retrying(thread).then(Instant::now);
         let reply = request();
@@ -90,9 +91,10 @@ impl EstaleRetries {
         reply
     }
 
-    /// Records the result of a lookup by `thread`, if that thread is retrying after ESTALE. `found`
-    /// is `None` if the lookup failed. A failed lookup followed by a lookup of another name means
-    /// that the retry is over, and clears the thread's record.
+    /// Remembers which inode a lookup found while the kernel retries a system call of `thread`
+    /// after ESTALE, so that the following access to that inode is recognized as the retry. `found`
+    /// is `None` if the lookup failed. If a failed lookup is followed by one of another name, the
+    /// retry is considered over. Does nothing if no ESTALE is recorded for `thread`.
     pub fn record_lookup(
         &self,
         thread: u32,
@@ -123,26 +125,29 @@ impl EstaleRetries {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Returns whether the access of `thread` to `node` is the kernel's retry after ESTALE, and
-    /// clears the thread's record. True if the thread's latest lookup since the ESTALE found
-    /// `node`, or if there was no lookup (as for `/proc/self/fd`). False if the record has been
-    /// idle for 500 ms.
+    /// Returns whether `thread` is accessing `node` in the kernel's retry of a system call after
+    /// ESTALE, so that the path is freshly resolved and needs no check for a stale dentry. True if
+    /// the thread's latest lookup since the ESTALE found `node`, or if it made no lookup (as for
+    /// `/proc/self/fd`). The ESTALE or that lookup must be under 500 ms old. Each ESTALE is matched
+    /// at most once.
     pub fn take_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread).is_some_and(|retry| {
             retry.absent.is_none() && retry.found.front().is_none_or(|found| *found == node)
         })
     }
 
-    /// Returns whether a link(2) of `node` by `thread` is the kernel's retry after ESTALE, and
-    /// clears the thread's record. Any lookup of `node` since the ESTALE counts, because the latest
-    /// lookups are for the link's new path. False if the record has been idle for 500 ms.
+    /// Returns whether `thread` is hard-linking `node` in the kernel's retry of link(2) after
+    /// ESTALE, so that the source path is freshly resolved and needs no check for a stale dentry.
+    /// True if any lookup by the thread since the ESTALE found `node`, and its latest lookup is
+    /// under 500 ms old. Each ESTALE is matched at most once.
     pub fn take_link_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread)
             .is_some_and(|retry| retry.found.contains(&node))
     }
 
-    /// Removes and returns the record that `thread` is retrying after ESTALE. Returns `None` if
-    /// there is none or it has been idle for 500 ms.
+    /// Stops tracking the kernel's retry of a system call of `thread` that failed with ESTALE, and
+    /// returns the lookups made during the retry. Returns `None` if no retry is in progress. A
+    /// retry counts as over 500 ms after the ESTALE or the thread's latest lookup.
     fn take(&self, thread: u32) -> Option<Retry> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;

@@ -50,8 +50,9 @@ pub struct DirLocations {
 }
 
 impl DirLocations {
-    /// Records that the directory `dir` is returned to the kernel as `name` in `parent`. Returns
-    /// its previous location if that was in a different parent.
+    /// Records that a lookup found the directory `dir` as `name` in `parent`, to detect moves by
+    /// other mounts. Returns the previously recorded location if it had a different parent; the
+    /// kernel may still cache a stale dentry there.
     pub fn record_lookup(&self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<DirLocation> {
         let location = DirLocation {
             parent,
@@ -84,8 +85,9 @@ impl DirLocations {
         lock(&self.stale).remove(&node);
     }
 
-    /// Records that the kernel may still cache the moved directory `dir` at its `old` location. If
-    /// the table is full, all earlier records are dropped first.
+    /// Remembers that the kernel may still have a stale dentry for the moved directory `dir` at its
+    /// `old` location, so that the next lookup of `dir` can invalidate that dentry. If 65,536
+    /// directories are already recorded, forgets them first.
     pub fn mark_stale(&self, dir: NodeId, old: DirLocation) {
         let mut stale = lock(&self.stale);
         if stale.len() >= STALE_MAX {
@@ -100,9 +102,10 @@ impl DirLocations {
         lock(&self.stale).remove(&dir)
     }
 
-    /// Records that `thread` has just looked up a directory that was moved from `old`. The thread's
-    /// next lookup, if within 500 ms, invalidates the kernel's dentry at `old`. Records nothing if
-    /// 256 threads are already tracked.
+    /// Schedules the invalidation of the kernel's stale dentry at `old`, the former location of a
+    /// directory that another mount has moved. `thread` has just looked up that directory, and its
+    /// next lookup within 500 ms performs the invalidation. Does nothing if 256 threads already
+    /// have one scheduled.
     pub fn defer_invalidation(&self, thread: u32, old: DirLocation) {
         let mut threads = lock(&self.threads);
         threads.retain(|_, (_, at)| at.elapsed() < RETRY_WINDOW);
@@ -112,9 +115,9 @@ impl DirLocations {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Removes and returns the old location of a directory that `thread` found moved in its
-    /// previous lookup, so that the caller can invalidate the dentry there. Returns `None` if there
-    /// is none or the lookup was over 500 ms ago.
+    /// Dequeues the stale dentry that `thread` must invalidate before its next lookup: the old
+    /// location of a moved directory that its previous lookup found. Returns `None` if there is
+    /// none or that lookup was over 500 ms ago.
     pub fn take_deferred(&self, thread: u32) -> Option<DirLocation> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -127,9 +130,10 @@ impl DirLocations {
 }
 
 impl Fs {
-    /// Invalidates the kernel's dentry at a directory's old location, if the previous lookup of
-    /// `thread` (at most 500 ms ago) found that another mount had moved the directory. Waits up to
-    /// 10 ms for completion. Called before each lookup.
+    /// Invalidates the kernel's stale dentry of a directory that another mount has moved, because
+    /// that dentry can make a rename fail with ESTALE. Called before each lookup; acts only if the
+    /// previous lookup of `thread`, at most 500 ms ago, discovered such a move. Waits up to 10 ms
+    /// for the invalidation.
     pub(in crate::fs) fn invalidate_deferred_dentry(&self, thread: u32) {
         if let Some(old) = self.dir_locations.take_deferred(thread) {
             self.invalidate_dir_dentry(old);

@@ -37,10 +37,10 @@ impl PathRetries {
         self.session_losses.load(Ordering::SeqCst)
     }
 
-    /// Returns the error for a path-based operation of `thread` whose object no longer exists.
-    /// Normally returns ESTALE and records that the kernel will retry once. Returns EIO if this is
-    /// already the retry and the mount has lost a session with a replica set since the retry's
-    /// lookup.
+    /// Chooses between ESTALE and EIO for a path operation of `thread` whose file no longer exists.
+    /// Normally returns ESTALE, on which the kernel resolves the path again and retries once.
+    /// Returns EIO if this is already the retry and the mount has lost a session since the retry's
+    /// lookup, as for other operations in flight during a client eviction.
     pub fn stale(&self, thread: u32) -> FsError {
         let now = self.session_losses();
         self.update(|threads| {
@@ -55,9 +55,10 @@ impl PathRetries {
         })
     }
 
-    /// Records a successful lookup by `thread`, if it is retrying after ESTALE. `session_losses` is
-    /// how many sessions with replica sets the mount had lost when the lookup started. Only a later
-    /// loss makes the retry fail with EIO instead of ESTALE.
+    /// Records a successful lookup during the kernel's retry after ESTALE, so that only a session
+    /// lost after this lookup began makes the retry fail with EIO. `session_losses` is the number
+    /// of sessions with replica sets that the mount had lost at that time. Does nothing unless
+    /// `thread` is retrying.
     pub fn looked_up(&self, thread: u32, session_losses: u64) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| {

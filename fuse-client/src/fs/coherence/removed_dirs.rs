@@ -15,10 +15,10 @@ use crate::fs::{Fs, FsResult};
 const DEPTH_MAX: usize = 2048;
 
 impl Fs {
-    /// Returns the error for a request whose inode `node` turned out to be deleted. Normally this
-    /// is ESTALE, on which the kernel resolves the path again and retries. For a directory, the
-    /// ESTALE is recorded for the calling thread; if its retry also hits a deleted directory, the
-    /// error is ENOENT.
+    /// Chooses the error for a request on the deleted inode `node`. Normally returns ESTALE, on
+    /// which the kernel resolves the path again and retries once. If `node` is a directory and the
+    /// calling thread has just received ESTALE for a deleted directory, returns ENOENT, so that the
+    /// application does not see ESTALE.
     pub fn deleted_object_error(&self, caller: Caller, node: NodeId) -> FsError {
         let last = self.inodes.last_attrs(node);
         if last.is_none_or(|attrs| attrs.file_type() != libc::S_IFDIR) {
@@ -31,17 +31,17 @@ impl Fs {
         FsError::Stale
     }
 
-    /// Forgets that the calling thread got ESTALE for a deleted directory, after one of its
-    /// requests had another outcome. The next deleted directory then yields ESTALE again instead of
-    /// ENOENT.
+    /// Marks the end of the kernel's retry of a system call that got ESTALE for a deleted
+    /// directory. The calling thread's next access to a deleted directory then counts as a first
+    /// attempt and gets ESTALE, not ENOENT.
     pub fn clear_dir_retry(&self, caller: Caller) {
         self.dir_retries.take_estale(caller.pid);
     }
 
-    /// Returns the error for a lookup of `name` in the deleted directory `parent`. Resolves the
-    /// same path again from the mount's root. Returns ESTALE, so that the kernel retries, if the
-    /// path exists or the parent's path is unknown. Otherwise returns the error of that resolution,
-    /// usually ENOENT.
+    /// Chooses the error for a lookup of `name` in a directory `parent` that another mount has
+    /// deleted and may have re-created. Resolves the same path again from the mount's root. Returns
+    /// ESTALE, so that the kernel retries, if the path exists or the parent's path is unknown.
+    /// Otherwise returns the error of that resolution, usually ENOENT.
     pub(in crate::fs) fn removed_dir_lookup_error(
         &self,
         caller: Caller,

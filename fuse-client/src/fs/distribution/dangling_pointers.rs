@@ -64,9 +64,10 @@ impl Fs {
         Some(object)
     }
 
-    /// Rewrites an ESTALE in the first result of `reply` if `gfid` is a placeholder inode. A
-    /// placeholder stands for an object that was lost with its replica set. A stat (`is_stat`) gets
-    /// the placeholder's attributes; any other request gets EIO.
+    /// Answers a request for a file or directory that was lost with its replica set, so that its
+    /// leftover directory entry can still be looked up and removed. The client keeps a placeholder
+    /// inode for such an object. If `gfid` has one and `reply` starts with ESTALE, a stat
+    /// (`is_stat`) gets the placeholder's attributes instead, and any other request gets EIO.
     pub(in crate::fs) fn rewrite_placeholder_reply(
         &self,
         gfid: Gfid,

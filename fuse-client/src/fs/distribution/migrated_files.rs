@@ -83,10 +83,10 @@ impl Fs {
         home.is_some_and(|home| home != set)
     }
 
-    /// Checks whether the open file `gfid` has migrated to the replica set that its primary
-    /// announced. If so, switches the file's routing, handles and cached attributes to that set,
-    /// and returns the attributes. Returns `None` if no migration was announced or the file has not
-    /// arrived.
+    /// Redirects this mount's I/O on the open file `gfid` to the replica set that the file has
+    /// migrated to, and returns its attributes from there. The old set's primary announces the
+    /// destination before a migration. Returns `None`, and changes nothing, if no migration was
+    /// announced or the file has not arrived yet.
     pub(in crate::fs) fn follow_migration(
         &self,
         caller: Caller,

@@ -43,9 +43,10 @@ impl SetSpaceCache {
 pub struct MountDepth(pub usize);
 
 impl Fs {
-    /// Generates the gfid of a new object. The gfid embeds a hash slot, which the layout maps to
-    /// the replica set that will store the object. The slot follows the parent's placement policy
-    /// and avoids full sets; in a volume of one set, it is a hash of the name.
+    /// Chooses the replica set for a new object and generates a gfid that routes to that set. A
+    /// gfid embeds a hash slot, which the volume's layout maps to a set. The choice follows the
+    /// parent directory's placement policy and avoids full sets. In a volume of one set, the slot
+    /// is a hash of the name.
     pub(in crate::fs) fn new_gfid(&self, parent: Gfid, name: &[u8], new: NewKind) -> Gfid {
         let Some(layout) = self.router.layout() else {
             return self.gfids.generate(name_slot(parent, name));
@@ -62,10 +63,10 @@ impl Fs {
         self.gfids.generate_in(&layout, slot)
     }
 
-    /// Returns where a new file or subdirectory of `parent` is placed: in a given hash slot (which
-    /// maps to a replica set), or in one chosen independently. Follows the placement policy in the
-    /// parent's cached attributes. Without a policy, children of the root are placed independently
-    /// and all others in `parent_slot`, the parent's own slot.
+    /// Applies the placement policy of the directory `parent` to decide which replica set stores a
+    /// new child. The result is either a fixed hash slot, which maps to a set, or `Independent`:
+    /// the caller may pick any set. If no policy is cached, children of the root are independent,
+    /// and all others get `parent_slot`, the parent's own slot.
     fn placement_in(&self, parent: Gfid, parent_slot: Slot, new: NewKind) -> Placement {
         let node = self.inodes.node(parent);
         let policy = self.inodes.last_attrs(node).and_then(|attrs| attrs.begins);

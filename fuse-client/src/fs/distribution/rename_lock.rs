@@ -124,9 +124,9 @@ impl Fs {
             .map(drop)
     }
 
-    /// Verifies on the bricks that `dir`, a rename's target directory, and its ancestors are still
-    /// where this mount has cached them. Fails with ESTALE if one has moved. Fails with EINVAL if
-    /// one is `moved`, the directory being renamed.
+    /// Checks that renaming the directory `moved` into `dir` creates no directory cycle. Fails with
+    /// EINVAL if `moved` is `dir` or one of its ancestors. The ancestors come from this mount's
+    /// cache and are verified on the bricks; fails with ESTALE if one has moved.
     fn verify_ancestors(&self, caller: Caller, moved: Option<Gfid>, dir: NodeId) -> FsResult<()> {
         let (path, end) = self.cached_ancestors(moved, dir)?;
         // Consecutive ancestors in one replica set are verified in one request.
@@ -144,9 +144,10 @@ impl Fs {
         }
     }
 
-    /// Returns `dir` and its ancestors as this mount has cached them, bottom up, and where the walk
-    /// stopped. It stops before the mount's root or before `moved`, the directory being renamed.
-    /// Fails with ELOOP after 4096 levels.
+    /// Walks up from `dir`, a rename's target directory, to collect the cached ancestors for the
+    /// directory cycle check. Returns them bottom up, starting with `dir`, and why the walk ended:
+    /// it reached the mount's root, or `moved`, the directory being renamed. Neither of those two
+    /// is included. Fails with ELOOP after 4096 levels.
     fn cached_ancestors(
         &self,
         moved: Option<Gfid>,

@@ -121,10 +121,10 @@ impl DataLossTracker {
         }
     }
 
-    /// Switches this handle's tracking of lost unsynced data to the file's new replica set after a
-    /// migration. `from` and `to` are the loss counts of the old and new set. An unreported loss in
-    /// the old set still fails the next fsync. Does nothing unless the handle is tracking the old
-    /// set.
+    /// Keeps fsync's reporting of lost writes correct after the file migrates to another replica
+    /// set. Each set counts the events in which it may have lost unsynced data; `from` and `to` are
+    /// the counts of the old and the new set. An unreported loss in the old set still fails the
+    /// next fsync. Does nothing unless the handle is tracking the old set.
     pub fn record_migration(&self, from: LossCount, to: LossCount) {
         let mut seen = self.lock();
         if seen.losses.set == from.set && from.set != to.set {
@@ -275,8 +275,9 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Returns whether the file had no handle that reads through the page cache at any time between
-    /// the earlier snapshot `then` and this one.
+    /// Returns whether no handle could have read the file into the page cache between the earlier
+    /// snapshot `then` and this one. If so, a direct write in that interval has left no stale pages
+    /// to invalidate.
     pub fn none_since(self, then: Readers) -> bool {
         then.current == 0 && self.total == then.total
     }
@@ -312,8 +313,9 @@ impl Files {
 }
 
 impl Handles {
-    /// Registers an open file and returns its handle number. `size` is the file's current size,
-    /// recorded because the kernel pads the last cached page with zeros from there.
+    /// Registers an open file and returns its handle number. `size` is the file's current size. The
+    /// kernel pads the last cached page with zeros from there, and page writeback must not store
+    /// those zeros over appended data.
     pub fn add_file(&self, file: File, size: u64) -> u64 {
         let handle = self.next();
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
@@ -359,8 +361,9 @@ impl Handles {
         })
     }
 
-    /// Returns how many handles of the file `gfid` can read through the page cache: those open now,
-    /// and all that were opened since the file last had no handle.
+    /// Takes a snapshot of how many handles can read the file `gfid` through the page cache. A
+    /// direct write compares the snapshots from before and after it, to tell whether a concurrent
+    /// read may have cached stale pages.
     pub fn readers(&self, gfid: Gfid) -> Readers {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let Some(inode) = files.by_object.get(&gfid) else {
@@ -383,9 +386,10 @@ impl Handles {
         }
     }
 
-    /// Records that a reply to `thread` is about to report `size` as the size of the file `gfid`.
-    /// The kernel may then zero cached data beyond `size`, and writeback must not store those
-    /// zeros. Does nothing unless the file is open.
+    /// Records that the kernel is about to be told the `size` of the file `gfid`, so that page
+    /// writeback does not destroy a concurrent append. On learning a size, the kernel may zero its
+    /// cached data beyond it, and writeback must skip those zeros. `thread` is the thread that
+    /// receives the reply. Does nothing unless the file is open.
     pub fn record_reported_size(&self, gfid: Gfid, size: u64, thread: u32) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(inode) = files.by_object.get(&gfid) {

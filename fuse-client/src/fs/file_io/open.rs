@@ -162,11 +162,12 @@ impl Fs {
         Ok(self.finish_open(&session, (node, gfid), &attrs, flags, prefetched))
     }
 
-    /// Registers the open of `gfid` on the primary again if this mount has lost any session since
-    /// the open was sent. `session_losses` is the number of sessions lost before that.
+    /// Repeats the open of `gfid` on the primary if the first one may have been lost with its
+    /// session, as in a client eviction. `session_losses` is the number of sessions that this mount
+    /// had lost before the first open; nothing is sent if that number is unchanged.
     ///
-    /// Call this after marking the open as registered locally. A new session restores only marked
-    /// opens, so it misses one whose reply is still being processed.
+    /// Call this after marking the file as open in the session's local state. A new session
+    /// restores only marked opens, so it misses one whose reply is still being processed.
     pub(in crate::fs) fn reopen_if_evicted(
         &self,
         caller: Caller,
@@ -272,8 +273,8 @@ impl Fs {
 
     /// Handles the close(2) of one descriptor (FUSE FLUSH) by releasing the POSIX locks of `owner`
     /// on the file. The client buffers no data, so there is nothing to write. Fails with EIO if a
-    /// lock held through `handle` was lost. If the owner's process was fenced for losing such a
-    /// POSIX lock, lifts that fence.
+    /// lock held through `handle` was lost. A process whose writes were blocked because it lost
+    /// such a POSIX lock may write again afterwards.
     pub fn flush(&self, caller: Caller, handle: u64, owner: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;

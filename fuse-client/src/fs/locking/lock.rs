@@ -377,9 +377,9 @@ impl SignalWatch {
         }
     }
 
-    /// Returns whether the caller had a signal pending at this poll and the previous one. One poll
-    /// is not enough, because another thread may be about to handle the signal. Returns `false`
-    /// without polling if the previous poll was less than 200 ms ago.
+    /// Returns whether a signal should interrupt the caller's wait for a lock. The signal must be
+    /// pending at two consecutive polls, because another thread may be about to handle it. Returns
+    /// `false` without polling if the previous poll was less than 200 ms ago.
     fn is_signalled(&mut self) -> bool {
         if self.polled_at.elapsed() < SIGNAL_POLL_INTERVAL {
             return false;

@@ -25,9 +25,10 @@ pub(in crate::fs) enum NeededLocks<'a> {
 }
 
 impl<'a> NeededLocks<'a> {
-    /// Returns which file locks must not have been lost for a request to be sent. These are the
-    /// locks taken through the handles `files` (empty for a call by path). If `effect` is
-    /// `Overwrites` or `NonIdempotent`, all locks of the calling process count too.
+    /// Returns the file locks that a request depends on; the request fails with EIO if one was
+    /// lost, as in a client eviction. Every request depends on the locks taken through the handles
+    /// `files` (empty for a call by path). A modification (`effect` is `Overwrites` or
+    /// `NonIdempotent`) also depends on all other locks of the calling process.
     pub(in crate::fs) fn of(files: &'a [&'a File], effect: Idempotency) -> Self {
         match effect {
             Idempotency::Read | Idempotency::Repeatable => NeededLocks::OfHandles(files),
@@ -120,7 +121,8 @@ pub(in crate::fs) fn since_boot() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or(Duration::MAX)
 }
 
-/// Returns whether `/proc` shows that `process` started after `time`, measured since boot.
+/// Returns whether `process` started after `time` (measured since boot), to detect that a lock
+/// holder's PID has been reused. Returns `false` if `/proc` does not show the process.
 fn started_after(process: u32, time: Duration) -> bool {
     /// `starttime` of proc_pid_stat(5), counted from the field after the command name.
     const START_TIME_FIELD: usize = 19;

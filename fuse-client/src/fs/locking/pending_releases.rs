@@ -48,9 +48,10 @@ impl fmt::Debug for PendingReleases {
 }
 
 impl PendingReleases {
-    /// Registers a received FUSE RELEASE as in flight until the returned guard is dropped. Call
-    /// this before the thread that read the request from `/dev/fuse` is marked as done with it.
-    /// Otherwise a concurrent [`Self::wait`] could miss the request.
+    /// Registers a FUSE RELEASE (last close of a file) as in flight until the returned guard is
+    /// dropped, so that a refused lock request can wait for the close to release its locks. Call
+    /// this before the thread that read the RELEASE from `/dev/fuse` is marked as done with it.
+    /// Otherwise a concurrent [`Self::wait`] could miss the RELEASE.
     pub fn begin(self: &Arc<Self>) -> ReleaseGuard {
         let mut state = self.lock();
         state.last += 1;
@@ -62,13 +63,15 @@ impl PendingReleases {
         }
     }
 
-    /// Installs the function that blocks until all requests already queued by the kernel have been
-    /// received. Only the first call has an effect.
+    /// Installs the function with which [`Self::wait`] catches FUSE RELEASE requests that are still
+    /// in the kernel's queue. `barrier` must block until all requests queued so far have been read
+    /// from `/dev/fuse`. Only the first call has an effect.
     pub fn set_queue_barrier(&self, barrier: impl Fn() + Send + Sync + 'static) {
         let _ = self.queue_barrier.set(Box::new(barrier));
     }
 
-    /// Counts a RELEASE request that released locks.
+    /// Counts a file close (FUSE RELEASE) that released locks, which tells a refused lock request
+    /// that a retry may succeed.
     pub fn record_unlock(&self) {
         self.lock().unlock_count += 1;
     }

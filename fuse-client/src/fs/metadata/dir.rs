@@ -124,8 +124,9 @@ impl Fs {
         Ok(self.handles.add_dir(dir))
     }
 
-    /// Fetches a directory's current version. Also fetches its first page of entries if `page` is
-    /// `Some` and no complete listing is cached.
+    /// Fetches a directory's version (change counter) from the primary, to tell whether a cached
+    /// listing is still valid. If `page` is `Some` and no listing is cached, the same request also
+    /// reads the first page of entries, with or without attributes as `page` specifies.
     fn fetch_dir_version(
         &self,
         caller: Caller,
@@ -238,9 +239,10 @@ impl Fs {
         }
     }
 
-    /// Returns whether the directory cursor `listing` has a source of entries. A loaded page is
-    /// enough. Otherwise attaches the cached complete listing of `dir`, if there is one at the
-    /// directory version `data_counter`. Sends no request.
+    /// Returns whether READDIR can start on the cursor `listing` without another request. True if
+    /// the cursor already holds a page of entries. Also true if a complete listing of `dir` is
+    /// cached at the directory's current version, `data_counter`; the cursor is then set to read
+    /// from that listing.
     fn ensure_entries(&self, dir: &Dir, listing: &mut DirCursor, data_counter: u64) -> bool {
         if listing.from.is_some() {
             return true;

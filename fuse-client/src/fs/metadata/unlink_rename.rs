@@ -145,10 +145,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Sends a rename. If its two directories are in different replica sets, the request includes
-    /// `target`, the gfid expected at the new name (`None` = no entry). This keeps a rename that
-    /// completes late from overwriting a newer file. If the target has changed, retries a few times
-    /// with the new gfid, and finally without the check.
+    /// Sends a rename to the bricks. A rename across replica sets can complete late, so it is made
+    /// conditional to avoid overwriting a newer file: the new name must still refer to `target`
+    /// (`None` = must not exist). If the name refers to another object, retries a few times
+    /// expecting that one, and finally renames unconditionally.
     fn send_rename(
         &self,
         caller: Caller,

@@ -204,10 +204,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Returns whether a request may have reached the inode through a stale dentry, so that the
-    /// brick must check for one. True unless the file is open on this mount or the request is the
-    /// kernel's retry after ESTALE. If the file is not open, consumes the calling thread's retry
-    /// record.
+    /// Returns whether the brick must check that an xattr change did not reach the file through a
+    /// stale dentry, as after a rename by another mount. The check is skipped if this mount has the
+    /// file open. It is also skipped, once, for the kernel's retry after ESTALE, which has just
+    /// resolved the path again.
     fn is_access_by_dentry(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
         !self.handles.is_open(gfid) && !self.retries.take_retry_of(caller.pid, node)
     }
@@ -218,8 +218,9 @@ impl Fs {
         }
     }
 
-    /// Expires an inode's cached attributes if they predate this mount's xattr change sent at
-    /// `sent_at`. They record which kinds of xattr the inode has, which may no longer be true.
+    /// Expires an inode's cached attributes after this mount has changed an xattr, because they
+    /// include flags for which classes of xattr exist. Keeps attributes that were requested at or
+    /// after `sent_at`, the time when the change was sent.
     fn expire_attrs_older_than(&self, node: NodeId, sent_at: std::time::Instant) {
         if self
             .inodes

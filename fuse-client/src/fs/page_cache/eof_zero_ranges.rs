@@ -53,15 +53,16 @@ struct AppendBurst {
 }
 
 impl EofZeroRanges {
-    /// Records that the file's last cached page holds zero padding from `size` (EOF) to the page
-    /// boundary.
+    /// Records that the file's last cached page is padded with zeros from `size` (EOF), so that
+    /// page writeback does not store those zeros over data appended later.
     pub fn record_eof(&self, size: u64) {
         add_eof_padding(&mut self.lock().ranges, size);
     }
 
-    /// Records that `thread` appends at `offset`, bypassing the page cache. Writeback uses this to
-    /// avoid overwriting the appended data with zeros from a cached page. Also forgets the file
-    /// size last reported to `thread`, because the kernel has finished processing that reply.
+    /// Records an append at `offset` that bypasses the page cache, so that page writeback does not
+    /// overwrite the appended data with zeros from a cached page. `thread` is the appending thread.
+    /// A file size reported to it earlier can no longer make the kernel zero the page, so that
+    /// report is forgotten.
     pub fn record_append(&self, offset: u64, thread: u32) {
         let mut state = self.lock();
         state.reported_sizes.retain(|(_, of, _)| *of != thread);
@@ -77,9 +78,9 @@ impl EofZeroRanges {
         push_bounded(reported, (size, thread, Instant::now()));
     }
 
-    /// Records that a read of `range` into the page cache returned `bytes_read` bytes. The bytes
-    /// read no longer count as EOF padding. The rest of `range` does, because the kernel fills it
-    /// with zeros.
+    /// Updates which cached bytes are the kernel's zero padding after EOF, which page writeback
+    /// must skip, after a read of `range` into the page cache. The first `bytes_read` bytes are
+    /// file data. The rest of `range` is padding.
     pub fn record_read(&self, range: Range<u64>, bytes_read: u64) {
         let end = range.start.saturating_add(bytes_read).min(range.end);
         let ranges = &mut self.lock().ranges;
@@ -92,10 +93,10 @@ impl EofZeroRanges {
         self.lock().ranges.remove(range);
     }
 
-    /// Returns the file ranges to write for a page writeback of `bytes` at `offset`. Omits zeros
-    /// that the kernel added after an earlier EOF, including those that may hide a recent append.
-    /// Afterwards the returned ranges no longer count as padding, and the rest of the last page
-    /// does.
+    /// Returns the file ranges that a page writeback of `bytes` at `offset` may store without
+    /// destroying appended data. The kernel pads a cached page with zeros after EOF, and the file
+    /// may have grown since, so those zeros are left out. Also updates the record of which cached
+    /// bytes are padding.
     pub fn filter_writeback(&self, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
         let end = offset.saturating_add(bytes.len() as u64);
         let mut state = self.lock();
@@ -139,12 +140,13 @@ impl State {
         push_bounded(&mut self.appends, burst);
     }
 
-    /// Returns the file offset from which the kernel may have zeroed a recent append in the
-    /// writeback data `bytes`, or `None`. `bytes` end at file offset `end`.
+    /// Detects whether a page under writeback has zeros in place of recently appended data, and
+    /// returns the file offset where those zeros start. `bytes` is the writeback data and ends at
+    /// file offset `end`.
     ///
-    /// The kernel zeroes its last page from each file size reported to it. The result is the lowest
-    /// such size in the trailing zeros of `bytes` at which an append may have started. Records
-    /// older than 1 s are dropped first.
+    /// On learning a file size, the kernel zeroes its cached page from there, which can erase a
+    /// concurrent append. The result is the lowest size reported in the last second that lies in
+    /// the trailing zeros of `bytes` and at which an append may have started.
     fn erased_append_offset(&mut self, end: u64, bytes: &[u8]) -> Option<u64> {
         let zeros = bytes.iter().rev().take_while(|byte| **byte == 0);
         let lost = end - zeros.count() as u64..end;
@@ -172,9 +174,10 @@ fn push_bounded<T>(recent: &mut VecDeque<T>, one: T) {
     recent.push_back(one);
 }
 
-/// Returns the file ranges within `padding` (zeros that the kernel added after EOF) where `bytes`
-/// are still zero. `bytes` start at file offset `offset`. Runs of fewer than 16 zeros between
-/// nonzero bytes count as application data and are left out.
+/// Returns the file ranges that a page writeback must skip because they still hold the kernel's
+/// zero padding after EOF. `padding` is the range that was padded, and `bytes` is the writeback
+/// data, starting at file offset `offset`. Runs of fewer than 16 zeros between nonzero bytes count
+/// as application data and are not skipped.
 fn padding_zero_runs(padding: &Range<u64>, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
     let end = offset + bytes.len() as u64;
     let (from, to) = (padding.start.max(offset), padding.end.min(end));

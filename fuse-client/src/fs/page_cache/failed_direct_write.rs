@@ -49,16 +49,18 @@ impl FailedWrite {
         });
     }
 
-    /// Records a successful direct write that ends at offset `up_to`. If it ends beyond the
-    /// position of an earlier failed write, forgets that failure. The kernel serializes extending
-    /// writes, so its truncation to undo the failed one can no longer follow.
+    /// Stops expecting the kernel to undo an earlier failed direct write by truncation, if a later
+    /// write has succeeded beyond the failed one's position. `up_to` is the end offset of the
+    /// successful write. The kernel serializes extending writes, so that truncation can no longer
+    /// follow.
     fn record_success(&self, up_to: u64) {
         self.with(|slot| *slot = slot.filter(|failure| up_to <= failure.end));
     }
 
-    /// Returns whether a truncation to `size` may be the kernel's rollback of a failed direct
-    /// write. True if a write failed in the last 60 s and `size` is not below the recorded position
-    /// (the lower of its offset and the cached file size). A match consumes the record.
+    /// Returns whether a truncation to `size` may be the kernel's attempt to undo a failed direct
+    /// write, rather than an application's ftruncate(2). True if a write failed in the last 60 s
+    /// and `size` is at least the lower of that write's offset and the file size cached then. Each
+    /// failure matches only once.
     fn consume_rollback(&self, size: u64) -> bool {
         self.with(|slot| {
             let expected = slot.filter(|failure| failure.at.elapsed() < ROLLBACK_TIMEOUT);
@@ -142,14 +144,15 @@ impl Fs {
         }
     }
 
-    /// Intercepts the truncation with which the kernel undoes a failed direct write, because it
+    /// Suppresses the truncation with which the kernel undoes a failed direct write, because it
     /// could destroy data that another mount has appended. Returns `None` if the truncation to
-    /// `size` is not such a rollback and should be sent. If it may be one but the file already has
-    /// `size`, returns the attributes and TTL to reply with.
+    /// `size` is an ordinary one and should be sent. Returns attributes and a TTL to reply with if
+    /// it is a suspected rollback but the file already has that size.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] if the truncation is the kernel's. Also if its origin is unknown
-    /// and the caller is being killed, or it may be a rollback and would change the size.
+    /// [`FsError::Interrupted`] if the truncation is suppressed because the kernel issued it. One
+    /// of unknown origin is suppressed too if the caller is being killed, or if it is a suspected
+    /// rollback that would change the size.
     pub(in crate::fs) fn intercept_rollback_truncate(
         &self,
         caller: Caller,

@@ -52,8 +52,9 @@ pub struct WritebackGuard<'a> {
 }
 
 impl RangeChanges {
-    /// Excludes `range` from page writeback until the returned guard is dropped, and waits for
-    /// overlapping writebacks that are already in flight.
+    /// Protects `range` during a server-side hole punch, zeroing or copy, so that page writeback
+    /// cannot restore the old bytes. Writeback skips the range until the returned guard is dropped.
+    /// Waits for overlapping writebacks that are already in flight.
     ///
     /// # Errors
     /// [`FsError::Interrupted`] if the calling process `pid` is killed while waiting.

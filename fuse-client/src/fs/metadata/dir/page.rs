@@ -43,9 +43,10 @@ pub(super) struct Item {
 }
 
 impl DirCursor {
-    /// Loads the first page of a directory's entries into the cursor; does nothing if `page` is
-    /// `None`. If more pages follow and the directory's version is nonzero, starts collecting the
-    /// entries for the listing cache.
+    /// Starts a directory listing by loading its first page of entries into the cursor; does
+    /// nothing if `page` is `None`. For a directory of several pages, also starts collecting the
+    /// entries, so that the complete listing can be cached under `version`. A listing of version 0
+    /// is not cached.
     pub(super) fn load_first_page(
         &mut self,
         version: &DirVersion,
@@ -124,9 +125,9 @@ impl Item {
     }
 }
 
-/// Returns the READDIR cookie for an entry with the name hash `hash`. `last` is the previous
-/// entry's cookie. Up to 16 entries whose hashes share the top 59 bits get consecutive cookies;
-/// further ones repeat the last.
+/// Computes an entry's READDIR cookie, the offset at which a listing resumes, from the top 59 bits
+/// of its name hash `hash`. The low 4 bits of the cookie number colliding entries, counting on from
+/// `last`, the previous entry's cookie. After 16 collisions, further entries share a cookie.
 fn cookie_after(last: u64, hash: u64) -> u64 {
     let first = (hash >> HASH_BITS_OMITTED << NUMBER_BITS).max(DOT_DOT + 1);
     if last > DOT_DOT && last >> NUMBER_BITS == first >> NUMBER_BITS {

@@ -120,17 +120,19 @@ fn a_request_delayed_by_a_partition_does_not_bring_back_a_name() {
 #[test]
 fn a_directory_rename_that_times_out_does_not_block_later_ones() {
     let cluster = cluster();
-    let options = "io-timeout=1,entry-timeout=60,attribute-timeout=60";
-    let mount = cluster.mount("client", SOURCE, options);
-    let [a, b, c] = ["a", "b", "c"].map(|name| create_dir_in_set(&cluster, &mount, 1, name));
+    let other = cluster.mount("client", SOURCE, "");
+    let [a, _, c] = ["a", "b", "c"].map(|name| create_dir_in_set(&cluster, &other, 1, name));
     // The lock request is then the first one that the rename sends to the root's set.
     fs::create_dir(a.join("directory")).unwrap();
+    let options = "io-timeout=3,entry-timeout=60,attribute-timeout=60";
+    let mount = cluster.mount("client", SOURCE, options);
+    let [a, b] = ["a", "b"].map(|name| mount.join(name));
+    fs::metadata(a.join("directory")).unwrap();
     let [from, to] = [a, b].map(|path| fs::File::open(path).unwrap());
     cluster.host("gfs01").freeze_brickd();
     let renamed = rustix::fs::renameat(&from, "directory", &to, "directory");
     cluster.host("gfs01").thaw_brickd();
     assert_eq!(renamed, Err(rustix::io::Errno::TIMEDOUT));
-    let other = cluster.mount("client", SOURCE, "");
     let mut mv = Command::new("mv");
     mv.arg(other.join("a/directory")).arg(other.join("c"));
     run(mv, TIMEOUT).ok();

@@ -10,7 +10,7 @@ use tests::cluster::{Cluster, wait_until};
 fn a_lock_whose_release_timed_out_is_released_after_the_partition() {
     let cluster = Cluster::new(&["gfs01", "client"]);
     cluster.bootstrap(&["gfs01"], 1);
-    let mount = cluster.mount("client", "gfs01:/v01", "io-timeout=1");
+    let mount = cluster.mount("client", "gfs01:/v01", "io-timeout=2");
     fs::write(mount.join("file"), "").unwrap();
     let [holder, _still_open] = [(); 2].map(|()| File::open(mount.join("file")).unwrap());
     flock(&holder, FlockOperation::LockExclusive).unwrap();

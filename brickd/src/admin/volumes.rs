@@ -389,7 +389,7 @@ fn created_message(sets: u32, replica: u32) -> String {
             "\nFiles and directories in the root directory are distributed over {sets} {each}. \
              Entries created in a subdirectory are stored on the same bricks as that \
              subdirectory. To distribute the new files of a subdirectory too, such as large disk \
-             images, run 'setfattr -n user.mortar.placement -v spread FOLDER'."
+             images, run 'setfattr -n user.mortar.placement -v spread DIRECTORY'."
         );
     }
     message

@@ -197,7 +197,7 @@ impl BrickHost {
     /// Never: the links are initialized before `start` returns.
     pub fn links(&self) -> &Arc<Links> {
         self.links
-            .get_or_init(|| unreachable!("links are set in start"))
+            .get_or_init(|| unreachable!("peer links are initialized by BrickHost::start"))
     }
 
     /// Returns the running local replica that the connection handshake `hello` addresses, or an
@@ -217,10 +217,12 @@ impl BrickHost {
         Ok(replica)
     }
 
-    /// Returns the host to which a client's connection should be proxied, for a client that cannot
-    /// reach a brick directly. The handshake `hello` names that brick. Returns `None` unless the
-    /// brick is on another host and a brick of its replica set runs here. Non-client and already
-    /// proxied connections also get `None`.
+    /// Returns the host to which this host should proxy a client that cannot reach a brick
+    /// directly. The client's handshake `hello` names the brick.
+    ///
+    /// Returns `None` if the connection must not be proxied. This host proxies only clients, only
+    /// for one hop, and only to remote bricks whose replica set also has a brick running on this
+    /// host.
     pub fn relay_target(&self, hello: &Hello) -> Option<ConnectTarget> {
         if hello.role() != Role::Client || hello.relayed {
             return None;

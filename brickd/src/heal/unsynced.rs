@@ -113,9 +113,10 @@ impl UnsyncedChanges {
         self.trim();
     }
 
-    /// Records the objects, directory entries and byte ranges that `change` modifies, as not yet
-    /// synced by the other replicas. Does nothing while no other replica is tracked. Above
-    /// [`UNSYNCED_MAX`] items, makes the list less precise or drops its details.
+    /// Records the objects, directory entries and byte ranges that `change` modifies, so that they
+    /// can be healed if another replica is evicted before it syncs them to disk. Does nothing if no
+    /// other replica is tracked. Above [`UNSYNCED_MAX`] records, bounds memory use by keeping less
+    /// detail.
     pub fn record_change(&mut self, change: &Change) {
         if self.partners.is_empty() {
             return;
@@ -157,9 +158,9 @@ impl UnsyncedChanges {
         self.fsyncs.insert(number, fsync);
     }
 
-    /// Records that a partner replica has completed the fsync with change number `number`. Once all
-    /// partners have, the file's earlier writes are no longer listed as unsynced; nor are its
-    /// attributes, unless this was an fdatasync. Ignores an untracked fsync.
+    /// Records that the replica `partner` has completed the fsync with change number `number`. When
+    /// all tracked replicas have completed it, removes the changes that the fsync made durable from
+    /// the list of unsynced changes. Does nothing if the fsync is not registered.
     pub fn fsync_done(&mut self, partner: BrickId, number: u64) {
         let Some(fsync) = self.fsyncs.get_mut(&number) else {
             return;

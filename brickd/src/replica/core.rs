@@ -295,9 +295,9 @@ impl Core {
         self.role == Role::Split && self.epoch.in_sync.len() == 1
     }
 
-    /// Returns whether a client last served in `epoch` comes from the other side of a split-brain,
-    /// whose changes are not merged here yet. That is the case if this replica is primary and
-    /// `epoch` is neither its current epoch nor an ancestor of it.
+    /// Returns whether this replica is the primary and `epoch` is neither its current epoch nor an
+    /// ancestor of that epoch. A client that was last served in such an epoch comes from the other
+    /// side of a split-brain that has not been merged yet.
     pub fn is_primary_without_epoch(&self, epoch: EpochRef) -> bool {
         let here = self.epoch_ref();
         epoch != here && self.is_primary() && !history::descends_from(here, &self.history, epoch)
@@ -339,8 +339,8 @@ impl Core {
             .map(|pending| pending.ordered_ms)
     }
 
-    /// Returns whether this replica is still proposing to replace epoch `expect` with the epoch
-    /// whose id is `id`.
+    /// Returns whether this replica's pending epoch proposal is the one that replaces the epoch
+    /// `expect` with a new epoch identified by `id`.
     pub fn is_proposing(&self, expect: EpochRef, id: u64) -> bool {
         self.proposal
             .as_ref()

@@ -26,9 +26,11 @@ const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-/// Applies root squashing to `request` by mapping uid 0 to `nobody`. For every caller, root or not,
-/// checks permissions by uid and groups, ignoring capabilities, and fails if they are denied. Also
-/// makes the request clear setuid and setgid bits as for an unprivileged caller.
+/// Removes root's privileges from `request` (root squashing): a caller with uid 0 becomes `nobody`.
+///
+/// A non-root process can also be privileged, through capabilities. So every request is treated as
+/// unprivileged: it fails unless the caller's uid and groups permit it, and its writes clear the
+/// file's setuid and setgid bits.
 pub fn apply_root_squash(fs: &Fs, request: &mut Request<'_>) -> FsResult<()> {
     let caller = match request.caller.uid {
         0 => Caller {

@@ -133,9 +133,9 @@ impl Core {
         out
     }
 
-    /// Returns whether at least one in-sync backup has applied the pending change `number`. A
-    /// backup whose ack the change does not need counts as having applied it. Returns `false` if
-    /// the change is not pending.
+    /// Returns whether at least one in-sync backup no longer owes an "applied" ack for the
+    /// in-flight change `number`: the backup has sent that ack, or the change never required it.
+    /// Returns `false` if the change is not in flight.
     pub fn is_applied_elsewhere(&self, number: u64) -> bool {
         let has_applied = |pending: &PendingChange| {
             let mut others = self.links.keys();

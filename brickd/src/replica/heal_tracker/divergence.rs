@@ -54,10 +54,12 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Cancels the heal scans that were scheduled in case an evicted replica had received changes
-    /// from the primary `from` that this replica had not. Call when a change ordered in `epoch`
-    /// arrives from that primary. If `epoch` is later than the eviction, all those changes have
-    /// arrived too.
+    /// Cancels heal scans that have become unnecessary. Call this when a change of `epoch` arrives
+    /// from the primary `from`.
+    ///
+    /// The scans look for changes that `from` sent to a replica that was later evicted, but not to
+    /// this replica. A scan is cancelled if `epoch` is later than the eviction, because by then
+    /// `from` has sent those changes to this replica too.
     pub fn clear_suspected_divergence(
         &self,
         from: BrickId,

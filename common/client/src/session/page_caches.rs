@@ -28,9 +28,11 @@ struct State {
 }
 
 impl PageCaches {
-    /// Records the page cache ids reported by a brick that has served a request: first its own,
-    /// then those of its in-sync replicas. An id changes when the host or disk goes down, so an
-    /// unknown id of the serving brick flags a possible loss of unsynced writes.
+    /// Checks the reply to a served request for a possible loss of unsynced writes.
+    ///
+    /// Each brick has a page cache id, which changes when its host or disk goes down. `caches`
+    /// holds the primary's id, followed by the ids of its backups. Flags a possible loss if this
+    /// session has never seen the primary's id. Then remembers all the ids.
     pub fn record_served(&self, caches: &[PageCache]) {
         let mut state = self.lock();
         // The backups' ids are recorded for a later failover. Any known id counts: another brick of
@@ -42,10 +44,12 @@ impl PageCaches {
         state.seen.extend(named);
     }
 
-    /// Records the page cache ids of the primary's in-sync replicas, so that a failover to one of
-    /// them is not taken for a loss of unsynced writes. An id changes when the host or disk goes
-    /// down. `caches` lists the primary first; the call does nothing unless its id matches the
-    /// recorded one.
+    /// Remembers the page cache ids of the backups, to avoid a false report of lost writes after a
+    /// failover. A brick's page cache id changes when its host or disk goes down, so an unknown id
+    /// suggests that unsynced writes were lost.
+    ///
+    /// `caches` holds the primary's id, followed by the ids of its backups. Does nothing if the
+    /// primary's id differs from the id last recorded for that brick.
     pub fn record_joined(&self, caches: &[PageCache]) {
         let mut state = self.lock();
         let [primary, others @ ..] = caches else {

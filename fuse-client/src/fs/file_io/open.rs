@@ -82,8 +82,8 @@ impl Fs {
     }
 
     /// Opens a file on the primary, applies O_TRUNC, and creates the handle. Fails with ESTALE if
-    /// another mount has unlinked or renamed the file since its lookup. `just_looked_up` skips that
-    /// check; it means that the lookup was part of this same open(2).
+    /// another mount has unlinked or renamed the file since the kernel looked it up. Set
+    /// `just_looked_up` to skip this check when the lookup was made during the current open(2).
     pub(in crate::fs) fn open_inode(
         &self,
         caller: Caller,
@@ -272,9 +272,10 @@ impl Fs {
     }
 
     /// Handles the close(2) of one descriptor (FUSE FLUSH) by releasing the POSIX locks of `owner`
-    /// on the file. The client buffers no data, so there is nothing to write. Fails with EIO if a
-    /// lock held through `handle` was lost. A process whose writes were blocked because it lost
-    /// such a POSIX lock may write again afterwards.
+    /// on the file. The client buffers no data, so there is nothing to write.
+    ///
+    /// Fails with EIO if a lock taken through `handle` was lost. Losing a POSIX lock blocks the
+    /// holder's writes; this call lifts that block.
     pub fn flush(&self, caller: Caller, handle: u64, owner: u64) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let session = self.session_of(file.gfid)?;

@@ -78,12 +78,12 @@ impl Fs {
         Ok((attrs, self.inodes.remaining_ttl(sent_at)))
     }
 
-    /// Applies `change` to an inode (SETATTR). Returns the new attributes and their TTL. A truncate
-    /// by which the kernel tries to roll back a failed direct write is not applied.
+    /// Changes the attributes of an inode (FUSE SETATTR), and returns the new attributes and their
+    /// TTL. Also clears setuid, setgid and file capabilities where Linux requires it, as on chown
+    /// or before an unprivileged write.
     ///
-    /// A change of owner always clears a file's setuid and setgid bits. A size change by a non-root
-    /// user clears them by default. An empty change, which the kernel sends before a write, clears
-    /// file capabilities and, for a non-root user, setuid and setgid.
+    /// After a failed direct write, the kernel may try to truncate the file back to its old size.
+    /// That truncate is not applied, because it could destroy data appended by another mount.
     pub fn setattr(
         &self,
         caller: Caller,

@@ -18,9 +18,10 @@ use crate::replica::Replica;
 use crate::replica::primary::plan::is_internal;
 
 impl Replica {
-    /// Makes local objects reachable again that clients look for in the wrong replica set because
-    /// of clock skew during add-brick. Records the objects' real location in the cluster registry,
-    /// for as many as fit there. Returns `Partial` if the search must be repeated.
+    /// Finds the objects that clock skew during add-brick misplaced in this replica set, where
+    /// clients do not look for them. Makes them reachable by recording their location in the
+    /// cluster registry, up to the registry's capacity. Returns `Partial` if the work is incomplete
+    /// and must be repeated.
     pub(super) fn record_misplaced(&self) -> Result<Coverage, BrickError> {
         // Read the version first: if the layout changes in between, the registry rejects the stale
         // version.
@@ -58,8 +59,9 @@ impl Replica {
                 Err(refusal) => {
                     debug!(
                         refusal,
-                        "cannot record in the registry where objects are that clock skew left in \
-                         the wrong replica set; they stay unreachable until a retry succeeds"
+                        "cannot record the location of misplaced objects in the registry: clock \
+                         skew during add-brick left them in the wrong replica set, and they stay \
+                         unreachable until a retry succeeds"
                     );
                     coverage = Coverage::Partial;
                 }

@@ -79,8 +79,9 @@ impl Replica {
 
     /// Answers a retransmitted operation from its reply cache entry `recorded`, without executing
     /// it again. First repeats any fsync or dentry invalidation that a failover may have lost.
-    /// Returns the result and `true`, which tells the caller to check the primary's lease before
-    /// replying.
+    /// `previous` is the object returned by the request's preceding operation.
+    ///
+    /// The returned flag means "check the primary's lease before replying", and is always `true`.
     fn replay_result(
         self: &Arc<Self>,
         op: &Op,
@@ -285,10 +286,11 @@ impl Replica {
         }
     }
 
-    /// Builds the inputs for planning an operation that may involve other replica sets. `origin`
-    /// identifies the client's operation, and `replies` holds the requests already made to other
-    /// sets for it, with their results. Returns `None` if `layout` is `None`, as in a volume of one
-    /// set.
+    /// Collects the data that the primary needs to plan a client operation that spans replica sets.
+    /// Returns `None` without a `layout`, as in a volume with only one replica set.
+    ///
+    /// `origin` identifies the operation. `replies` lists the requests that the operation has
+    /// already sent to other replica sets, each with its result.
     pub(in crate::replica::primary) fn other_sets<'a>(
         &self,
         layout: Option<&'a Layout>,
@@ -480,9 +482,8 @@ impl Replica {
     }
 }
 
-/// Returns the gfid of the file that `op` creates, if later fsyncs of that file can skip its
-/// directory entry. That is the case if another replica set requests the create and reports that it
-/// has already made the entry durable.
+/// Returns the gfid of the new file if `op` creates a file whose directory entry is already durable
+/// in another replica set. A later fsync of the file then need not sync that entry.
 fn file_with_durable_entry(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::MakeAway(make)) if make.named_durably => make.step.as_ref()?.gfid,

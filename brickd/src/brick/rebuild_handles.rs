@@ -15,9 +15,9 @@ use super::inner::Inner;
 use super::inode_cache::lock;
 
 impl Inner {
-    /// Returns how many times the gfid handles have been rebuilt since the brick was opened. Blocks
-    /// while a rebuild is running. Pass the count to [`Inner::rewrite_handles`] to skip a rebuild
-    /// that another thread has just done.
+    /// Returns how many times the brick's gfid index has been rebuilt since the brick was opened.
+    /// Blocks while a rebuild is running. [`Inner::rewrite_handles`] takes this number to detect
+    /// that another thread has rebuilt the index in the meantime.
     pub fn walks(&self) -> u64 {
         *lock(&self.walks)
     }

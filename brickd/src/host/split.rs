@@ -87,10 +87,12 @@ impl BrickHost {
         ))
     }
 
-    /// Starts split-brain recovery in the background: merges the changes of the fenced `replica`
-    /// into the replica that is still serving. Does nothing if `replica` is not fenced, is already
-    /// being merged, or is not in a two-brick set. If automatic merging is disabled, acts only on a
-    /// volume with several replica sets where this host has no changes to lose.
+    /// Spawns a thread that resolves a split-brain by merging the changes of the fenced `replica`
+    /// into the other replica of its two-brick set. Does nothing unless `replica` is fenced and no
+    /// such thread is running for it.
+    ///
+    /// Requires automatic merging to be enabled, with one exception: in a volume with several
+    /// replica sets, a host that has no changes to lose always recovers.
     pub(super) fn spawn_split_brain_merge(
         self: &Arc<Self>,
         volume: &Volume,

@@ -187,9 +187,11 @@ impl Supervisor {
         self.signal_orphans(signal);
     }
 
-    /// Sends `signal` to the supervised command, or to its process group if it has its own. Once
-    /// the command has been reaped, its PID may be reused. The signal is then sent only if a child
-    /// of this process is still in the command's own group.
+    /// Sends `signal` to the supervised command, or to the whole process group if the command leads
+    /// one.
+    ///
+    /// After the command is reaped, its PID may be reused by an unrelated process. The signal is
+    /// therefore sent only if the command's process group still contains a child of the supervisor.
     fn signal_command(&self, signal: Signal) {
         let id = self.command.as_raw_nonzero().get();
         let has_member = |all: Descendants| all.children().iter().any(|child| child.group == id);

@@ -46,9 +46,11 @@ enum BlockSend {
 
 impl Healer<'_> {
     /// Sends a file's dirty byte ranges to the heal target, block by block. Stops if the target
-    /// runs out of space. Blocks that the source cannot read are reported, and either marked as
-    /// lost on the target or left dirty. Ranges beyond EOF are left for the attribute update that
-    /// follows.
+    /// runs out of space. Ranges beyond EOF are skipped, because the heal sets the target's file
+    /// size afterwards.
+    ///
+    /// A block that the source cannot read is reported, and marked as lost on the target. If the
+    /// target cannot mark the block, it stays dirty.
     pub(super) fn heal_data(&mut self, gfid: Gfid) -> Result<TransferOutcome, HealError> {
         let allocated_end = self
             .target_cache

@@ -95,9 +95,9 @@ impl Core {
     /// heal target. `joined` is whether the sender considers this replica in sync.
     ///
     /// # Errors
-    /// The reason for refusing, such as a mismatch of epoch, primary or `joined`. The primary
-    /// retries. If `epoch` is newer than its own, this replica also stops serving until it has
-    /// learned it.
+    /// The reason for refusing the stream, for example that the two replicas disagree on the epoch.
+    /// The primary then retries. If the sender's `epoch` is newer, this replica also stops serving
+    /// until it has read the new epoch from the registry.
     pub fn accept_stream(
         &mut self,
         from: BrickId,

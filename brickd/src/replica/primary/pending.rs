@@ -104,10 +104,12 @@ impl Waiter {
         progress.stage
     }
 
-    /// Waits for a change to reach the replication `stage`, but returns early if this thread is
-    /// asked to read the backup's acks. Waiting threads take turns at reading the ack socket. If
-    /// the stage is reached and the thread was also asked, the outcome says so, and the caller must
-    /// wake another reader.
+    /// Blocks until the change reaches the replication `stage`, or until it is this thread's turn
+    /// to read the backup's ack socket. All threads that wait for changes take turns at reading
+    /// that socket.
+    ///
+    /// If both happen, the outcome has `to_read` set, and the caller must pass its turn to another
+    /// waiting thread.
     pub fn wait_or_read(&self, stage: Stage) -> WaitOutcome {
         let mut progress = self.lock();
         while progress.stage < stage && !progress.must_read {
@@ -147,8 +149,9 @@ impl Waiter {
         let _ = self.ack_reader.set(acks);
     }
 
-    /// Returns the connection from which the waiting thread may read acks itself, or `None` unless
-    /// the change went to exactly one backup.
+    /// Returns the connection on which the backup acknowledges this change, so that the thread
+    /// waiting for the change can read the ack directly. Returns `None` unless the change was sent
+    /// to exactly one backup.
     pub fn ack_reader(&self) -> Option<&Arc<AckReader>> {
         self.ack_reader.get()
     }

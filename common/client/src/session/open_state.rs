@@ -135,10 +135,11 @@ impl OpenState {
         OpenState { set, table }
     }
 
-    /// Records the primary's notice that the open file `gfid` is in this session's replica set and
-    /// may migrate to the set `to`. Returns whether the migration is accepted. If too many files
-    /// are migrating, or `to` is this session's own set, forgets any pending migration of the file
-    /// and returns `false`.
+    /// Handles the primary's notice that the open file `gfid` may migrate from this session's
+    /// replica set to the set `to`. Returns whether the migration was recorded as pending.
+    ///
+    /// A notice whose `to` is this session's own set cancels the pending migration. So does a
+    /// notice that arrives while too many files are migrating. Both return `false`.
     pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid) {
@@ -253,9 +254,9 @@ impl OpenState {
         taken
     }
 
-    /// Marks `gfid` as being released if its open is still registered at the primary, no handle
-    /// remains, and no further open is expected. Returns whether it did so; the caller then sends
-    /// the release.
+    /// Claims `gfid` for release (the message that tells the primary that this mount has closed the
+    /// file). Returns `true` if the caller must now send the release: the primary still lists the
+    /// file as open, but no handle remains and no new open is expected.
     ///
     /// First waits for any release of `gfid` that is in flight. Otherwise an unlink could overtake
     /// that release, and the primary would keep the file and its space as an open orphan.
@@ -313,9 +314,9 @@ impl OpenState {
         self.table.changed.notify_all();
     }
 
-    /// Returns whether any file of this replica set is idle: still in the table of open files, but
-    /// without handles. If none is, first waits until the table signals a change or `timeout`
-    /// elapses, so it may return `false` early.
+    /// Waits for a file of this replica set to be idle: all its handles are closed, but the primary
+    /// has not been told yet. Returns whether such a file exists. The wait also ends after
+    /// `timeout` or on any wakeup from the table of open files.
     pub fn wait_idle(&self, timeout: Duration) -> bool {
         let is_idle = |held: &OpenObject| held.set == self.set && held.idle_since.is_some();
         let any = |state: &State| state.held.values().any(is_idle);
@@ -393,12 +394,13 @@ impl OpenState {
         }
     }
 
-    /// Handles the loss of the session instance `incarnation`. Removes the locks on files that are
-    /// in this replica set or may have migrated to it, and flags them as lost. Returns their count
-    /// and the affected files. Late grants from that instance will also count as lost.
+    /// Marks the file locks of an expired session as lost and removes them. `incarnation`
+    /// identifies that session; a lock that it grants late is lost too. Covers the files that are
+    /// in this replica set or may have migrated to it. Returns the number of lost locks and the
+    /// affected files.
     ///
-    /// Lock holders in all sets are recorded as [`Suspect`]s, since other sessions may have expired
-    /// too.
+    /// Sessions with other replica sets may have expired too, so every lock holder on this mount is
+    /// recorded as a [`Suspect`] (a process that may have lost a lock).
     pub fn lose_locks(&self, incarnation: IncarnationNumber) -> LostLockSummary {
         let mut state = self.lock();
         state.lost.insert(self.set, incarnation);
@@ -488,9 +490,11 @@ impl OpenTable {
         held.migrated.then_some(held.set)
     }
 
-    /// Clears the recorded location and any pending migration of `gfid`, if the file is recorded as
-    /// being in `set`. Called when the file has left `set` without a notice to this mount, which
-    /// means that the mount held no open or lock on it there.
+    /// Forgets that `gfid` is stored in the replica set `set`, along with any pending migration of
+    /// the file. Does nothing if the file is recorded in another set.
+    ///
+    /// Call this when the file has migrated out of `set` unannounced. A primary announces a
+    /// migration only to mounts that have the file open or locked.
     pub fn forget_location(&self, gfid: Gfid, set: SetIndex) {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid).filter(|held| held.set == set) {

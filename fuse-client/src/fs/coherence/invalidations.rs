@@ -136,9 +136,9 @@ impl InvalidationQueue {
         }
     }
 
-    /// Enforces the mount's inode limit by listing `node`, a file just returned to the kernel, for
-    /// later eviction from the kernel's inode cache. If the limit is exceeded (`too_many`), queues
-    /// the eviction of the oldest listed file, unless the invalidation queue is full.
+    /// Appends the file `node` to a FIFO list of candidates for eviction from the kernel's inode
+    /// cache. `too_many` means that the mount is over its inode limit. In that case, also queues
+    /// the eviction of the oldest candidate, unless the invalidation queue is full.
     pub fn add_eviction_candidate(&self, node: NodeId, too_many: bool) {
         let mut state = self.lock();
         state.eviction_candidates.push_back(node);

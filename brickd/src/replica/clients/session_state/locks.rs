@@ -44,8 +44,9 @@ pub enum LockScope {
 }
 
 impl LockScope {
-    /// Returns the scope selected by the flags of `step`; `whole_handle` takes precedence over
-    /// `whole_owner`.
+    /// Returns which locks the lock operation `step` applies to: all locks of its file handle if
+    /// `whole_handle` is set, otherwise all of its owner's locks of that kind if `whole_owner` is
+    /// set, otherwise only its byte range.
     pub fn of(step: &LockStep) -> Self {
         match (step.whole_handle, step.whole_owner) {
             (true, _) => LockScope::Handle,

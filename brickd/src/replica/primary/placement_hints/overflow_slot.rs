@@ -9,11 +9,11 @@ use mortar_common::placement::{Layout, SetIndex, Slot};
 pub struct OverflowSlot(Option<(Slot, u64)>);
 
 impl OverflowSlot {
-    /// Chooses an alternative hash slot for new objects whose usual slot is full. A hash slot is a
-    /// bucket of objects that `layout` assigns to a replica set, and `bytes_of` returns the bytes
-    /// stored in one.
+    /// Chooses a hash slot for new objects whose usual slot is full. Hash slots are the buckets of
+    /// objects that `layout` assigns to replica sets. `bytes_of` returns the bytes stored in a
+    /// slot.
     ///
-    /// Picks the emptiest slot of `set`, and keeps returning that slot until it has grown by
+    /// Picks the emptiest slot of `set`. Later calls return the same slot until it has grown by
     /// `SLOT_BYTES` or is assigned to another set.
     pub fn slot(&mut self, layout: &Layout, set: SetIndex, bytes_of: impl Fn(Slot) -> u64) -> Slot {
         if let Some((slot, limit)) = self.0

@@ -58,11 +58,11 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
 }
 
 /// Plans a hard link in the local directory `parent` to an `object` stored in another replica set.
-/// That set must add a link first: until it has, a `Prerequisite` error makes the caller send the
-/// request and plan again.
+/// The other set must first add a link to the object. Until then, returns a `Prerequisite` error,
+/// which tells the caller to request that link and call this function again.
 ///
-/// The remote link and the local entry are both durable before the reply, because the object's
-/// other link may be removed right afterwards.
+/// The remote link and the local entry are both made durable before the client gets its reply,
+/// because the client may remove the object's original name right afterwards.
 fn link_remote(
     op: &Link,
     object: Gfid,

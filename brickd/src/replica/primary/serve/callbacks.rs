@@ -225,9 +225,10 @@ impl Replica {
         }
     }
 
-    /// Notifies a client that its open file `gfid` may migrate to set `to`, or that it stays if
-    /// `to` is this set. Returns the client's session with that set, or `None` if it has none or
-    /// does not reply.
+    /// Notifies the client of `session` that its open file `gfid` may migrate to the replica set
+    /// `to`. Passing this replica's own set as `to` cancels an earlier notice. Returns the id of
+    /// the client's session with `to`, or `None` if the client has no such session or does not
+    /// reply.
     pub(in crate::replica::primary) fn notify_client_of_migration(
         &self,
         session: SessionId,

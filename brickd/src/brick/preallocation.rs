@@ -40,9 +40,10 @@ struct FiemapExtent {
     reserved: [u32; 3],
 }
 
-/// Returns the ranges of a file that fallocate(2) has preallocated, that is, its unwritten extents.
-/// Extents with no hole between them are merged, and the 1024th range covers all the rest. The
-/// result is empty without FIEMAP support, and on XFS for a file without the prealloc flag.
+/// Returns the ranges of a file that fallocate(2) has preallocated (its unwritten extents). Two
+/// ranges are merged if no hole separates them. At most 1024 ranges are returned; the last is
+/// extended to cover any further ones. The result is empty if FIEMAP is unsupported, or if an XFS
+/// file lacks the prealloc flag.
 pub(super) fn ranges(fd: &OwnedFd) -> Result<Vec<Extent>, Errno> {
     if super::prepare::is_xfs(fd)? && !has_prealloc_flag(fd) {
         // Without the flag, unwritten extents come from XFS's speculative preallocation.

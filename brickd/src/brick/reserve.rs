@@ -59,21 +59,20 @@ impl Reserve {
         (disk_bytes / 100 * u64::from(self.percent)).max(self.bytes_min)
     }
 
-    /// Returns the number of inodes to withhold from users on a file system with `disk_objects`
-    /// inodes. This is the configured percentage, but at least 1024 or a sixteenth of the total,
-    /// whichever is less.
+    /// Returns the number of inodes to reserve on a file system with `disk_objects` inodes: the
+    /// configured percentage, but at least `min(1024, disk_objects / 16)`.
     ///
-    /// The brick needs them for gfid handles, its files in `.mortar`, and heals that create a file
-    /// before freeing the one it replaces.
+    /// Users cannot allocate the reserved inodes. The brick needs them for its own files in
+    /// `.mortar` and for heals.
     pub fn objects_of(&self, disk_objects: u64) -> u64 {
         let least = OBJECTS_MIN.min(disk_objects / OBJECTS_SHARE);
         (disk_objects / 100 * u64::from(self.percent)).max(least)
     }
 
-    /// Computes the statfs figures to report for the file system `disk`, hiding the part of the
-    /// brick's reserve that the writer `purpose` may not use. Users may use none of the reserve;
-    /// heals and out-of-sync replicas may use part. `held` is reserve that emergency files already
-    /// occupy, and so is not subtracted again.
+    /// Returns the statfs figures of `disk` with the brick's reserved space subtracted from the
+    /// free space. `purpose` selects how much is subtracted: the whole reserve for users, and a
+    /// part for heals and out-of-sync replicas. `held` is the space in the brick's preallocated
+    /// emergency files, which counts toward the reserve.
     pub(super) fn adjust_stat_fs(
         &self,
         disk: &StatVfs,
@@ -96,8 +95,9 @@ impl Reserve {
         }
     }
 
-    /// Returns the free bytes and inodes that a writer of the class `purpose` (user, heal or
-    /// out-of-sync replica) could use on a new brick on the file system `disk`.
+    /// Returns the bytes and inodes that would be available to a new brick on the file system
+    /// `disk`, after subtracting the reserved space. `purpose` says who writes: heals and
+    /// out-of-sync replicas may use part of the reserve, but users may not.
     pub(super) fn free_space(&self, disk: &StatVfs, purpose: SpaceClass) -> DiskSpace {
         free_space_of(&self.adjust_stat_fs(disk, DiskSpace::default(), purpose))
     }

@@ -81,10 +81,9 @@ pub fn page(
     pager.run(source, cursor)
 }
 
-/// Estimates the disk space that a brick's objects use, in resumable steps of about a second.
-/// `from` is the number of the `.mortar/handle` subdirectory to resume at; 0 starts over and clears
-/// the cached listings. The reply holds this step's sum and, if unfinished, the position to resume
-/// at.
+/// Estimates the disk space that a brick's objects use. Each call scans for about a second and
+/// returns the usage of the objects scanned, plus a cursor if more remain. `from` is the previous
+/// call's cursor (the number of a `.mortar/handle` subdirectory), or 0 to start a new scan.
 fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
     let started = Instant::now();
     let mut page = CheckPage::default();
@@ -360,12 +359,12 @@ impl Pager<'_> {
         Pointer::from_text(&text).is_some_and(|it| it.file_type == libc::S_IFDIR)
     }
 
-    /// Checksums a directory's entries so that `volume check` can compare them between replicas,
-    /// resuming from the progress in `part`. Also adds the entries to the reply for the namespace
-    /// checks, and lists those without a gfid in `checked`.
+    /// Checksums the entries of directory `gfid`, so that `volume check` can compare replicas.
+    /// `part` holds the running checksum and the position to resume at. Also adds the entries'
+    /// gfids to the reply, and records entries that lack a gfid in `checked`.
     ///
-    /// Returns `false` if the reply reached its size or time limit before the end of the directory.
-    /// A `CheckExplain` request ignores these limits and also collects entry names in `checked`.
+    /// Returns `true` at the end of the directory, or `false` if the reply reached its size or time
+    /// limit first. A `CheckExplain` request always reads the whole directory.
     fn checksum_entries(
         &mut self,
         gfid: Gfid,

@@ -55,16 +55,16 @@ impl Span {
         (self.0 >> HANDLE_BUCKET_BITS) as usize
     }
 
-    /// Returns whether the objects in `bucket` belong to this span, a group of objects that a heal
-    /// may have to compare. Objects are grouped by the creation time in their gfid. A bucket
-    /// numbers one 268-second interval of that time, and a span covers one or more buckets.
+    /// Returns whether this span includes `bucket`. A bucket is the group of objects created in one
+    /// 268-second interval. A span is a range of buckets, which the write-intent log flags when any
+    /// of their objects is modified.
     pub fn contains(self, bucket: u32) -> bool {
         Span::of(bucket, self.width()) == self
     }
 
-    /// Returns the next larger group of objects that contains this span, so that the brick's
-    /// write-intent log needs fewer records. A span groups objects by a range of the creation times
-    /// in their gfids. The span of all objects returns itself.
+    /// Returns the next wider span that contains this span, or this span if it already covers all
+    /// objects. A span is the group of objects created in one time range. With wider spans, the
+    /// write-intent log needs fewer records.
     fn widened(self) -> Self {
         let width = self.width();
         let wider = (width + 1).min(WIDTHS.len() - 1);
@@ -160,12 +160,13 @@ impl DirtySpans {
         Ok(())
     }
 
-    /// Clears the records of the brick's write-intent log that no heal will need any more. Call
-    /// this when all replicas are in sync and have synced up to change `number`. A record is
-    /// cleared if its objects have had no later change, and none for a minute.
+    /// Removes obsolete records from the brick's write-intent log. Each record flags a group of
+    /// objects as modified. A record is obsolete once the group's last change is durable on all
+    /// replicas and at least a minute old.
     ///
-    /// Records from before this process started count as last changed at `in_sync_from`, the change
-    /// number at which this replica came in sync.
+    /// - `number`: all replicas must be in sync and have flushed every change up to this number.
+    /// - `in_sync_from`: the change number at which this replica came in sync. Used as the last
+    ///   change of records loaded from disk, which store no change number.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -226,10 +227,9 @@ impl DirtySpans {
 }
 
 impl Spans {
-    /// Refreshes the write-intent log records that cover a modified object, so that they are not
-    /// cleared before change `number` is synced. `bucket` is the object's group, derived from the
-    /// creation time in its gfid. Returns `false` if no record covers it, so that the caller must
-    /// add one.
+    /// Stores `number` and `now_ms` as the latest change in each write-intent log record that
+    /// covers `bucket`, the modified object's group. This keeps the records in the log until the
+    /// change is durable. Updates memory only. Returns `false` if no record covers `bucket`.
     fn touch(&mut self, bucket: u32, number: u64, now_ms: u64) -> bool {
         let mut found = false;
         for width in 0..WIDTHS.len() {
@@ -244,9 +244,9 @@ impl Spans {
         found
     }
 
-    /// Makes the write-intent log records loaded at startup eligible for clearing, by assuming that
-    /// change `number` was the last to modify their objects. The log file stores no change numbers,
-    /// and a record is cleared only once its last change is synced.
+    /// Sets `number` as the latest change of each write-intent log record that was loaded from
+    /// disk. The log file stores no change numbers, and a record without a change number can never
+    /// be cleared.
     fn resolve_unknown(&mut self, number: u64) {
         for state in self.spans.values_mut() {
             if state.last_number == UNKNOWN {

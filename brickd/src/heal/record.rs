@@ -57,9 +57,9 @@ pub struct DirtyRange {
 }
 
 impl DirtyBatch {
-    /// Returns the number of items in this heal log batch. Each dirty object, entry, byte range and
-    /// directory is one item. So is a request to scan both replicas for differences, and so is that
-    /// scan's checkpoint.
+    /// Returns the number of records in this heal log batch: one per dirty object, entry, byte
+    /// range and directory. A request for a full comparison of the replicas and a checkpoint of
+    /// that comparison each add one record.
     pub fn len(&self) -> usize {
         self.objects.len()
             + self.names.len()

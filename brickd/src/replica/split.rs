@@ -112,13 +112,12 @@ impl Replica {
             && lock(&self.merge_wait).must_wait(epoch, now_ms())
     }
 
-    /// Lets the surviving replica of a split-brain track the merge that replays the other side's
-    /// changes as requests. A merge session's first request triggers a query of the other replicas'
-    /// state, and `MergeEnd` completes the merge. Every merge or conflict resolution request counts
-    /// as progress for waiting clients.
+    /// Tracks the start, progress and end of a split-brain merge, in which the fenced replica's
+    /// changes arrive at this replica as requests. The first request of a merge makes this replica
+    /// query the other replicas' state. A `MergeEnd` request completes the merge.
     ///
-    /// Returns the reply if `request` is finished here (EAGAIN if the query timed out), or `None`
-    /// if it must be executed normally.
+    /// Returns the reply to `MergeEnd`, or an EAGAIN reply if the state query timed out. Returns
+    /// `None` if the caller must execute `request` normally.
     pub(super) fn handle_merge_request(
         self: &std::sync::Arc<Self>,
         request: &Request,
@@ -149,9 +148,10 @@ impl Replica {
         }
     }
 
-    /// Prepares a split-brain merge by asking replica `brick` which changes it may lack, for
-    /// example after a restart. Those are logged as existing only on this replica. Returns the id
-    /// of the current run of `brick`, or `None` if no usable reply arrives in time.
+    /// Queries the state of the other replica, `brick`, before a split-brain merge. If `brick` may
+    /// have lost changes, for example in a restart, logs those changes as existing only on this
+    /// replica. Returns the incarnation of `brick` (an id that changes at each restart), or `None`
+    /// on a timeout.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -251,11 +251,12 @@ impl Replica {
         }
     }
 
-    /// Returns whether the normal client operation `op` reads, seeks in or reopens a file with an
-    /// unresolved split-brain conflict. `previous` is the file to use if `op` names none.
+    /// Returns whether `op` is a client's read, seek or open of a file with an unresolved
+    /// split-brain conflict. Always `false` if `work` marks the request as part of a merge or a
+    /// conflict resolution. If `op` names no file, `previous` is used: the file of the request's
+    /// preceding operation.
     ///
-    /// A reopen counts because the client's kernel would serve its cached pages without another
-    /// request.
+    /// Opens are included because the client's kernel could then serve reads from its page cache.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -385,9 +386,9 @@ impl Replica {
         self.merge_read_epoch.store(epoch, Ordering::SeqCst);
     }
 
-    /// Returns whether a change that completed while this replica was being fenced will survive the
-    /// split-brain merge, and so may be reported as successful. It will if this replica was serving
-    /// alone and the merge has not started reading its changes.
+    /// Returns whether the split-brain merge will pick up a change that has just completed on this
+    /// fenced replica. Only then may the client be told that the change succeeded. Returns `true`
+    /// if this replica was serving alone and the merge has not yet started to read its changes.
     pub(super) fn merge_will_include_change(&self) -> bool {
         let core = self.lock_core();
         core.is_fenced_sole_member()

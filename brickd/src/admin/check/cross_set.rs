@@ -149,9 +149,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(findings)
     }
 
-    /// Reports objects that have lost their directory entry. Each object is stored in one replica
-    /// set, and its entry should be in another. Empty objects are ignored, because an interrupted
-    /// create leaves them behind.
+    /// Reports objects whose directory entry is missing. Covers only objects that are stored in a
+    /// different replica set than their parent directory. Empty objects are ignored, because an
+    /// interrupted create leaves them behind.
     async fn report_unreferenced_objects(
         &self,
         unmatched: &PointerMatcher,
@@ -238,10 +238,10 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Returns whether the object that the directory entry `name` refers to exists. The entry is in
-    /// one replica set and names another set as the object's location. If the object has migrated
-    /// from there, follows the redirect that it left. One hop suffices: an object does not migrate
-    /// again until its entry is updated.
+    /// Returns whether the target of a pointer exists. The pointer `name` is a directory entry for
+    /// an object in another replica set. If the object has migrated to a further set, looks for the
+    /// object in that set. One hop suffices: an object does not migrate again until its pointer is
+    /// updated.
     async fn target_exists(&self, name: &PointerKey) -> Result<bool, Refusal> {
         let Ok(home) = self.member(name.home) else {
             return Ok(false);
@@ -278,9 +278,9 @@ impl<'a> CrossSetCheck<'a> {
         Ok(page.objects.iter().any(|it| it.object.is_some()))
     }
 
-    /// Reports entries in the unused root directories: every replica set has a root directory on
-    /// disk, but mounts see only one set's. An earlier release could create entries in the others
-    /// if a mount lost its connection.
+    /// Reports root directory entries that no mount can see. Every replica set has a root directory
+    /// on disk, but only one set holds the volume's real root. An earlier release could create
+    /// entries in the wrong set's root directory after a mount lost its connection.
     async fn report_stray_root_entries(
         &self,
         report: &mut VolumeCheckReply,

@@ -313,9 +313,9 @@ impl Files {
 }
 
 impl Handles {
-    /// Registers an open file and returns its handle number. `size` is the file's current size. The
-    /// kernel pads the last cached page with zeros from there, and page writeback must not store
-    /// those zeros over appended data.
+    /// Registers an open file and returns its handle number. `size` is the file's current size. It
+    /// is recorded so that writeback can tell file data from the zeros with which the kernel pads
+    /// the last cached page.
     pub fn add_file(&self, file: File, size: u64) -> u64 {
         let handle = self.next();
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
@@ -361,9 +361,9 @@ impl Handles {
         })
     }
 
-    /// Takes a snapshot of how many handles can read the file `gfid` through the page cache. A
-    /// direct write compares the snapshots from before and after it, to tell whether a concurrent
-    /// read may have cached stale pages.
+    /// Returns a snapshot of the number of handles that can read the file `gfid` through the page
+    /// cache. A write that bypasses the page cache takes a snapshot before and after writing, to
+    /// detect concurrent readers that may have cached the old data.
     pub fn readers(&self, gfid: Gfid) -> Readers {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         let Some(inode) = files.by_object.get(&gfid) else {
@@ -386,10 +386,10 @@ impl Handles {
         }
     }
 
-    /// Records that the kernel is about to be told the `size` of the file `gfid`, so that page
-    /// writeback does not destroy a concurrent append. On learning a size, the kernel may zero its
-    /// cached data beyond it, and writeback must skip those zeros. `thread` is the thread that
-    /// receives the reply. Does nothing unless the file is open.
+    /// Records the `size` of the file `gfid` that a reply is about to report to the kernel. The
+    /// kernel may then zero its cached data beyond `size`. Writeback uses the record to avoid
+    /// writing those zeros over appended data. `thread` is the id of the thread that receives the
+    /// reply. Does nothing unless the file is open.
     pub fn record_reported_size(&self, gfid: Gfid, size: u64, thread: u32) {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(inode) = files.by_object.get(&gfid) {

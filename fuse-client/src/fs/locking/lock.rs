@@ -231,10 +231,12 @@ impl Fs {
         }
     }
 
-    /// Sends one lock or unlock request. On a conflict the primary waits up to `wait`, then replies
-    /// EAGAIN. Records the lock locally if it was or may have been granted, so that close releases
-    /// it. A grant discards the file's prefetched data, and the result tells whether its cached
+    /// Sends one lock or unlock request to the primary. Fails with EAGAIN if a conflicting lock is
+    /// still held after `wait`. If the lock is granted, the result says whether the file's cached
     /// pages are stale.
+    ///
+    /// A lock that may have been granted is recorded locally even after an error, so that closing
+    /// the file releases the lock.
     fn try_lock(
         &self,
         caller: Caller,

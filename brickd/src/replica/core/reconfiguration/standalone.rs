@@ -8,11 +8,13 @@ use crate::replica::core::{Command, Core, Role, StoringEpoch, VotingMode};
 
 impl Core {
     /// Returns whether this replica may start serving alone, without registry quorum. This is
-    /// allowed only with two registry voters, and only if the other replica has died, has failed,
-    /// or has timed out while clients are active here. A replica chosen to win a split-brain also
-    /// qualifies once its proposal has found no quorum.
+    /// allowed only if the registry has exactly two voters and this replica's epoch is registered
+    /// and not known to be outdated. In addition, one of these must hold:
     ///
-    /// Always `false` if the registry is known to lack the current epoch, or a newer epoch exists.
+    /// - The other replica has died or failed.
+    /// - The other replica has timed out while clients are active on this replica.
+    /// - This replica was chosen to win a split-brain, but the registry had no quorum to record
+    ///   that.
     pub(super) fn may_go_standalone(&self, now_ms: u64) -> bool {
         if self.votes() != VotingMode::Two || self.newer.is_some() || self.unregistered {
             return false;
@@ -62,9 +64,10 @@ impl Core {
     /// Switches this replica to serving alone, without registry quorum, by storing an epoch with
     /// itself as the only member.
     ///
-    /// The registry may still commit a proposal in flight, which must not look like a split-brain.
-    /// The proposed epoch is therefore reused if it lists only this replica, and otherwise recorded
-    /// as an ancestor.
+    /// This replica may have proposed an epoch that the registry will still commit. To keep that
+    /// commit from looking like a split-brain, the proposed epoch is added to the new epoch's
+    /// history. If the proposed epoch already lists only this replica, it is used as the new epoch
+    /// instead.
     pub(in crate::replica::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,

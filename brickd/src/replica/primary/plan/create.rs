@@ -155,10 +155,12 @@ fn plan_existing_local(
     Ok(if is_retry { planned.created() } else { planned })
 }
 
-/// Handles a create whose name already exists as the entry `at`, which points to an object in
-/// another replica set. A retry of the same create, or a non-exclusive create of an existing
-/// regular file, succeeds without opening the object. Others fail, usually with EEXIST. If the
-/// entry is dangling, has the caller remove it and plan again.
+/// Plans a create whose name already exists as the directory entry `at`, which points to an object
+/// in another replica set.
+///
+/// Succeeds, without opening the object, for a retry of the create that made the entry or for a
+/// non-exclusive create of a regular file. Otherwise fails, usually with EEXIST. If the object no
+/// longer exists, the error tells the caller to remove the entry and retry.
 fn plan_existing_remote(
     op: &Create,
     context: &Context<'_>,
@@ -217,9 +219,9 @@ fn check_target(mode: u32, target: &[u8]) -> Result<(), PlanError> {
     Ok(())
 }
 
-/// Returns the value of the placement policy xattr that a new subdirectory inherits from `parent`.
-/// The policy selects the replica set of new objects. The value is empty if `parent` has no valid
-/// policy, the volume has one set, or a peer's release is too old to inherit it.
+/// Returns the placement policy xattr that a new subdirectory inherits from `parent`. The policy
+/// selects the replica set of new objects. Returns an empty value if `parent` has no valid policy,
+/// the volume has only one replica set, or a peer runs a release without policy inheritance.
 fn inherited_placement(
     parent: &Object,
     parent_gfid: Gfid,

@@ -423,7 +423,8 @@ impl Inner {
         })
     }
 
-    /// Starts a Raft node from the persisted state `stored` and installs it as the current node.
+    /// Starts this peer's Raft node for `pool` from the persisted state `stored`, and makes it the
+    /// registry's active node. `gate` controls when the node may send and handle Raft messages.
     async fn start_node(
         self: &Arc<Self>,
         pool: PoolMeta,

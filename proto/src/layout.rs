@@ -23,13 +23,12 @@ impl Volume {
         set.bricks.split_at(replica.min(set.bricks.len()))
     }
 
-    /// Builds the volume's layout, which maps hash slots to replica sets. It includes the earlier
-    /// layouts, the sets abandoned as lost, and the objects stored in another set than their slot
-    /// implies. It also notes whether a rebalance is recorded and whether object creation is
-    /// blocked for a layout change.
+    /// Builds the volume's [`Layout`], the map from hash slots to replica sets, from this registry
+    /// record. The result also carries the other data needed to locate and place objects, such as
+    /// earlier layouts and lost replica sets.
     ///
     /// # Errors
-    /// Fails unless each layout covers every slot exactly once.
+    /// Fails unless the current and each earlier layout cover every slot exactly once.
     pub fn layout(&self) -> Result<Layout, LayoutError> {
         let former = self.former_layouts.iter().map(|former| PastLayout {
             until_us: former.until_us,

@@ -80,9 +80,11 @@ impl AdminService {
     }
 
     /// Runs `volume heal V split-brain …`, which picks the winning version of one file or of all
-    /// conflicting files. If the replicas cannot be merged file by file, only `source-brick`
-    /// without a file is accepted; it picks the winning brick for its whole replica set.
-    /// `source-brick` without a file is refused while a merge is running.
+    /// conflicting files. `source-brick` without a file picks one brick as the winner for its whole
+    /// replica set, and is refused while a split-brain merge is running.
+    ///
+    /// If the volume does not merge split-brains file by file, a request for a single file is
+    /// refused during a split-brain.
     async fn resolve_split_brain(
         &self,
         volume: &Volume,
@@ -199,9 +201,9 @@ impl AdminService {
     }
 }
 
-/// Returns whether the replicas in `states` are being merged after a split-brain: the volume is
-/// merged file by file, one replica is fenced, and another is primary. Choosing a source brick now
-/// would discard the fenced replica's changes that are not yet transferred.
+/// Returns whether a split-brain merge is in progress among the replicas in `states`. That is
+/// assumed if `volume` is configured to merge file by file, one replica is fenced, and another is
+/// primary.
 fn is_merging<'a>(volume: &Volume, states: impl Iterator<Item = &'a BrickState> + Clone) -> bool {
     let fenced = |state: &BrickState| reason_of(state) == CopyReason::ReasonSplit;
     let serves = |state: &BrickState| state.role() == CopyRole::CopyPrimary;
@@ -216,7 +218,7 @@ fn summarize_launch(replies: &PeerHealReplies<'_>) -> Result<String, Refusal> {
     let refusals: Vec<String> = replies
         .iter()
         .filter_map(|(_, result)| match result {
-            Err(refusal) => Some(format!("{refusal}: its heal starts when it is back online")),
+            Err(refusal) => Some(format!("{refusal}: the heal on that peer starts when the peer is back online")),
             Ok(reply) => reply
                 .done
                 .as_ref()
@@ -266,10 +268,10 @@ fn combine_reports(view: &View, volume: &Volume, replies: PeerHealReplies<'_>) -
     reports
 }
 
-/// Marks the in-sync replicas' pending heal entries as split-brain, if a split-brain has fenced
-/// another replica. `reports` are the heal reports of one replica set. Used for volumes that are
-/// not merged file by file: choosing the fenced brick would discard all those changes, even ones
-/// made after the partition.
+/// Flags the pending heal entries of the in-sync replicas as split-brain, if another replica is
+/// fenced by a split-brain. `reports` are the heal reports of one replica set. The flags show the
+/// administrator which changes would be lost by choosing the fenced replica as the winner. Used for
+/// volumes that resolve a split-brain as a whole, not file by file.
 fn flag_serving_side_as_split_brain(reports: &mut [BrickHeal]) {
     if !reports.iter().any(|report| report.closed) {
         return;

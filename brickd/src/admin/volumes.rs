@@ -249,9 +249,10 @@ impl AdminService {
         Ok("reset volume successful".to_owned())
     }
 
-    /// Runs `brick stop` or `brick start`: sets the `status` of the brick given as `HOST:/PATH` in
-    /// `text`. Stopping waits briefly for the brick to shut down. Starting also restarts a brick
-    /// that shut down after a disk failure. Otherwise fails if the brick already has that status.
+    /// Runs `brick stop` or `brick start`, as selected by `status`, on the brick that `text` names
+    /// as `HOST:/PATH`. Stopping waits briefly for the brick to shut down. Fails if the brick is
+    /// already stopped or started, except that `brick start` restarts a started brick that shut
+    /// down after a disk failure.
     pub(super) async fn start_or_stop_brick(
         &self,
         text: &str,

@@ -182,9 +182,9 @@ fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
     gfid.ok_or(Errno::INVAL)
 }
 
-/// Decides whether the change `step` may use the brick's emergency space when the disk is full, and
-/// whether it counts as user data or as metadata. Returns `None` if it may not. That is the case
-/// for heals of an object or its data, which can be resent later.
+/// Classifies the change `step` as user data or metadata, which determines how much of the brick's
+/// emergency space the change may use on a full disk. Returns `None` for heals of an object or its
+/// data: they get no emergency space, because they can be resent later.
 fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
         Step::HealObject(_) | Step::HealData(_) => None,

@@ -73,12 +73,13 @@ fn is_file(stat: &Stat) -> bool {
 }
 
 impl Inner {
-    /// Detects files deleted directly from the brick directory, bypassing Mortar, by checking a
-    /// sample. If any were, fails with `BrickError::Emptied` and durably flags the brick for a full
-    /// heal.
+    /// Checks a sample of files to detect deletions made directly in the brick directory, bypassing
+    /// Mortar. On detecting such deletions, durably flags the brick for a full heal and fails with
+    /// `BrickError::Emptied`.
     ///
-    /// To rule out races, missing files are checked twice: 500 ms later if `mode` is `Immediate`,
-    /// otherwise at the next call. Sampling errors other than disk failures are ignored.
+    /// To rule out a race, a file must be found missing twice. The second check runs after 500 ms
+    /// if `mode` is `Immediate`, and otherwise in the next call. Errors during sampling are
+    /// ignored, except disk failures.
     pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
         let mut sample = std::mem::take(&mut *lock(&self.file_sample));
         let lost = self.detect_deletion(&mut sample, mode);

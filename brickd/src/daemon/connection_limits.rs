@@ -70,9 +70,11 @@ pub struct ControlConnection {
 }
 
 impl ControlConnection {
-    /// Wraps an accepted socket for async I/O, holding its connection-limit permits until it
-    /// closes. `page` is the extra permit of an HTTP/1 connection, which also gets an idle timeout;
-    /// it is `None` for gRPC. Must be called in a tokio runtime context.
+    /// Wraps an accepted socket for async I/O. Must be called in a tokio runtime context.
+    ///
+    /// The connection holds two permits until it closes: `descriptor` counts against the limit on
+    /// file descriptors, and `page` against the limit on HTTP/1 connections. `page` is `None` for
+    /// gRPC. Only HTTP/1 connections get an idle timeout.
     pub fn new(
         stream: std::net::TcpStream,
         descriptor: Permit,

@@ -119,12 +119,14 @@ pub enum MergeAction {
     SaveAsConflict(Gfid),
 }
 
-/// Decides how a split-brain merge transfers one file of the fenced replica to the surviving
+/// Decides how a split-brain merge transfers the fenced replica's file `entry` to the surviving
 /// replica: skip, link, copy, replace or save as a conflict.
 ///
 /// - `existing`: what the surviving replica has under the file's name.
-/// - `copied_gfid`: the gfid by which an earlier copy of the file is recognized there.
-/// - `survivor_has_object`: whether the file's original gfid exists there, under any name.
+/// - `copied_gfid`: the gfid that the merge gives its copy of the file, used to detect that the
+///   file is already copied.
+/// - `survivor_has_object`: whether the surviving replica has the file's original gfid under any
+///   name.
 pub fn action_for_file(
     entry: FencedEntry,
     existing: SurvivorEntry,

@@ -67,13 +67,12 @@ enum EntrySend {
 }
 
 impl Healer<'_> {
-    /// Sends the dirty entries of directory `parent` to the heal target in one pass, in name order.
-    /// The directory must exist on the target. Objects that the entries refer to are created there
-    /// first; entries that the source lacks are removed.
+    /// Heals the dirty entries of directory `parent`, which must already exist on the heal target.
+    /// Creates missing objects on the target, links them, and removes entries that the source
+    /// lacks. Returns `WaitsForSpace` if an entry was skipped because the target has no free inode.
     ///
-    /// An entry is skipped if the target has no free inode for it (`WaitsForSpace`). Entries
-    /// dirtied behind the current position wait for the next pass, so a busy directory cannot
-    /// starve others.
+    /// Makes only one pass over the names, so that a busy directory cannot starve other
+    /// directories.
     pub(super) fn heal_entries(&mut self, parent: Gfid) -> Result<TransferOutcome, HealError> {
         let mut done = TransferOutcome::Done;
         let mut after = Vec::new();
@@ -117,10 +116,12 @@ impl Healer<'_> {
         }
     }
 
-    /// Sends one directory entry to the heal target, retrying a few times if it changes
-    /// concurrently. To avoid a directory cycle, up to `detours` other directories may be moved
-    /// first. Returns `false` if the entry still needs healing: it kept changing, a cycle could not
-    /// be avoided, or the target has no free inode.
+    /// Sends one directory entry to the heal target, retrying a few times if the entry changes
+    /// concurrently. Returns `false` if the entry still needs healing: it kept changing, it would
+    /// create a directory cycle, or the target has no free inode.
+    ///
+    /// `cycle_check` says whether the entry is already known not to create a cycle. `detours`
+    /// limits how many other entries may be healed first to avoid a cycle.
     fn heal_entry(
         &mut self,
         mut pending: PendingEntry,
@@ -243,12 +244,12 @@ impl Healer<'_> {
         })
     }
 
-    /// Prevents a directory cycle on the heal target before `directory` is linked into `parent`,
-    /// and returns whether the link is safe.
+    /// Checks that moving `directory` into `parent` creates no directory cycle on the heal target,
+    /// and returns whether the move may proceed.
     ///
-    /// If `parent` is still a descendant of `directory` there, the target has missed a rename of a
-    /// directory between them. That directory's entry is healed first, recursing at most `detours`
-    /// levels.
+    /// A cycle would arise if the target has missed a rename and so still has `parent` below
+    /// `directory`. In that case, first heals the old entry of the renamed directory. `detours`
+    /// limits the recursion depth of such heals.
     fn avoid_cycle(
         &mut self,
         parent: Gfid,

@@ -17,13 +17,12 @@ use super::{MountInfo, OPEN_ATTEMPT_TIMEOUT, Session, WaitPolicy};
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Session {
-    /// Opens the session at the primary under a new id, and re-registers the files that were open
-    /// under the previous id. Returns the state for the new id (an incarnation), which the caller
-    /// must install.
+    /// Opens the session at the primary under a new session id, and re-registers the client's open
+    /// files. Returns the new session state, which the caller must make current.
     ///
-    /// A `SessionOpen` is sent only once per session id. If it gets no reply, a new id is used. A
-    /// delayed duplicate could otherwise arrive after all bricks have restarted, and revive a
-    /// session whose reply cache and locks are gone.
+    /// Each attempt uses a fresh id, so that `SessionOpen` is never sent twice for one id. A
+    /// delayed duplicate could otherwise revive a session that lost its reply cache and locks when
+    /// all bricks restarted.
     pub(super) fn establish(
         &self,
         waiting: &WaitPolicy,
@@ -68,10 +67,10 @@ impl Session {
         Ok(())
     }
 
-    /// Sends `ops`, which open a session or re-register its open files, and returns their results.
-    /// They use the new session id in `incarnation`, which other calls do not use yet. Returns
-    /// `None` if a `SessionOpen` got no reply. Fails if the wait ends or the primary rejects the
-    /// session id.
+    /// Sends the session setup operations `ops` (`SessionOpen`, or reopens of files) under the new
+    /// session id in `incarnation`, and returns their results. Returns `None` if a `SessionOpen`
+    /// got no reply. Fails if the primary rejects the session id, or if the policy `waiting` gives
+    /// up on waiting for a reply.
     fn send_setup_ops(
         &self,
         incarnation: &Arc<SessionIncarnation>,

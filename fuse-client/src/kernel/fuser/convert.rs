@@ -37,13 +37,12 @@ pub fn open_args(flags: i32) -> OpenArgs {
 
 /// Builds a lock request from the arguments of fuser's getlk or setlk callback.
 ///
-/// fuser does not distinguish flock from fcntl locks, so every lock is requested as a POSIX lock of
-/// the kernel's lock owner. A flock is owned by its open file and so keeps its semantics, but the
-/// two kinds conflict. Guessing the kind would be worse: two mounts that guess differently would
-/// both hold the lock.
+/// fuser does not say whether a lock is a flock or an fcntl lock, so every lock is requested as an
+/// fcntl (POSIX) lock. As a result, flock and fcntl locks conflict with each other. Guessing the
+/// kind is unsafe: two mounts that guess differently would both get the lock.
 ///
-/// A whole-file lock is flagged as a possible flock, so that it also conflicts with flocks from
-/// mounts that use Mortar's built-in FUSE loop.
+/// A whole-file lock is also marked `may_be_flock`. This makes it conflict with real flock requests
+/// from mounts that do not use fuser.
 pub fn lock_args(
     ino: INodeNo,
     fh: FileHandle,

@@ -91,12 +91,12 @@ fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {
     }
 }
 
-/// Reports where a cross-set directory entry points, as the reply to a getattr on the entry's own
-/// gfid `pointer_id`. Such an entry is a symlink that locates an object in another replica set. The
-/// reply has that object's gfid, type, replica set and name in that set.
+/// Handles a getattr on a pointer: an internal symlink that serves as the directory entry of an
+/// object in another replica set. `pointer_id` is the symlink's gfid. Replies with the target
+/// object's gfid, type, replica set and name in that set.
 ///
-/// If `pointer_id` is a directory or is malformed, returns its own attributes. Fails with ESTALE if
-/// it is gone.
+/// If `pointer_id` is not a valid pointer, replies with its ordinary attributes. Fails with ESTALE
+/// if `pointer_id` does not exist.
 fn describe_pointer(pointer_id: Gfid, context: &Context<'_>) -> Result<Answered, PlanError> {
     let pointer = match read_pointer(context.store, pointer_id) {
         Err(PlanError::Refused(FsError::NotFound)) => Err(FsError::Stale)?,
@@ -171,9 +171,12 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
     Ok(reply_with(object, Some(result::Ok::Readdir(listed))))
 }
 
-/// Merges the entries of `directory` whose objects are in other replica sets into `local`, a
-/// readdir page of its local entries, in hash order. A local entry hides a remote one of the same
-/// name. If either listing is incomplete, the page is cut where the first one ends.
+/// Completes the readdir page `local` of `directory` by adding the entries whose objects are in
+/// other replica sets. Those remote entries are stored in a separate listing, which is read with
+/// the request `page`. A local entry hides a remote entry of the same name.
+///
+/// The result is in hash order, and stops at the last position that both listings have been read up
+/// to.
 fn merge_pointers(
     local: ReadDirPage,
     page: &ReadDir,

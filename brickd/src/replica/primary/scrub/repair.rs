@@ -99,13 +99,12 @@ impl Scrubber<'_> {
         }
     }
 
-    /// Overwrites the differing ranges on all replicas with the primary's data, and syncs the file.
-    /// Continues to the end if a replica is evicted meanwhile, so that every range gets into its
-    /// heal log.
+    /// Overwrites the ranges in `mismatch` on all replicas with the primary's data, and syncs the
+    /// file.
     ///
     /// # Errors
-    /// Fails if a read or write fails. Also fails if a replica was evicted, because it gets the
-    /// data only when it is healed.
+    /// Fails if a read or write fails. Also fails if a replica was evicted during the repair, but
+    /// only after writing all ranges, so that the heal log records every range for that replica.
     pub fn overwrite_from_primary(&self, mismatch: &DataMismatch) -> Result<(), ScrubError> {
         let gfid = mismatch.gfid;
         for range in &mismatch.ranges {
@@ -166,12 +165,13 @@ impl Scrubber<'_> {
         self.order(Step::Setattr(set), Bytes::new(), None)
     }
 
-    /// Writes `bytes` to `range` of the file on all replicas, preserving its mtime and
-    /// capabilities. Does nothing if the file is gone or its size no longer fits `bytes`. The
-    /// caller must hold the file's lock (conflict key).
+    /// Repairs `range` of file `gfid` by writing `bytes` on all replicas, preserving the file's
+    /// mtime and capability xattr. Does nothing if the file was deleted or resized after `bytes`
+    /// was read, such that `bytes` no longer matches the range's length. The caller must hold the
+    /// file's lock.
     ///
-    /// Uses an ordinary replicated write, which invalidates client caches and is recorded in heal
-    /// logs. With a cheaper heal write, a replica evicted meanwhile could rejoin with the old data.
+    /// The write is replicated like a client's write: it invalidates client caches, and a replica
+    /// that misses the write gets the data in a later heal.
     pub(super) fn repair(
         &self,
         gfid: Gfid,

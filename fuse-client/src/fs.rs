@@ -217,8 +217,11 @@ impl Fs {
         &self.pending_releases
     }
 
-    /// Returns the tracker that detects when the loss of a session disrupts the kernel's retry of a
-    /// system call after ESTALE. Such a retry fails with EIO instead of a second ESTALE.
+    /// Returns the tracker that chooses between ESTALE and EIO when a path operation finds its file
+    /// gone.
+    ///
+    /// ESTALE makes the kernel resolve the path again and retry once. The retry gets EIO if the
+    /// mount has lost a session in the meantime.
     pub fn path_retries(&self) -> &Arc<PathRetries> {
         &self.path_retries
     }
@@ -351,10 +354,12 @@ impl Fs {
         Ok(reply)
     }
 
-    /// Returns whether the client must ignore `object` in a reply because it is a non-authoritative
-    /// copy of the root directory, or of an internal directory in the root. Every replica set has a
-    /// copy of these directories, but only the first set's is authoritative. Bricks of older
-    /// releases include the other copies in replies.
+    /// Returns whether `object` is a placeholder directory, which the client must ignore in a
+    /// reply.
+    ///
+    /// The root directory and Mortar's internal directories exist in every replica set. The first
+    /// set holds the real ones, and the other sets hold placeholders. Only bricks of older releases
+    /// return placeholders.
     fn is_root_stand_in(&self, object: &Object) -> bool {
         let root = object.gfid.filter(|gfid| gfid.is_in_every_set());
         let home = SetIndex::from_home(object.home);
@@ -447,10 +452,11 @@ impl Fs {
         Ok(entry)
     }
 
-    /// Builds the FUSE entry (node ID, attributes and TTLs) for `object` and increments the inode's
-    /// lookup count. The caller must record that the kernel received the attributes, because the
-    /// entry may not fit into a READDIRPLUS buffer. If the kernel's cached ACLs may be stale, the
-    /// attribute TTL is zero, which forces a refresh.
+    /// Builds a FUSE entry (node ID, attributes and TTLs) for `object` and increments the inode's
+    /// lookup count. The attribute TTL is zero if the kernel's cached ACLs may be stale.
+    ///
+    /// The entry may never reach the kernel, because a READDIRPLUS buffer can be full. Marking its
+    /// attributes as delivered is therefore left to the caller.
     fn tentative_entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
         let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
         let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
@@ -466,13 +472,12 @@ impl Fs {
         })
     }
 
-    /// Caches a directory entry that is being returned to the kernel, and detects whether it is a
-    /// directory that another mount has moved from a different parent. If so, returns the old
-    /// location, whose kernel dentry must be invalidated, unless that name now refers to another
-    /// object.
+    /// Records that the kernel is being told that `name` in `parent` refers to `gfid`. A file also
+    /// becomes a candidate for eviction when the mount exceeds its inode limit.
     ///
-    /// A non-directory is also listed for eviction from the kernel's cache, in case the mount
-    /// exceeds its inode limit.
+    /// Returns the previous location of a directory that another mount has moved, so that the
+    /// caller can invalidate the kernel's old dentry. Returns `None` if no dentry needs
+    /// invalidation.
     fn record_dentry(
         &self,
         parent: NodeId,

@@ -204,12 +204,12 @@ impl Inner {
         self.gfid_at(dir.as_fd(), c"..")?.ok_or(Errno::NOENT)
     }
 
-    /// Returns the brick's statfs figures, with free space limited to what the writer `purpose` (a
-    /// user, a heal or replication to an out-of-sync replica) may use. Space of deleted files that
-    /// is still being released counts as free.
+    /// Returns the brick's statfs figures as seen by one kind of writer. `purpose` determines how
+    /// much of the brick's reserved space counts as free: none for user writes, part of it for
+    /// heals and replication. Space of deleted files that is still being released counts as free.
     ///
-    /// Also refills the brick's preallocated emergency space, and reports no available blocks if
-    /// the disk is too full for that.
+    /// Also refills the space that the brick preallocates for emergencies. If the disk is too full
+    /// to refill it, reports no available blocks.
     pub fn stat_fs_for(&self, purpose: SpaceClass) -> Result<StatFs, Errno> {
         let ballast = self.ballast.restore(self.private.as_fd());
         let pending = self.reclaim.pending_space();

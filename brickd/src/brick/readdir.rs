@@ -395,12 +395,12 @@ impl Inner {
         Ok(Some(entry))
     }
 
-    /// Returns the next `count` names, at most, for a readdir of the directory `gfid`, following
-    /// the cursor `after` in name hash order. Uses the cached listing, which may include removed
-    /// entries, or scans `dir` if none covers the cursor.
+    /// Returns up to `count` names of the directory `gfid` that follow the readdir cursor `after`,
+    /// in name hash order. Scans `dir`, the open directory, unless a cached listing covers the
+    /// cursor. A cached listing may still contain removed names.
     ///
-    /// Names are hashed as if they were in the directory `named_as`, so that a hidden directory can
-    /// be listed in the order of its visible counterpart.
+    /// `named_as` is the gfid that salts the name hashes. It is normally `gfid`; two directories
+    /// listed with the same salt have the same order and can be merged.
     fn next_names(
         &self,
         (gfid, named_as): (Gfid, Gfid),
@@ -501,12 +501,11 @@ fn merge(
     }
 }
 
-/// Builds a listing of the directory `gfid`, open as `dir`, for the readdir cache. The listing
-/// holds up to 16 MiB of the entries after the cursor `after`, in name hash order, and omits
-/// `.mortar`.
+/// Reads the directory `gfid`, open as `dir`, for the readdir cache. Returns up to 16 MiB of the
+/// entries after the cursor `after`, in name hash order, without `.mortar`.
 ///
-/// Names are hashed as if they were in the directory `named_as`, so that a hidden directory can be
-/// listed in the order of its visible counterpart.
+/// `named_as` is the gfid that salts the name hashes. It is normally `gfid`; two directories listed
+/// with the same salt have the same order and can be merged.
 fn scan(
     (gfid, named_as): (Gfid, Gfid),
     dir: &OwnedFd,

@@ -59,9 +59,9 @@ impl AppliedState {
         self.views.send_modify(|_same| {});
     }
 
-    /// Creates the in-memory registry state for a new Raft node, initialized to `state`, and
-    /// publishes it if the contents differ. Existing subscribers then receive updates from the new
-    /// state and no longer from `self`.
+    /// Creates the replacement for this in-memory registry state, for use by a new Raft node. The
+    /// replacement starts from `state` and takes over the subscribers of `self`. Subscribers are
+    /// notified if the registry contents have changed.
     pub fn successor(&self, state: State) -> Self {
         let next = AppliedState {
             state: Arc::new(Mutex::new(state)),

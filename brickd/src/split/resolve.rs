@@ -72,12 +72,13 @@ pub fn resolve(
     apply_resolution(survivor, &found, choice)
 }
 
-/// Resolves all split-brain conflicts in favour of `brick` and returns the number resolved. Where
-/// `/.split-brain` has no version from `brick`, the file in place wins.
+/// Resolves all split-brain conflicts in favour of `brick` and returns the number resolved. A
+/// version from `brick` that is saved in `/.split-brain` replaces the file at its normal path. If
+/// no such version is saved, the file at the normal path is kept.
 ///
 /// # Errors
-/// Stops if a request to the volume fails. If some conflicts cannot be resolved this way, resolves
-/// all others and returns an error that names the first.
+/// Stops at the first failed request to the volume. A conflict that cannot be resolved is skipped;
+/// the error returned at the end names the first skipped file.
 pub fn resolve_all(
     survivor: &dyn Survivor,
     path_resolver: PathResolver<'_>,

@@ -129,13 +129,14 @@ impl Placement {
     }
 }
 
-/// Decides where to place a new object in `directory`: in a given hash slot (and so in that slot's
-/// replica set), or in a set chosen independently of the directory. A policy set by the user comes
-/// first.
+/// Decides whether a new file or subdirectory is stored with its parent `directory` or placed
+/// independently, in any replica set. A placement policy set by the user overrides the defaults.
 ///
-/// By default, three cases are independent: entries of the root, files in a directory whose recent
-/// files were large, and subdirectories of a large top-level directory. All others use the
-/// directory's slot, unless that slot is full or its set is nearly full.
+/// By default, the object stays in its parent's hash slot, or goes to a substitute slot if space is
+/// short. These objects are placed independently instead:
+/// - entries of the root directory;
+/// - files in a directory whose recent files were large;
+/// - subdirectories of a large top-level directory.
 pub fn place_new(directory: &ParentInfo, kind: NewKind) -> Placement {
     let with_parent = match (directory.spill_over, directory.slot_bytes < SLOT_BYTES) {
         (Some(spill_over), _) => Placement::In(spill_over),

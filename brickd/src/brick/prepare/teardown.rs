@@ -117,9 +117,8 @@ pub(super) fn remove_metadata(path: &Path, remove_dir: bool) -> Result<(), Errno
     Ok(())
 }
 
-/// Cleans up Mortar's hidden directories in the root of the former brick `path`. They are used when
-/// a directory entry and its object are in different replica sets. Removes them and their immediate
-/// subdirectories only if they are empty.
+/// Removes Mortar's hidden directories for cross-replica-set entries from the former brick `path`,
+/// together with their immediate subdirectories. Keeps any directory that is not empty.
 fn remove_empty_internal_dirs(path: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;

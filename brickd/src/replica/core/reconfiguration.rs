@@ -178,9 +178,10 @@ impl Core {
         self.open_streams(now_ms, out);
     }
 
-    /// Lets writes resume when a healed replica's rejoin is stuck because the registry has no
-    /// quorum. Writes are paused during a rejoin. Resuming early is safe because they already wait
-    /// for that replica's acks.
+    /// Unblocks writes if the registry has no quorum to commit the rejoin of a healed replica.
+    ///
+    /// Writes normally pause until the rejoin is committed. Resuming earlier is safe, because every
+    /// write already needs the healed replica's ack.
     fn resume_without_quorum(&mut self) {
         let no_quorum = self
             .proposal
@@ -262,11 +263,12 @@ impl Core {
         self.propose_members(in_sync, self.me, now_ms, out);
     }
 
-    /// Returns whether this backup should start a failover now, because the primary is dead or has
-    /// timed out. Each backup waits for a different delay, so that they do not compete.
+    /// Returns whether this backup should start a failover through the registry now, because the
+    /// primary is dead or has timed out. Backups wait for staggered delays to avoid competing.
     ///
-    /// With two in-sync replicas and two registry voters, a timeout is not enough: the primary may
-    /// be serving without quorum. It must be proven dead shortly after its last heartbeat.
+    /// With exactly two in-sync replicas and two registry voters, a silent primary may still be
+    /// serving without quorum. The failover then requires proof that the primary has died, and a
+    /// recent last heartbeat.
     pub(super) fn primary_is_lost(&self, now_ms: u64) -> bool {
         let primary = BrickId(self.epoch.primary);
         let Some(incarnation) = history::member_incarnation(&self.epoch, primary) else {
@@ -338,9 +340,11 @@ impl Core {
         }
     }
 
-    /// Brings a lagging registry up to date by proposing this replica's current epoch, for example
-    /// after running without quorum. A replica that has lost a split-brain is fenced instead. Does
-    /// nothing while the volume's replica sets are still settling which host's data to keep.
+    /// Proposes this replica's current epoch to the registry if the registry still holds an older
+    /// one, as after running without quorum.
+    ///
+    /// After a split-brain, does nothing until it can be decided which host's data the volume
+    /// keeps. If this replica is on the losing side, fences it instead of proposing.
     fn register_current_epoch(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(expect) = self.stale_registry_epoch() else {
             return;
@@ -374,8 +378,8 @@ impl Core {
         (self.unregistered && older).then_some(theirs)
     }
 
-    /// Returns whether `epoch` is the current epoch or an ancestor. Epoch 0 always counts: it is in
-    /// no history, but a restored registry may still hold it.
+    /// Returns whether `epoch` is this replica's current epoch or one of its predecessors. Epoch 0
+    /// precedes every epoch; a registry restored from a backup may still hold it.
     pub(super) fn descends_from(&self, epoch: EpochRef) -> bool {
         epoch.number == 0 || self.knows_epoch(epoch)
     }
@@ -389,12 +393,12 @@ impl Core {
             .collect()
     }
 
-    /// Returns the past epochs that a registry restored from a backup has forgotten: those in this
-    /// replica's history after `expect`, the registry's epoch. They must be registered again, or a
-    /// replica still in one of them would assume a split-brain.
+    /// Returns the past epochs of this replica that are newer than `expect`, the epoch that the
+    /// registry holds. A registry restored from a backup must learn these epochs again. Otherwise a
+    /// replica that is still in one of them would wrongly detect a split-brain.
     ///
-    /// Only number and id are filled in. Epochs already listed in `unregistered_ancestors` are
-    /// skipped.
+    /// Skips the epochs that `unregistered_ancestors` already lists. Each result carries only the
+    /// epoch's number and id.
     pub(super) fn ancestors_after(&self, expect: EpochRef) -> impl Iterator<Item = Epoch> + '_ {
         let is_unregistered = |past: &EpochRef| {
             self.unregistered_ancestors

@@ -60,11 +60,11 @@ impl HealTracker {
         inner.unsynced.confirm_sync(brick, number);
     }
 
-    /// Records how far each other replica has synced its disk, from the change numbers in `synced`
-    /// that the primary reported.
+    /// Records the change number up to which each other replica has synced its disk. `synced` is
+    /// the list that the primary sent.
     ///
-    /// The entry for this replica is ignored. It can include syncs made during a heal, which this
-    /// brick has not recorded and so could not confirm after a restart.
+    /// Ignores the list's entry for the local replica. That entry can include syncs made during a
+    /// heal, which the local brick could not confirm after a restart.
     pub fn import_sync_points(&self, synced: &[CopySynced]) {
         for synced in synced.iter().filter(|synced| synced.brick != self.me.0) {
             self.confirm_sync(BrickId(synced.brick), synced.number);
@@ -99,11 +99,11 @@ impl HealTracker {
         partner.recorded = partner.recorded.max(number);
     }
 
-    /// Returns the change number up to which each in-sync replica has synced, to be piggybacked on
-    /// changes and heartbeats.
+    /// Returns the change number up to which each in-sync replica has synced its disk. The list is
+    /// piggybacked on changes and heartbeats.
     ///
-    /// Heal targets are left out: they still miss the changes in their heal log, and a receiver
-    /// that is unaware of their eviction would trust the number.
+    /// Omits replicas that need a heal: they lack some earlier changes, so their numbers would
+    /// mislead the receiver.
     pub fn sync_points(&self) -> Vec<CopySynced> {
         let inner = self.lock();
         let others = inner

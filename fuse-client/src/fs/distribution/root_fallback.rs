@@ -104,9 +104,11 @@ fn targets_root(op: &Op) -> bool {
     op.op.as_ref().and_then(mortar_client::routing_target) == Some(Gfid::ROOT)
 }
 
-/// Computes the results of the read operations `ops` from `names`, a snapshot of the root
-/// directory's entries. Returns `None` if any cannot be answered from it. It answers only GETATTR,
-/// lookups of existing subdirectories, ACL reads and, if it is complete, READDIR.
+/// Answers the read operations `ops` from `names`, a snapshot of the root directory's entries.
+/// Returns `None` unless the snapshot can answer all of them.
+///
+/// A snapshot can answer GETATTR, ACL reads and lookups of existing subdirectories. READDIR needs a
+/// snapshot that lists every entry.
 fn results_from_snapshot(names: &RootNames, ops: &[Op]) -> Option<Vec<OpResult>> {
     let served = |op: &Op| match op.op.as_ref()? {
         op::Op::Getattr(_) => Some(OpResult {

@@ -106,10 +106,11 @@ pub(super) struct Pointers {
 }
 
 impl Pointers {
-    /// Updates the tracking of pointers (directory entries whose object is in another replica set)
-    /// after `change` was applied. Notes new pointers to local files, which an fsync must also
-    /// sync, and completed unlinks of such pointers' files. Also notes where migrated files went,
-    /// and drops the oldest records.
+    /// Updates the in-memory records about pointers (directory entries whose object is in another
+    /// replica set) after `change` was applied. The records cover:
+    /// - new pointers to local files, which an fsync of the file must also sync;
+    /// - local links that are still to be unlinked because their pointer was removed;
+    /// - the new replica sets of migrated files.
     pub fn apply(&mut self, change: &Change) {
         let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
@@ -180,17 +181,20 @@ impl Pointers {
         pending.map_or(0, |names| names.values().filter(leaves).count() as u32)
     }
 
-    /// Returns a counter for detecting link counts that went stale while a reply was built; pass it
-    /// to [`Self::completed_since`] later. It counts the local links that were unlinked after their
-    /// directory entry in another replica set was removed.
+    /// Returns the number of deferred unlinks completed so far. A deferred unlink drops a local
+    /// link after its directory entry in another replica set was removed.
+    ///
+    /// Pass the number to [`Self::completed_since`] later, to detect that a link count has gone
+    /// stale.
     pub fn completed_count(&self) -> u64 {
         self.completed_count
     }
 
-    /// Returns whether a link count of `object` read earlier may be stale, because a deferred
-    /// unlink has completed since. A deferred unlink drops a local link after its directory entry
-    /// in another replica set was removed. `count` is the earlier value of
-    /// [`Self::completed_count`]; one that is too old to check yields `true`.
+    /// Returns whether a deferred unlink may have changed the link count of `object` since
+    /// [`Self::completed_count`] returned `count`. A deferred unlink drops a local link after its
+    /// directory entry in another replica set was removed.
+    ///
+    /// Also returns `true` if the history no longer reaches back to `count`.
     pub fn completed_since(&self, object: Gfid, count: u64) -> bool {
         // A replica that has rejoined counts from 0 again; the difference then wraps and the result
         // is `true`.

@@ -69,10 +69,12 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![]))
     }
 
-    /// Decides how to clean up after a migration of `object` out of this replica set, when its
-    /// directory entry is in another set. If the object has left, the action points that entry to
-    /// the new location. If it is still here, the action aborts the migration. Returns `None` if no
-    /// migration is recorded.
+    /// Returns the action that finishes or aborts a migration of `object` out of this replica set,
+    /// or `None` if no migration is recorded. Applies to objects whose directory entry is in
+    /// another set.
+    ///
+    /// If the object has already left this set, the action updates its directory entry with the new
+    /// location. Otherwise the action aborts the migration.
     ///
     /// # Errors
     /// Any error from the brick.

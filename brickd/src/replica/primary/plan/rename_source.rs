@@ -143,10 +143,11 @@ impl Context<'_> {
     }
 }
 
-/// Plans the source side of a rename into a directory of another replica set. An intent record is
-/// written first, so that an interrupted rename can be completed. Until it exists, a `Prerequisite`
-/// error makes the caller write it and plan again. Any other unfinished rename of the object is
-/// completed first.
+/// Plans the source side of a rename into a directory of another replica set.
+///
+/// Returns a `Prerequisite` error if the caller must do one of these first and then plan again:
+/// - complete an earlier, unfinished rename of the same object;
+/// - write the intent record, which allows this rename to be completed after an interruption.
 pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     check_cross_set_mode(how)?;

@@ -21,13 +21,11 @@ use crate::replica::{Replica, lock};
 pub struct NewestCreate(Mutex<Option<u64>>);
 
 impl Replica {
-    /// Returns the layout (the mapping of objects to replica sets) under which `op` runs, or `None`
-    /// in a volume of one set.
+    /// Returns the layout (the mapping of objects to replica sets) to use for `op`, or `None` if
+    /// the volume has only one set.
     ///
-    /// An object is located by the layout in effect at its creation time, so creates must not race
-    /// with a layout change. A create therefore waits briefly for a change in progress, and fails
-    /// if the change takes longer. Otherwise its timestamp is recorded, so that the next layout can
-    /// start after it.
+    /// If `op` is a create, first waits for any layout change in progress, and fails on a timeout.
+    /// Then records the create's timestamp for [`Self::newest_create_us`].
     pub(super) fn layout_for(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
         let Some(gfid) = created_by(op).filter(|gfid| gfid.is_placed()) else {
             return Ok(self.layout());
@@ -56,15 +54,14 @@ impl Replica {
         }
     }
 
-    /// Returns the timestamp (µs) of the newest create that this replica has started, if any, so
-    /// that a new layout can be made to start after it. Objects are located by the layout in effect
-    /// at their creation time, so an earlier start would make some unreachable.
+    /// Returns the timestamp (µs) of the newest create that this replica has started, if any. First
+    /// waits for `layout_version`, which pauses creates during a layout change.
     ///
-    /// First waits to receive `layout_version`, the version that pauses creates for the layout
-    /// change.
+    /// The new layout must take effect after this timestamp, because clients find an object through
+    /// the layout that was in effect when the object was created.
     ///
     /// # Errors
-    /// Fails if that layout version does not arrive in time.
+    /// Fails if `layout_version` does not arrive in time.
     pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
         self.wait_for_layout(layout_version)
             .map_err(|it| it.reason)?;
@@ -72,9 +69,10 @@ impl Replica {
     }
 }
 
-/// Returns the gfid of the new object if `op` is a create sent by a client. Returns `None` for all
-/// other operations, including a create forwarded by another replica set, which has already checked
-/// it against layout changes.
+/// Returns the gfid of the new object if `op` is a create sent by a client, otherwise `None`.
+///
+/// A create forwarded by another replica set yields `None`, because the forwarding set has already
+/// ordered the create against layout changes.
 fn created_by(op: &Op) -> Option<Gfid> {
     match &op.op {
         Some(OpKind::Create(create)) => create.gfid,

@@ -327,11 +327,9 @@ impl Replica {
         self.layout_version.load(Ordering::Acquire)
     }
 
-    /// Forces a reconnect of the replication stream to `brick`, whose host is unreachable but not
-    /// proven dead.
-    ///
-    /// This only disconnects the stream. The stream's own thread reports the outage and the
-    /// reconnect, so the state machine never waits for a stream that did not break.
+    /// Disconnects the replication stream to `brick`, whose host is unreachable but not proven
+    /// dead. The stream's thread then reports the outage to the replication state machine and
+    /// reconnects.
     pub fn on_peer_unreachable(&self, brick: BrickId) {
         self.streams.disconnect(brick);
     }

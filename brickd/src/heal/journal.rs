@@ -83,8 +83,8 @@ fn sysfs_mount_id(dir: &Path) -> io::Result<Option<u64>> {
         .map(|found| found.ino()))
 }
 
-/// Returns the `statx` mount id of `dir`. It changes when a container is restarted, even though
-/// the page cache survives.
+/// Returns the `statx` mount id of `dir`, the fallback for detecting a remount that may have lost
+/// unsynced writes. A container restart also changes this id, although it loses no writes.
 fn mount_id(dir: &Path) -> io::Result<u64> {
     use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
     // Request an id that is unique within this boot. Kernels before 6.8 return the plain id.
@@ -184,12 +184,14 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Loads the partner replica's heal log file and reports whether it is known to be complete.
-    /// Returns `None` if there is no file.
+    /// Loads the heal log, which lists what the replica `partner` has missed. Returns the journal,
+    /// its records and whether the log is known to be complete, or `None` if there is no log file.
     ///
-    /// The log may be incomplete if it is damaged, predates the current boot or mount (`writer`),
-    /// or is not for the partner's last in-sync epoch (`last_in_sync`). A comparison of the objects
-    /// in `fallback_scope` between both replicas is then scheduled, and the file is rewritten.
+    /// If the log may be incomplete, schedules a comparison of the objects in `fallback_scope` with
+    /// `partner`, and rewrites the file. That happens if:
+    /// - the file is damaged;
+    /// - its boot and mount ids differ from `writer`, the current ones;
+    /// - it does not start at `last_in_sync`, the last epoch in which `partner` was in sync.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -175,9 +175,11 @@ impl Scrub {
         self.findings().total
     }
 
-    /// Returns the scrub's `heal info` entries and their total count, including findings beyond the
-    /// list limit. A running full scrub adds a progress entry that names the replicas `others`.
-    /// `paths_of` resolves gfids to paths.
+    /// Returns the scrub's findings as `heal info` entries, and the total number of entries,
+    /// including those omitted from a long list. `paths_of` resolves gfids to paths.
+    ///
+    /// While a full scrub runs, the first entry shows its progress. `others` is the text that names
+    /// the other replicas in that entry.
     pub fn entries(
         &self,
         others: &str,

@@ -45,10 +45,12 @@ const PASSES_PER_INTERVAL: u32 = 6;
 pub(super) struct Schedule(HashMap<BrickId, (Instant, Duration)>);
 
 impl BrickHost {
-    /// Starts the periodic scrub of `replica`'s set if it is due, which is at least daily. The
-    /// scrub checks the objects that were not checked within `interval` (`features.scrub-freq`;
-    /// `None` disables it). Only a primary with an in-sync backup scrubs; on any other replica, the
-    /// call just resets the timer.
+    /// Starts a periodic scrub pass of `replica`'s set if one is due. Passes run at least daily,
+    /// and each checks only the objects that were last checked more than `interval` ago
+    /// (`features.scrub-freq`).
+    ///
+    /// Only resets the schedule if `interval` is `None` (scrubbing is off), or if `replica` is not
+    /// a primary with an in-sync backup.
     pub(super) fn scrub_if_due(&self, replica: &Arc<Replica>, interval: Option<Duration>) {
         let (me, (role, epoch)) = (replica.setting().me, replica.role());
         let serves = role == Role::Primary && epoch.in_sync.len() > 1;
@@ -69,11 +71,11 @@ impl BrickHost {
     }
 
     /// Starts a background scrub, which compares the data of the replicas in `replica`'s set.
-    /// `scope` selects all objects (a full scrub) or only those due for a check. Does nothing
-    /// unless `replica` is the primary and all replicas are in sync.
+    /// `scope` selects all objects (a full scrub) or only those due for a check (a periodic scrub).
+    /// Does nothing unless `replica` is the primary and all replicas are in sync.
     ///
-    /// If a scrub is already running, a full scrub replaces or follows it, and any other is
-    /// skipped.
+    /// If a scrub is already running, a new periodic scrub is skipped. A new full scrub cancels a
+    /// running periodic scrub, but queues behind a running full scrub.
     pub(super) fn scrub(&self, replica: &Arc<Replica>, scope: ScrubScope) {
         let Some(host) = self.this.upgrade() else {
             return;

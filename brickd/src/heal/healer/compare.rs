@@ -191,10 +191,12 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Determines which objects the heal must compare: those that the write-intent log of source or
-    /// target flags as recently modified. Each span names a group of objects by a range of the
-    /// creation times in their gfids. Returns `None` if all objects must be compared, because a
-    /// full scan was requested or a replica has no such log.
+    /// Returns the groups of objects that the heal must compare: those that the source or the
+    /// target has flagged as containing recently modified objects. Each group (`Span`) consists of
+    /// the objects created in one time range.
+    ///
+    /// Returns `None` if all objects must be compared, because a full scan was requested or a
+    /// replica has no record of flagged groups.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
         if self.heal_log().with_records(|dirty| dirty.scope()) == CompareScope::All {
             return Ok(None);

@@ -270,10 +270,12 @@ impl Inner {
         members.any(|peer| has_host_name(peer, host) && peer.port == u32::from(port))
     }
 
-    /// Returns whether this peer must raise its pool generation (recovery count) before admitting a
-    /// probed host, because clients follow the highest generation they have seen. True if the
-    /// host's `greeting` shows that it recovered the same pool separately, to an equal or higher
-    /// generation. Always false if this peer's Raft cluster has other members.
+    /// Returns whether this peer must raise its pool generation before admitting the probed host
+    /// that sent `greeting`. Each `registry recover` raises the generation, and clients follow the
+    /// highest one that they have seen.
+    ///
+    /// True if the host has separately recovered the same pool to an equal or higher generation,
+    /// and this peer is the only member of its own Raft cluster.
     fn needs_new_generation(&self, node: &Node, greeting: &Greeting) -> bool {
         let is_other = greeting.pool == node.pool.pool
             && greeting.generation_id != node.pool.generation_id
@@ -541,10 +543,11 @@ fn refuse_clone<T>(host: &str, original: &str) -> Result<T, RegistryError> {
     ))
 }
 
-/// Checks with a dry run that the probed peer would accept the join `request`, and fails with its
-/// reason otherwise. The dry run claims the highest possible pool generation (recovery count),
-/// because this peer can raise its own before the real join. A peer whose release has no dry run is
-/// assumed to accept.
+/// Asks the probed peer, in a dry run, whether it would accept the join `request`. Fails with the
+/// peer's reason if not. A peer that is too old to support dry runs passes.
+///
+/// The dry run sends the maximum pool generation (number of registry recoveries). This avoids a
+/// refusal for too low a generation, which the local peer can still raise before the real join.
 async fn check_would_join(channel: Channel, request: JoinRequest) -> Result<(), RegistryError> {
     let ask = JoinRequest {
         asks_only: true,

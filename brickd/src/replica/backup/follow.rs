@@ -340,10 +340,11 @@ impl Replica {
         }
     }
 
-    /// Applies a change received from the primary to this brick. Returns the number up to which the
-    /// change made the brick durable: its own number for a sync request, otherwise 0. A sync
-    /// request waits for all earlier changes and then flushes the brick. For other changes, a
-    /// replica that is being healed first checks its free space.
+    /// Applies a change received from the primary to this brick.
+    ///
+    /// A sync request waits for all earlier changes, flushes the brick, and returns its own change
+    /// number: everything up to that number is now durable. Any other change returns 0, and is
+    /// preceded by a free space check if this replica is being healed.
     fn apply_received(self: &Arc<Self>, numbered: &OrderedChange) -> Result<u64, BrickError> {
         let number = numbered.change.number;
         if !matches!(numbered.change.step, Some(Step::Sync(_))) {

@@ -45,8 +45,10 @@ struct Invalidation {
 
 impl InvalidatedDentries {
     /// Remembers the files whose directory entries `change` is about to remove or replace, so that
-    /// requests through stale client dentries can be detected. Entries in other replica sets are
-    /// skipped, because those sets have already reported the removal.
+    /// requests through stale client dentries can be detected.
+    ///
+    /// Skips a file whose directory entry is in another replica set, because that set sends its own
+    /// notice of the removal.
     pub fn record_change(&self, change: &Change, now_ms: u64) {
         let Some(step) = &change.step else { return };
         for effect in step_info(step).effects() {

@@ -76,10 +76,11 @@ impl EstaleRetries {
                 .is_some_and(|retry| retry.last.elapsed() < RETRY_WINDOW)
     }
 
-    /// Runs the blocking `request` without letting its duration hide a retry after ESTALE. The
-    /// kernel repeats a system call that failed with ESTALE, and the client recognizes the repeat
-    /// only if `thread` continues within 500 ms. Time spent in `request` does not count toward that
-    /// limit.
+    /// Runs the blocking `request` and returns its result, pausing the retry timer of `thread`
+    /// meanwhile.
+    ///
+    /// The timer runs for 500 ms after an ESTALE. Until it expires, requests of `thread` are
+    /// treated as the kernel's retry of the failed system call.
     pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
         let began = self.is_retrying(thread).then(Instant::now);
         let reply = request();
@@ -91,10 +92,12 @@ impl EstaleRetries {
         reply
     }
 
-    /// Remembers which inode a lookup found while the kernel retries a system call of `thread`
-    /// after ESTALE, so that the following access to that inode is recognized as the retry. `found`
-    /// is `None` if the lookup failed. If a failed lookup is followed by one of another name, the
-    /// retry is considered over. Does nothing if no ESTALE is recorded for `thread`.
+    /// Records a lookup that `thread` made while the kernel retries its system call after ESTALE.
+    /// `found` is the resulting inode, or `None` if the lookup failed. The record shows later that
+    /// the path to this inode was freshly resolved.
+    ///
+    /// Does nothing if `thread` has no recorded ESTALE. Stops tracking `thread` if its previous
+    /// lookup failed and was for a different name, because that failure ended the system call.
     pub fn record_lookup(
         &self,
         thread: u32,
@@ -125,29 +128,31 @@ impl EstaleRetries {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Returns whether `thread` is accessing `node` in the kernel's retry of a system call after
-    /// ESTALE, so that the path is freshly resolved and needs no check for a stale dentry. True if
-    /// the thread's latest lookup since the ESTALE found `node`, or if it made no lookup (as for
-    /// `/proc/self/fd`). The ESTALE or that lookup must be under 500 ms old. Each ESTALE is matched
-    /// at most once.
+    /// Returns whether `thread` reached `node` by a freshly resolved path, in the kernel's retry of
+    /// a system call after ESTALE. Such an access needs no check for a stale dentry. Stops tracking
+    /// the retry.
+    ///
+    /// The retry's last lookup must have found `node`. A retry without any lookup, as through
+    /// `/proc/self/fd`, also qualifies.
     pub fn take_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread).is_some_and(|retry| {
             retry.absent.is_none() && retry.found.front().is_none_or(|found| *found == node)
         })
     }
 
-    /// Returns whether `thread` is hard-linking `node` in the kernel's retry of link(2) after
-    /// ESTALE, so that the source path is freshly resolved and needs no check for a stale dentry.
-    /// True if any lookup by the thread since the ESTALE found `node`, and its latest lookup is
-    /// under 500 ms old. Each ESTALE is matched at most once.
+    /// Returns whether `thread` looked up `node`, the source of a hard link, in the kernel's retry
+    /// of link(2) after ESTALE. The source then needs no check for a stale dentry. Stops tracking
+    /// the retry.
+    ///
+    /// Any lookup of the retry may have found `node`, because link(2) resolves two paths.
     pub fn take_link_retry_of(&self, thread: u32, node: NodeId) -> bool {
         self.take(thread)
             .is_some_and(|retry| retry.found.contains(&node))
     }
 
-    /// Stops tracking the kernel's retry of a system call of `thread` that failed with ESTALE, and
-    /// returns the lookups made during the retry. Returns `None` if no retry is in progress. A
-    /// retry counts as over 500 ms after the ESTALE or the thread's latest lookup.
+    /// Removes and returns the record of the system call that the kernel is retrying for `thread`
+    /// after ESTALE. Returns `None` if there is no record or it has expired. A record expires 500
+    /// ms after the ESTALE, and each lookup by `thread` restarts that timer.
     fn take(&self, thread: u32) -> Option<Retry> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;

@@ -59,10 +59,11 @@ impl EofZeroRanges {
         add_eof_padding(&mut self.lock().ranges, size);
     }
 
-    /// Records an append at `offset` that bypasses the page cache, so that page writeback does not
-    /// overwrite the appended data with zeros from a cached page. `thread` is the appending thread.
-    /// A file size reported to it earlier can no longer make the kernel zero the page, so that
-    /// report is forgotten.
+    /// Records that `thread` appended at `offset`, bypassing the page cache. Page writeback uses
+    /// the record to avoid overwriting the appended data with zeros from a cached page.
+    ///
+    /// Also forgets the file size last reported to `thread`, because the kernel has finished
+    /// processing that reply.
     pub fn record_append(&self, offset: u64, thread: u32) {
         let mut state = self.lock();
         state.reported_sizes.retain(|(_, of, _)| *of != thread);
@@ -78,9 +79,8 @@ impl EofZeroRanges {
         push_bounded(reported, (size, thread, Instant::now()));
     }
 
-    /// Updates which cached bytes are the kernel's zero padding after EOF, which page writeback
-    /// must skip, after a read of `range` into the page cache. The first `bytes_read` bytes are
-    /// file data. The rest of `range` is padding.
+    /// Records a read of `range` into the page cache. The first `bytes_read` bytes are file data.
+    /// The rest is the kernel's zero padding after EOF, which page writeback must skip.
     pub fn record_read(&self, range: Range<u64>, bytes_read: u64) {
         let end = range.start.saturating_add(bytes_read).min(range.end);
         let ranges = &mut self.lock().ranges;
@@ -140,13 +140,13 @@ impl State {
         push_bounded(&mut self.appends, burst);
     }
 
-    /// Detects whether a page under writeback has zeros in place of recently appended data, and
-    /// returns the file offset where those zeros start. `bytes` is the writeback data and ends at
-    /// file offset `end`.
+    /// Returns the file offset from which the kernel may have zeroed recently appended data in a
+    /// cached page, or `None` if there is no sign of that. `bytes` is the data being written back,
+    /// and ends at file offset `end`.
     ///
-    /// On learning a file size, the kernel zeroes its cached page from there, which can erase a
-    /// concurrent append. The result is the lowest size reported in the last second that lies in
-    /// the trailing zeros of `bytes` and at which an append may have started.
+    /// When a reply reports a file size, the kernel zeroes the cached page beyond that size, which
+    /// can erase a concurrent append. The sign is that `bytes` has only zeros after a size that was
+    /// reported, and appended at, in the last second.
     fn erased_append_offset(&mut self, end: u64, bytes: &[u8]) -> Option<u64> {
         let zeros = bytes.iter().rev().take_while(|byte| **byte == 0);
         let lost = end - zeros.count() as u64..end;

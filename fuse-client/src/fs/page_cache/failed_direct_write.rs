@@ -49,18 +49,20 @@ impl FailedWrite {
         });
     }
 
-    /// Stops expecting the kernel to undo an earlier failed direct write by truncation, if a later
-    /// write has succeeded beyond the failed one's position. `up_to` is the end offset of the
-    /// successful write. The kernel serializes extending writes, so that truncation can no longer
-    /// follow.
+    /// Records a successful direct write that ended at offset `up_to`, and forgets an earlier
+    /// failed write if `up_to` lies beyond it.
+    ///
+    /// A failure is remembered only to recognize the truncation with which the kernel undoes it.
+    /// The kernel serializes extending writes, so that truncation cannot arrive after this write.
     fn record_success(&self, up_to: u64) {
         self.with(|slot| *slot = slot.filter(|failure| up_to <= failure.end));
     }
 
-    /// Returns whether a truncation to `size` may be the kernel's attempt to undo a failed direct
-    /// write, rather than an application's ftruncate(2). True if a write failed in the last 60 s
-    /// and `size` is at least the lower of that write's offset and the file size cached then. Each
-    /// failure matches only once.
+    /// Returns whether a truncation to `size` may be the kernel's attempt to undo a direct write
+    /// that failed in the last 60 s. Forgets the failure if so.
+    ///
+    /// Returns `false` if `size` is below both the failed write's offset and the file size cached
+    /// at the time, because the kernel would not truncate that far.
     fn consume_rollback(&self, size: u64) -> bool {
         self.with(|slot| {
             let expected = slot.filter(|failure| failure.at.elapsed() < ROLLBACK_TIMEOUT);
@@ -144,15 +146,16 @@ impl Fs {
         }
     }
 
-    /// Suppresses the truncation with which the kernel undoes a failed direct write, because it
-    /// could destroy data that another mount has appended. Returns `None` if the truncation to
-    /// `size` is an ordinary one and should be sent. Returns attributes and a TTL to reply with if
-    /// it is a suspected rollback but the file already has that size.
+    /// Filters out the truncation with which the kernel undoes a failed direct write, because it
+    /// could destroy data that another mount has appended.
+    ///
+    /// Returns `None` if the truncation to `size` should be sent to the bricks as usual. Returns
+    /// the file's attributes and their TTL if the caller can reply at once, because the file
+    /// already has that size.
     ///
     /// # Errors
-    /// [`FsError::Interrupted`] if the truncation is suppressed because the kernel issued it. One
-    /// of unknown origin is suppressed too if the caller is being killed, or if it is a suspected
-    /// rollback that would change the size.
+    /// [`FsError::Interrupted`] if the truncation is rejected because it comes, or may come, from
+    /// the kernel.
     pub(in crate::fs) fn intercept_rollback_truncate(
         &self,
         caller: Caller,

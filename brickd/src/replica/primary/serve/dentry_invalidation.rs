@@ -80,12 +80,13 @@ impl Replica {
         }
     }
 
-    /// Keeps other mounts from opening a file by its old, cached name after a failover. If `op` is
-    /// a retransmitted unlink or rename that succeeded, resends the dentry invalidations, which the
-    /// old primary may never have sent to the replica sets that store the files. If there are too
-    /// many or a send fails, sleeps until cached dentries have expired.
+    /// Resends the dentry invalidations for `op` if it is a retransmitted unlink or rename that
+    /// succeeded. The old primary may have failed before sending them, and other mounts could then
+    /// open a file by its old, cached name. `recorded` is the cached result of `op`, and `by` is
+    /// the session that sent `op`.
     ///
-    /// `recorded` is the cached result of `op`, and `by` is the session that sent it.
+    /// If a send fails or too many invalidations are pending, sleeps until the mounts' cached
+    /// dentries have expired instead.
     pub(super) fn resend_dentry_invalidations(&self, op: &Op, recorded: &Recorded, by: SessionId) {
         let removed_at = Instant::now();
         let removes_entry = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
@@ -164,9 +165,11 @@ impl Replica {
     }
 
     /// Handles another replica set's notice that it has unlinked or renamed the directory entry of
-    /// a file stored here. Records the notice on all in-sync replicas, so that opens through stale
-    /// dentries fail even after a failover. Ignores a notice that identifies neither an existing
-    /// link of the file nor the mount that made the change.
+    /// a file stored in this set. Replicates the notice to all in-sync replicas, so that opens
+    /// through stale dentries fail even after a failover.
+    ///
+    /// Does nothing if the notice names no link to remove and, as with older releases, no
+    /// originating mount.
     pub(super) fn handle_dentry_invalidation(
         self: &Arc<Self>,
         op: &data::LeaveAway,

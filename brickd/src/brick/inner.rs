@@ -158,10 +158,10 @@ impl Inner {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Returns the value to which an object's version counters must be raised so that they do not
-    /// go backwards after a crash. `disk_ms` is the object's on-disk ctime. Returns `None` unless
-    /// that time lies between the last sync before a crash and the restart, when cached counter
-    /// updates may have been lost.
+    /// Returns the minimum value for an object's version counters, which keeps them from going
+    /// backwards if a crash lost their cached updates. Returns `None` if no crash can have affected
+    /// the object: its on-disk ctime, `disk_ms`, is not between a crash's last sync and the
+    /// following restart.
     pub fn crash_counter_floor(&self, disk_ms: u64) -> Option<u64> {
         let within = |crash: &&CrashWindow| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
         self.crashes

@@ -166,9 +166,9 @@ impl PointerMatcher {
         (wanted && has_capacity).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Prepares a recheck of the cross-set directory entries and objects whose counterpart was not
-    /// found, to rule out operations in flight. Returns an empty matcher limited to them, or `None`
-    /// if there are none.
+    /// Returns a new matcher that rechecks only this pass's unmatched items: cross-set directory
+    /// entries without an object, and objects without an entry. The recheck rules out mismatches
+    /// caused by operations in flight. Returns `None` if everything matched.
     pub fn next_pass(&self) -> Option<PointerMatcher> {
         let names = self
             .dangling_pointers()

@@ -151,9 +151,9 @@ impl Layout {
         Layout { fenced, ..self }
     }
 
-    /// Returns whether the layout is fenced: object creation is blocked while the next layout is
-    /// being prepared. This ensures that the next layout takes effect after the creation time of
-    /// every existing object.
+    /// Returns whether object creation is blocked (fenced) while the next layout is being prepared.
+    /// An object's creation time selects the layout that locates it, so every existing object must
+    /// predate the next layout.
     pub fn is_fenced(&self) -> bool {
         self.fenced
     }
@@ -182,9 +182,9 @@ impl Layout {
         MISPLACED_MAX.saturating_sub(self.misplaced.len())
     }
 
-    /// Returns whether the object `gfid`, found in replica set `set`, may have been created there
-    /// by a host with a skewed clock. True if the gfid maps to another set, but `set` owned its
-    /// hash slot in an earlier layout.
+    /// Returns whether clock skew can explain why the object `gfid` is in replica set `set`,
+    /// although its gfid maps to another set. This is the case if `set` owned the object's hash
+    /// slot in an earlier layout: the creation time in the gfid may then select the wrong layout.
     ///
     /// Returns `false` if the object is already recorded as misplaced, or was created while the
     /// volume had a single set.
@@ -307,9 +307,9 @@ impl Layout {
         set_in(ranges.unwrap_or(&self.ranges), gfid.slot())
     }
 
-    /// Returns a hash slot that places new objects in the same replica set as `directory`. That is
-    /// the directory's own slot, if that slot determined its set and the set still owns it.
-    /// Otherwise it is some slot of that set, or slot 0 if the set owns none.
+    /// Returns a hash slot for new objects that should be stored in the same replica set as
+    /// `directory`. Prefers the slot in the directory's gfid, and otherwise picks another slot of
+    /// that set. Returns slot 0 if the set owns no slots.
     pub fn slot_of(&self, directory: Gfid) -> Slot {
         let home = self.home_of(directory);
         match directory.is_placed() && self.set_of(directory.slot()) == home {

@@ -12,9 +12,9 @@ use super::entries::first_page;
 use super::{Healer, SMALL_CHANGE, STATS_PER_REQUEST, TargetStat, with_keys};
 
 impl Healer<'_> {
-    /// Heals an object that was deleted on the source. If the heal target lacks it too, only marks
-    /// it healed. Otherwise unlinks its dirty entries on the target (for a directory), and queues
-    /// the object to be freed there later.
+    /// Heals an object that was deleted on the source, by queueing it for deletion on the heal
+    /// target. For a directory, first unlinks its dirty entries on the target. If the target does
+    /// not have the object, only marks the object as healed.
     pub(super) fn heal_deleted(&mut self, gfid: Gfid) -> Result<(), HealError> {
         if self.stat_on_target(&[gfid])?.pop().flatten().is_none() {
             self.finish_object(gfid);
@@ -37,9 +37,10 @@ impl Healer<'_> {
     }
 
     /// Deletes from the heal target a batch of the objects that no longer exist on the source. Call
-    /// this once all dirty directory entries have been sent. An object that is still linked on the
-    /// target is kept and may trigger a full scan for differences. At a non-empty directory, the
-    /// batch stops so that the heal can unlink its entries first.
+    /// this once all dirty directory entries have been sent.
+    ///
+    /// Keeps an object that still has a directory entry on the target. Stops at a non-empty
+    /// directory, whose entries the heal must unlink first.
     pub(super) fn free_deleted(&mut self) -> Result<(), HealError> {
         let deleted: Vec<Gfid> = self
             .to_free

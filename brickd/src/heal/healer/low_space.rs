@@ -20,8 +20,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Tries to reserve on the heal target the [`INODES_PER_OBJECT`] free inodes that it requires
-    /// to create one object. Returns whether the object may be created.
+    /// Reserves enough free inodes on the heal target to create one object ([`INODES_PER_OBJECT`]).
+    /// Returns `false` if the target has too few.
     pub(super) fn try_reserve_inode(&self) -> bool {
         self.port.try_reserve_space(0, INODES_PER_OBJECT)
     }

@@ -188,9 +188,10 @@ impl Core {
         true
     }
 
-    /// Returns whether resolving a split-brain must still wait for a replica to report its epoch.
-    /// The wait begins at `since_ms` and lasts at most `STATES_WITHIN_MS`. A replica stays fenced
-    /// unless its epoch is made an ancestor of the epoch that ends the split-brain.
+    /// Returns whether to delay ending a split-brain because another replica has not reported its
+    /// epoch since `since_ms`. The delay lasts at most `STATES_WITHIN_MS`. The report is needed
+    /// because a replica stays fenced unless the new epoch lists that replica's epoch as an
+    /// ancestor.
     fn awaits_partner_epochs(&self, since_ms: u64, now_ms: u64) -> bool {
         let has_reported = |brick: &BrickId| {
             let is_recent = |reported: &ReportedState| reported.at_ms >= since_ms;
@@ -202,10 +203,11 @@ impl Core {
         now_ms < since_ms + STATES_WITHIN_MS && !bricks.all(has_reported)
     }
 
-    /// Ends a split-brain in favour of this replica, as chosen by the administrator or after a
-    /// merge. Proposes an epoch with this replica as primary and all known diverged epochs as
-    /// ancestors. Postponed while another proposal is in flight, until the registry has been read,
-    /// and briefly for the other replicas to report their epochs.
+    /// Ends a split-brain in favour of this replica, after a merge or the administrator's choice.
+    /// Proposes an epoch that has this replica as primary and all diverged epochs as ancestors.
+    ///
+    /// Proposes nothing yet if another proposal is in flight, the registry has not been read, or
+    /// the other replicas still have time to report their epochs.
     pub(super) fn reconcile_survivor_choice(
         &mut self,
         choice: SurvivorChoice,
@@ -384,8 +386,9 @@ impl Core {
         self.states.iter().find(is_better).map(|(brick, _)| *brick)
     }
 
-    /// Makes an evicted replica wait to be healed. Its role becomes `Out` if the primary is alive.
-    /// Otherwise it reports, after a short startup delay, that it is waiting for that primary.
+    /// Sets the role of an evicted replica, which must wait for the primary to heal it. The role is
+    /// `Out` (evicted) if the primary is alive, and otherwise `Waiting` for the primary. `Waiting`
+    /// is not set in the first second after startup.
     fn reconcile_evicted(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let primary = BrickId(self.epoch.primary);
         if self.is_known_alive(primary, now_ms) {
@@ -394,11 +397,12 @@ impl Core {
         self.report_waiting(now_ms, Awaited::Newer(primary), out);
     }
 
-    /// Returns the replicas that may hold newer data than this one: the other members of the epoch
-    /// that are not proven dead.
+    /// Returns the other members of the epoch that may hold newer data than this replica. These are
+    /// the members that are not known to be dead.
     ///
-    /// With two registry voters, even a dead member may have served alone before it died. It is
-    /// included until it restarts and reports an epoch that shows otherwise.
+    /// With two registry voters, a dead member is included too, because it may have served alone
+    /// before dying. It is excluded once it restarts and reports this replica's epoch or an
+    /// ancestor.
     fn members_not_known_dead(&self) -> Vec<BrickId> {
         let others = self
             .epoch
@@ -433,10 +437,10 @@ impl Core {
     }
 
     /// Returns whether the dead replica `brick` may have served alone before it died, and so may
-    /// hold newer data. This is possible only with two in-sync replicas and two registry voters.
+    /// hold newer data. Only a pair of in-sync replicas with two registry voters is at risk.
     ///
-    /// It must have been silent for a ping timeout between `heard_ms`, its last message, and its
-    /// death. The suspicion ends when it restarts and reports this replica's epoch or an ancestor.
+    /// True if `brick` died at least a ping timeout after its last message, at `heard_ms`, unless
+    /// `brick` has since restarted and reported this replica's epoch or an ancestor.
     pub(super) fn may_have_gone_standalone(
         &self,
         brick: BrickId,
@@ -461,9 +465,11 @@ impl Core {
         })
     }
 
-    /// Returns whether this restarted replica may serve alone because a two-voter registry has had
-    /// no quorum for a ping timeout since startup. It must have been serving without quorum before
-    /// the restart, or be following the volume's lead replica set, which now does so on this host.
+    /// Returns whether this restarted replica may serve alone, without registry quorum. This
+    /// requires a two-voter registry that has had no quorum for a ping timeout since startup.
+    ///
+    /// In addition, either this replica served alone before the restart, or this host's replica of
+    /// the lead set serves alone now. The lead set decides for all replica sets of the volume.
     fn may_resume_standalone(&self, now_ms: u64) -> bool {
         let lead_is_standalone = self.siblings == Siblings::Follow(Pairing::Standalone);
         self.votes() == VotingMode::Two
@@ -544,9 +550,9 @@ impl Core {
         }
     }
 
-    /// Undoes stepping down for another replica's epoch `theirs`, which looked newer but has lost a
-    /// split-brain. This replica stops waiting for that epoch, and resumes as primary if it is the
-    /// only member of its own.
+    /// Stops waiting for another replica's epoch `theirs`, which seemed newer but has lost a
+    /// split-brain. If this replica stepped down and is the only member of its own epoch, it
+    /// resumes as primary.
     fn dismiss_diverged_epoch(&mut self, theirs: EpochRef, now_ms: u64, out: &mut Vec<Command>) {
         if self.newer != Some(theirs) {
             return;
@@ -562,10 +568,9 @@ impl Core {
         }
     }
 
-    /// Reports that this replica cannot serve until it learns the members of a newer epoch that it
-    /// has heard of. Its role becomes `Waiting`, naming the replica that reported the epoch, if
-    /// any. Does nothing unless it is starting, already waiting, or a backup whose primary has
-    /// timed out.
+    /// Sets the role to `Waiting` if this replica has heard of a newer epoch but does not know its
+    /// members. The role names the replica that reported the epoch, if known. Applies only to a
+    /// replica that is starting or waiting, or to a backup whose primary has timed out.
     pub(super) fn await_newer(&mut self, now_ms: u64, out: &mut Vec<Command>) {
         let Some(newer) = self.newer else { return };
         let silent_ms = self.timing.ping_timeout_ms + self.timing.client_activity_ms;

@@ -158,13 +158,13 @@ impl Replica {
         Ok((numbered, waiter))
     }
 
-    /// Sends a change to the replicas `targets`, and returns the commands that the replication
-    /// state machine issues as a result.
+    /// Sends a change to the replicas `targets`, and returns the replication state machine's
+    /// resulting commands.
     ///
-    /// A replica that is being healed is skipped, and counted as having acknowledged, if it cannot
-    /// apply the change yet. That is the case if the affected objects are not healed yet (the
-    /// change goes to its heal log), or if the change is to sessions or locks that it has not
-    /// received yet.
+    /// A replica that is being healed is skipped, and treated as having acknowledged, in two cases:
+    /// - The change affects objects that are not healed yet. It is recorded in the heal log
+    ///   instead.
+    /// - The change affects only sessions or locks, and the replica has no session state yet.
     fn send_to_streams(
         &self,
         streams: &mut HashMap<BrickId, OutgoingStream>,

@@ -38,10 +38,10 @@ impl MergeWait {
         *self = MergeWait::default();
     }
 
-    /// Returns whether a client that moved here from the fenced replica must keep waiting for the
-    /// split-brain merge. It waits up to 10 s from the first call in `epoch`, and beyond that while
-    /// merge requests arrive less than 5 s apart. It stops waiting after more than 5 merge
-    /// attempts.
+    /// Returns whether a client that reconnected from the fenced replica to this replica must keep
+    /// waiting for the split-brain merge. The wait lasts 10 s from the first call for `epoch`, and
+    /// continues while the merge has made progress in the last 5 s. Always returns `false` once the
+    /// merge has been attempted more than 5 times.
     pub fn must_wait(&mut self, epoch: u64, now_ms: u64) -> bool {
         let since_ms = match self.first {
             Some((of, since_ms)) if of == epoch => since_ms,

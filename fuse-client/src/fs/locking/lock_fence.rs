@@ -25,10 +25,11 @@ pub(in crate::fs) enum NeededLocks<'a> {
 }
 
 impl<'a> NeededLocks<'a> {
-    /// Returns the file locks that a request depends on; the request fails with EIO if one was
-    /// lost, as in a client eviction. Every request depends on the locks taken through the handles
-    /// `files` (empty for a call by path). A modification (`effect` is `Overwrites` or
-    /// `NonIdempotent`) also depends on all other locks of the calling process.
+    /// Selects the file locks that must still be held for a request to run. If any of them was
+    /// lost, as in a client eviction, the request fails with EIO.
+    ///
+    /// Always selects the locks taken through the open handles `files`. If `effect` is `Overwrites`
+    /// or `NonIdempotent`, also selects all other locks of the calling process.
     pub(in crate::fs) fn of(files: &'a [&'a File], effect: Idempotency) -> Self {
         match effect {
             Idempotency::Read | Idempotency::Repeatable => NeededLocks::OfHandles(files),
@@ -36,7 +37,7 @@ impl<'a> NeededLocks<'a> {
         }
     }
 
-    /// Fails with EIO if a lock that was taken through one of the handles is lost.
+    /// Fails with EIO if a file lock taken through any of the request's open file handles was lost.
     pub(in crate::fs) fn check_handles(self) -> FsResult<()> {
         let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self;
         files.iter().try_for_each(|file| file.check_locks())

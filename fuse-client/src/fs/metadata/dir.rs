@@ -463,9 +463,11 @@ fn stale_to_not_found(error: FsError) -> FsError {
 }
 
 impl DirVersion {
-    /// Returns whether the directory cannot have changed since it was read. This holds if no other
-    /// client was connected then, less than 1 ms has passed (too short for a new client to change
-    /// anything), and `cached_attrs` show no change by this mount.
+    /// Returns whether this fetched directory version is certain to be still current. That requires
+    /// all of the following:
+    /// - No other client was connected at the time of the fetch.
+    /// - Less than 1 ms has passed, which is too short for a new client to change anything.
+    /// - The directory's `cached_attrs` show no later change by this mount.
     fn is_current(&self, cached_attrs: Option<&Attrs>) -> bool {
         self.sole_client
             && self.sent_at.elapsed() < SOLE_CLIENT_VALIDITY

@@ -119,9 +119,10 @@ pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool
 }
 
 impl Context<'_> {
-    /// Validates the name of a new directory entry. In the root, the name of the brick's private
-    /// directory fails with EPERM. In a volume of several replica sets, so do Mortar's other
-    /// reserved names, unless a user's entry already has that name.
+    /// Validates the name of a new directory entry. Fails with EPERM for a name that is reserved in
+    /// the root directory. The name of the brick's private directory is always reserved. Mortar's
+    /// other internal names are reserved only in a volume of several replica sets, and only if no
+    /// user entry has the name yet.
     pub(super) fn check_new_name(&self, parent: Gfid, name: &[u8]) -> Result<(), PlanError> {
         check_entry_name(name)?;
         let is_reserved = parent == Gfid::ROOT && self.others.is_some() && is_reserved(name);
@@ -188,11 +189,12 @@ impl Context<'_> {
         Ok((gfid, object))
     }
 
-    /// Validates the gfid that a client chose for a new object. Fails with EINVAL if it is reserved
-    /// (the root's or an internal one), or belongs in this replica set and is already in use.
-    ///
-    /// In a volume with one replica set, the gfid must also embed the placement hash of `parent`
-    /// and `name`, except during a split-brain merge.
+    /// Validates the gfid that a client chose for the new object `name` in `parent`. Fails with
+    /// EINVAL if:
+    /// - the gfid is reserved (the root's or an internal one);
+    /// - the gfid maps to this replica set and is already in use; or
+    /// - in a single-set volume, the gfid's hash slot is not that of `parent` and `name`. A
+    ///   split-brain merge is exempt from this last rule.
     pub(super) fn check_new_gfid(
         &self,
         gfid: Gfid,

@@ -155,9 +155,9 @@ impl PointerEntry {
         }
     }
 
-    /// Returns whether the file that this entry points to in another replica set must be unlinked
-    /// there once the entry is removed. Returns `false` for a directory, which is removed before
-    /// its entry, and while an unfinished rename keeps the entry under a second name.
+    /// Returns whether removing this entry also requires unlinking its file, which is in another
+    /// replica set. Returns `false` if the object is a directory (removed before its entry), or if
+    /// an unfinished rename has left the entry with a second name.
     pub fn needs_deferred_unlink(&self) -> bool {
         self.is_last_link && !self.is_dir()
     }
@@ -315,9 +315,9 @@ impl Context<'_> {
         }
     }
 
-    /// Detects a dangling directory entry: checks that the object to which `at` points still exists
-    /// in its replica set. The query to that set, and the removal of a dangling entry, are each
-    /// returned as a `Prerequisite` error, which the caller executes before it plans again.
+    /// Checks that the directory entry `at`, named `name`, points to an object that still exists in
+    /// another replica set. Returns a `Prerequisite` error if the caller must first query that set,
+    /// or must unlink the entry because the object is gone. The caller then plans again.
     pub(super) fn clear_if_dangling(
         &self,
         at: &PointerEntry,
@@ -401,17 +401,17 @@ impl Context<'_> {
         )
     }
 
-    /// Returns the directory whose timestamps to update when an entry that points to another
-    /// replica set is added to or removed from `directory`. That is `directory` itself, or `None`
-    /// in a single-set volume or while a peer may run a release too old for such updates.
+    /// Returns `Some(directory)` if adding or removing a cross-set entry (one whose object is in
+    /// another replica set) must update the timestamps of `directory`. Returns `None` in a
+    /// single-set volume, or while a peer may run a release too old for such updates.
     pub(super) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
-    /// Plans creating a directory entry that takes over atomically when the local object `name` in
-    /// `parent` is removed, as in a migration. The entry points to another replica set, and the
-    /// local object shadows it until then. `pointer_id` is the entry's own gfid.
+    /// Plans creating an entry `name` in `parent` that points to another replica set, while a local
+    /// object still has that name. Clients see the new entry only once the local object is removed,
+    /// which lets a migration switch over atomically. `pointer_id` is the entry's own gfid.
     pub(super) fn plan_hidden_pointer(
         &self,
         (parent, name): (Gfid, &Bytes),
@@ -453,9 +453,9 @@ impl Context<'_> {
         })
     }
 
-    /// Plans creating an object in another replica set, with its directory entry in this one. The
-    /// object comes first: until it exists, a `Prerequisite` error makes the caller send the
-    /// request and plan again.
+    /// Plans creating an object in another replica set, with its directory entry in this set. Until
+    /// the object exists, returns a `Prerequisite` error, which makes the caller ask the other set
+    /// to create the object and then plan again.
     ///
     /// `step` describes the create as if it were local. `remote_session` is the client's session
     /// with the other set, used if the create also opens the file.

@@ -16,10 +16,10 @@ use super::{AdminService, Refusal};
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AdminService {
-    /// Checks that a new brick's disk can hold the data of its replica set, as measured on an
-    /// online in-sync replica. `new` describes the brick and `peer` is its host. Passes if either
-    /// size is unknown, but fails if `peer` is unreachable. `error_prefix` builds the start of the
-    /// "too small" error.
+    /// Checks that the disk of the brick `new`, on host `peer`, can hold the data of its replica
+    /// set. The data is measured on an online in-sync replica. Succeeds if the disk's free space or
+    /// the data's size is unknown, but fails if `peer` is unreachable. `error_prefix` builds the
+    /// start of the error message for a disk that is too small.
     pub(super) async fn check_capacity(
         &self,
         volume: &Volume,

@@ -13,9 +13,10 @@ use mortar_proto::control::CheckPage;
 /// Maximum number of directory pointers tracked per replica set.
 const POINTERS_MAX: usize = 1 << 20;
 
-/// Finds the nearest directory at or above the brick path `path` whose own entry is in another
-/// replica set. `volume check` uses it to detect directory cycles across sets. Returns the low 64
-/// bits of that entry's gfid, or `None` if there is no such directory.
+/// Identifies the pointer through which clients reach the brick path `path`, for detecting
+/// directory cycles across replica sets. A pointer is an entry in another set for a directory
+/// stored in this set, here `path` or an ancestor. Returns the low 64 bits of the pointer's gfid,
+/// or `None` if `path` is not under such a directory.
 pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
     let mut names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
     let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;

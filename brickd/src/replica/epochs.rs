@@ -90,8 +90,8 @@ impl Replica {
 
     /// Asks the registry to replace epoch `expect` with `next`, and returns the outcome.
     ///
-    /// The proposal is withdrawn if the state machine drops it meanwhile, so that a replica fenced
-    /// by a split-brain does not register its own history.
+    /// Stops trying once the replication state machine abandons the proposal. This keeps a replica
+    /// that a split-brain has fenced from registering its diverged epochs.
     pub(super) fn propose(
         self: &Arc<Self>,
         expect: EpochRef,

@@ -58,8 +58,8 @@ struct Shared<S> {
 
 impl<S: RequestHandler> OwnLoop<S> {
     /// Completes the FUSE_INIT handshake on `device` and returns a loop that will dispatch requests
-    /// to `handler`. `listing` selects whether READDIRPLUS is enabled. Also gives the handler's
-    /// RELEASE tracker a way to wait for requests still queued in the kernel.
+    /// to `handler`. `listing` selects whether READDIRPLUS is enabled. Also installs a callback
+    /// with which `handler` can wait for RELEASE requests that are still queued in the kernel.
     ///
     /// # Errors
     /// Fails if the kernel's FUSE protocol is too old or the handshake fails.

@@ -9,10 +9,11 @@ use super::super::links::{EntryBinding, PendingLinks};
 use super::{DirScan, DirtyRecords, DirtyState, ObjectRecords, StaleMetadata};
 
 impl DirtyRecords {
-    /// Makes the heal resend every dirty record, after the target replica was lost before it
-    /// confirmed a sync. The target's state is now uncertain, so records of stale timestamps are
-    /// widened to all attributes. Dirty directory entries likewise no longer say which objects they
-    /// involve.
+    /// Marks every dirty record as unsent, so that the heal starts over. Used when the target
+    /// replica was lost before it confirmed a sync.
+    ///
+    /// Also discards assumptions about the target's state. A record of stale timestamps now covers
+    /// all attributes, and a dirty directory entry no longer records which objects it refers to.
     pub fn reset(&mut self) {
         self.links = PendingLinks::default();
         for object in self.objects.values_mut() {
@@ -46,9 +47,9 @@ impl DirtyRecords {
         before - self.count
     }
 
-    /// Records that nothing more must be sent to heal an object. Its dirty records are kept until
-    /// the heal target has synced up to change `number`; only a directory's "compare all entries"
-    /// flag is cleared at once. Does nothing if the object has no dirty records.
+    /// Marks all dirty records of the object `gfid` as sent to the heal target in change `number`.
+    /// The records are kept until the target has synced that change. A directory's pending
+    /// comparison of all its entries is cancelled. Does nothing if the object has no dirty records.
     pub fn set_all_sent(&mut self, gfid: Gfid, number: u64) {
         let Some(object) = self.objects.get_mut(&gfid) else {
             return;
@@ -64,9 +65,9 @@ impl DirtyRecords {
         self.count = self.count + after - before;
     }
 
-    /// Records that an object's attributes were sent to the heal target. `state` is either `Sent`,
-    /// or `NeedsResend` if they must be sent again after the object's entries and data. `Sent` is
-    /// ignored for an object without dirty records.
+    /// Records that an object's attributes were sent to the heal target. Pass `NeedsResend` as
+    /// `state` if the attributes must be sent again after the object's entries and data, and `Sent`
+    /// otherwise. If the object has no dirty record, only `NeedsResend` creates a record.
     pub fn set_attributes_sent(&mut self, gfid: Gfid, state: DirtyState) {
         match self.objects.get_mut(&gfid) {
             Some(object) => {

@@ -195,8 +195,8 @@ impl Replica {
         Some((acks, commands))
     }
 
-    /// Reads a backup's acks on the replication stream's background thread until the connection
-    /// breaks. Leaves the socket to request threads while they read acks themselves.
+    /// Runs the background loop that reads a backup's acks, until the connection breaks. The loop
+    /// pauses while request threads read acks from the same socket themselves.
     fn read_acks(self: &Arc<Self>, acks: &AckReader) -> Result<(), FrameError> {
         let mut read_attempts = 0;
         loop {
@@ -209,9 +209,9 @@ impl Replica {
         }
     }
 
-    /// Blocks until the change of `waiter` reaches `stage` or a later one, and returns the stage
-    /// reached. With a single backup, reads its acks on this thread unless another thread is doing
-    /// so.
+    /// Blocks until the replication of the change that `waiter` tracks has reached at least
+    /// `stage`, and returns the stage reached. If there is only one backup, the calling thread
+    /// reads the backup's acks itself, unless another thread is already reading them.
     pub(in crate::replica) fn wait_for_stage(
         self: &Arc<Self>,
         waiter: &Arc<Waiter>,
@@ -367,10 +367,12 @@ impl Replica {
             .any(|(listed, _)| *listed == brick)
     }
 
-    /// Builds the record used to decide, when the evicted `brick` returns, whether it may have lost
-    /// unsynced writes. The record holds the brick's last in-sync `epoch`, its `incarnation` (the
-    /// id of its current run), and an id of its host's page cache (0 if unknown). That id differs
-    /// once the page cache has been lost.
+    /// Builds the eviction record of `brick`. When the brick returns, the record shows whether it
+    /// may have lost unsynced writes.
+    ///
+    /// The record holds the brick's last in-sync `epoch`, the id of its run (`incarnation`) and the
+    /// id of its host's page cache (0 if unknown). A host gets a new page cache id whenever it
+    /// loses its page cache.
     pub(in crate::replica) fn eviction_record(
         &self,
         brick: BrickId,
@@ -389,12 +391,12 @@ impl Replica {
         }
     }
 
-    /// Records the changes that the evicted `brick` may have missed in its heal log, so that it can
-    /// be healed when it returns. They are its unacknowledged changes and all recent ones still in
-    /// memory, including those with the sequence numbers `numbers`.
+    /// Writes to the heal log of the evicted `brick` every change that the brick may have missed.
+    /// These are the changes that the brick has not acknowledged, plus all recent changes still in
+    /// memory. `numbers` selects recent changes, by sequence number, to be logged first.
     ///
     /// In a pool with two voters, also starts logging local changes for a possible split-brain
-    /// merge. Takes this brick offline if a log cannot be written.
+    /// merge. Takes the local brick offline if a log cannot be written.
     pub(in crate::replica) fn log_missed_changes(
         self: &Arc<Self>,
         brick: BrickId,
@@ -463,8 +465,8 @@ impl Replica {
     /// Returns the number of the newest change that this replica has issued as primary, or received
     /// as a backup or heal target.
     ///
-    /// A receiver cannot use the state machine's counter: after a crash, that counter skips far
-    /// ahead of the numbers on the replication stream.
+    /// A backup or heal target takes the number from the replication stream, because its own change
+    /// counter jumps far ahead after a crash.
     pub(in crate::replica) fn newest_change_number(&self) -> u64 {
         let (role, last) = {
             let core = self.lock_core();

@@ -11,9 +11,9 @@ use crate::split::survivor::Dentry;
 use crate::split::version::Version;
 
 impl Merger<'_> {
-    /// Returns whether `survivor_gfid` is a different object from `fenced_gfid` and still has a
-    /// name on the fenced replica. A split-brain merge uses this to tell an object that was renamed
-    /// there from one that was deleted or overwritten.
+    /// Returns whether the object `survivor_gfid` still has a directory entry on the fenced replica
+    /// and is not the object `fenced_gfid`. A split-brain merge uses this to tell whether the
+    /// fenced replica renamed `survivor_gfid`, rather than deleting or overwriting it.
     pub(super) fn is_other_linked_object(&self, survivor_gfid: Gfid, fenced_gfid: Gfid) -> bool {
         let known = self.source.object(survivor_gfid);
         survivor_gfid != fenced_gfid && known.is_ok_and(|known| known.nlink > 0)

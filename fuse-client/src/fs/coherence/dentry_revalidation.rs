@@ -118,8 +118,9 @@ impl KernelDentries {
         }
     }
 
-    /// Locks the table of dentries returned to the kernel. Returns `None` if `entry-timeout` is at
-    /// most 1 s: bricks detect a stale dentry for 1 s after its lookup, so nothing needs tracking.
+    /// Locks and returns the table that tracks the kernel's cached dentries. Returns `None` if
+    /// tracking is unnecessary because `entry-timeout` is at most 1 s. During the first second
+    /// after a lookup, the bricks themselves detect a stale dentry.
     fn table(&self) -> Option<MutexGuard<'_, Table>> {
         let lock = || self.table.lock().unwrap_or_else(PoisonError::into_inner);
         (self.entry_timeout > BRICK_DETECTION_WINDOW).then(lock)

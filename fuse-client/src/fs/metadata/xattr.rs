@@ -171,8 +171,8 @@ impl Fs {
     }
 
     /// Removes an extended attribute and expires the inode's cached attributes. Removing a missing
-    /// ACL succeeds. So does removing a missing file capability, unless the cached attributes
-    /// already showed none: another mount may have just removed it.
+    /// ACL succeeds. Removing a missing file capability also succeeds, because another mount may
+    /// have just removed it; this fails only if the cached attributes already showed no capability.
     pub fn removexattr(&self, caller: Caller, node: NodeId, name: &[u8]) -> FsResult<()> {
         let gfid = self.inodes.gfid(node)?;
         let kind = presence_of(name)?;
@@ -204,10 +204,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Returns whether the brick must check that an xattr change did not reach the file through a
-    /// stale dentry, as after a rename by another mount. The check is skipped if this mount has the
-    /// file open. It is also skipped, once, for the kernel's retry after ESTALE, which has just
-    /// resolved the path again.
+    /// Returns whether an xattr change may have reached the file through a stale dentry, as after a
+    /// rename by another mount. If so, the brick must check for that case. Returns `false` if this
+    /// mount has the file open, or if the request is the kernel's retry after ESTALE, which has
+    /// just resolved the path again.
     fn is_access_by_dentry(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
         !self.handles.is_open(gfid) && !self.retries.take_retry_of(caller.pid, node)
     }
@@ -218,9 +218,9 @@ impl Fs {
         }
     }
 
-    /// Expires an inode's cached attributes after this mount has changed an xattr, because they
-    /// include flags for which classes of xattr exist. Keeps attributes that were requested at or
-    /// after `sent_at`, the time when the change was sent.
+    /// Expires an inode's cached attributes after an xattr change that this mount sent at
+    /// `sent_at`. The attributes record which classes of xattr exist, so the change may have made
+    /// them stale. Does nothing if the attributes were requested at or after `sent_at`.
     fn expire_attrs_older_than(&self, node: NodeId, sent_at: std::time::Instant) {
         if self
             .inodes

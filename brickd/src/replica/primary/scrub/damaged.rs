@@ -101,9 +101,9 @@ impl Replica {
         files.into_iter().zip(damaged).map(entry).collect()
     }
 
-    /// Returns whether file `gfid` is on the list of damaged files. A file that has since been
-    /// modified or deleted is dropped from the list, unless reads of some range still return EIO
-    /// because it is marked as lost.
+    /// Returns whether the file `gfid` is recorded as damaged and still is. A recorded file is
+    /// still damaged if its data is unchanged, or if it has a range marked as lost (reads return
+    /// EIO). Otherwise its record is removed.
     pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
         let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
             return false;
@@ -137,9 +137,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Stores the list of damaged files on all in-sync replicas in the background, if the list or
-    /// the epoch has changed. Does nothing on a non-primary or while a store is running. Stores
-    /// only locally if a peer is too old for the list. Called every second.
+    /// Persists the list of damaged files on all in-sync replicas, in the background, if the list
+    /// or the epoch has changed. Called every second, but acts only on the primary and only when
+    /// the previous write has finished. Writes only to the local brick if a peer runs a release
+    /// that does not support the list.
     pub(in crate::replica) fn store_damaged_files(self: &Arc<Self>) {
         let list = (self.role().1.id, self.still_damaged());
         let is_stored = {
@@ -171,8 +172,8 @@ impl Replica {
         });
     }
 
-    /// Returns the records of the listed files that are still damaged. Returns nothing, and drops
-    /// the cached list, unless this replica is primary.
+    /// Returns the records of the files that could not be repaired and are still damaged. On a
+    /// replica that is not primary, returns nothing and drops the in-memory list of damaged files.
     fn still_damaged(&self) -> Vec<FileSums> {
         if self.role().0 != Role::Primary {
             *lock(&self.damaged.files) = None;
@@ -191,10 +192,12 @@ impl Replica {
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
 
-    /// Loads from disk the list of files that could not be repaired, omitting deleted ones, and
-    /// schedules it to be stored again. A crash increments a file's data version, which would make
-    /// a damaged file look rewritten. The record therefore takes the current version if the file's
-    /// size and mtime are unchanged.
+    /// Loads from disk the list of files that could not be repaired, omitting deleted files.
+    /// Schedules the list to be stored again.
+    ///
+    /// If a file's size and mtime are unchanged, updates its record to the file's current data
+    /// version. Otherwise a crash, which raises that version, would make the file look rewritten
+    /// and no longer damaged.
     fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
         let records = self.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.

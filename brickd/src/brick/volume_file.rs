@@ -232,9 +232,9 @@ impl StateFile {
     }
 
     /// Returns the brick's saved replication state, such as its epoch and last change number,
-    /// without reading the disk. `last_applied`, the latest applied change number, overrides an
-    /// older saved one. The result's `copied` flag is set if the brick directory was copied or
-    /// restored, and its `applied` field is left at 0.
+    /// without reading the disk. The returned change number is raised to `last_applied` if that is
+    /// higher. The state also says whether the brick directory was copied or restored. Its
+    /// `applied` field is not filled in.
     pub fn stored(&self, last_applied: u64) -> StoredState {
         StoredState {
             epoch: self.file.epoch.clone(),
@@ -319,9 +319,9 @@ impl StateFile {
         self.file.synced_at_ms = begun_ms;
     }
 
-    /// Records a clean shutdown and the last applied change number in `.mortar/volume`. Does
-    /// nothing if the brick is not marked as running, which happens at its first change. The caller
-    /// must have synced everything first.
+    /// Records a clean shutdown and the last applied change number in `.mortar/volume`. The caller
+    /// must have synced the brick first. Does nothing if the brick has had no change since it
+    /// started.
     pub fn close(&mut self, private: BorrowedFd<'_>, last_applied: u64) -> Result<(), Errno> {
         if !self.file.running {
             return Ok(());

@@ -121,9 +121,12 @@ impl Router {
         &self.mount.open_table
     }
 
-    /// Caches which replica set stores the object `gfid`, as reported in a reply. `home` is the set
-    /// index plus 1; 0 means the set that the volume's layout assigns, and removes the cache entry.
-    /// Objects that exist in every set are ignored. A full cache is cleared first.
+    /// Caches which replica set stores the object `gfid`, so that requests for a migrated file go
+    /// to its new set. `home` is the location from a server's reply: the set index plus 1, or 0 if
+    /// the object is where the volume's layout places it.
+    ///
+    /// Ignores directories that exist in every set, such as the root. Empties the cache when it is
+    /// full.
     pub fn cache_home(&self, gfid: Gfid, home: u32) {
         let home = SetIndex::from_home(home);
         if gfid.is_in_every_set() || self.migrated_to(gfid) == home {

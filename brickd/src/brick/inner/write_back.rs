@@ -139,7 +139,8 @@ impl Inner {
     /// Makes the object `gfid` durable, including its data, inode, directory entries and handle.
     /// With `data_only`, uses fdatasync if only file data has changed since the last fsync.
     ///
-    /// Syncs the whole file system for a symlink or special file, or if it is not ext4 or XFS.
+    /// Falls back to syncing the whole file system if the object is a symlink or special file, or
+    /// if the file system is neither ext4 nor XFS.
     pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
         let inode = self.cached_inode(gfid)?;
         if !self.ordered_journal || !(inode.is_dir() || inode.is_file()) {
@@ -167,9 +168,9 @@ impl Inner {
         durable::sync_disk(self.root.as_fd()).map_err(|_| Errno::IO)
     }
 
-    /// Writes back all dirty inodes and syncs the file system. Fails if the brick has failed. Notes
-    /// the start time of the sync for `.mortar/volume`, where it tells crash recovery that all
-    /// earlier changes are durable.
+    /// Writes back all dirty inodes and syncs the file system. Then records when the sync began, so
+    /// that crash recovery can treat all earlier changes as durable. Returns an error if the brick
+    /// is marked as failed.
     pub fn sync_all(&self) -> Result<(), BrickError> {
         self.check_failed()?;
         let begun_ms = disk_clock_ms();

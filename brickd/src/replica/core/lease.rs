@@ -36,10 +36,11 @@ impl Core {
         self.client_heard_ms = Some(now_ms);
     }
 
-    /// Records that a client is active, on a request or keepalive from its session.
+    /// Records that a client is active, because it sent a request or a keepalive.
     ///
-    /// With two registry voters, the first request after an idle period also gives the other
-    /// replicas a fresh timeout, because this host's own network may just have come back.
+    /// In a pool with two Raft voters, the first request after an idle period also restarts the
+    /// timeouts that detect failed replicas. Their silence may have been caused by an outage of
+    /// this host's own network.
     pub fn note_client_request(&mut self, now_ms: u64) {
         let recent = self
             .client_request_ms
@@ -64,11 +65,13 @@ impl Core {
             .max(self.longest_lease_ms * 5 / 3)
     }
 
-    /// Handles a heartbeat that replica `from` sent in `epoch` at time `sent`. A newer `epoch`
-    /// makes this replica step down and read the registry.
+    /// Handles a heartbeat that replica `from` sent at time `sent` while in `epoch`, and usually
+    /// replies to it. If `epoch` is newer than the local one, this replica gives up any primary
+    /// role and reads the registry.
     ///
-    /// A reply in the current epoch renews the sender's read lease. It is therefore sent only to
-    /// the primary, and only while no epoch change is pending. A stopped replica never replies.
+    /// If `epoch` is the current one, a reply grants a read lease. In that case this replica
+    /// replies only if `from` is the primary and no epoch change is pending. A stopped replica
+    /// never replies.
     pub fn on_heartbeat(
         &mut self,
         from: BrickId,
@@ -114,11 +117,11 @@ impl Core {
         out
     }
 
-    /// Renews the primary's read lease when replica `from` answers a heartbeat. The lease runs from
-    /// `sent`, the heartbeat's send time.
+    /// Handles the heartbeat reply of replica `from`, which is in `epoch`. If that is the current
+    /// epoch, or the one that this primary is switching to, renews the primary's read lease. The
+    /// lease runs from `sent`, the heartbeat's send time.
     ///
-    /// `epoch` is the epoch of `from`, and must be the current one or the one that this replica is
-    /// switching to. Any other newer epoch makes this replica step down and read the registry.
+    /// An unexpected newer epoch makes this replica step down and read the registry.
     pub fn on_heartbeat_reply(
         &mut self,
         from: BrickId,
@@ -231,11 +234,11 @@ impl Core {
         self.is_silent(link, now_ms) && !known
     }
 
-    /// Returns whether the backup described by `link` has timed out: it has not replied, or its
-    /// replication stream has been down, for the ping timeout.
+    /// Returns whether the backup described by `link` has timed out: for a whole ping timeout, it
+    /// has not replied or its replication stream has been down.
     ///
-    /// With two in-sync replicas and two registry voters, a broken stream counts only after the
-    /// stall timeout. This avoids evicting a backup that has meanwhile taken over without quorum.
+    /// With two in-sync replicas and two Raft voters, a stream that is down is given the stall
+    /// timeout instead. This avoids evicting a backup that has meanwhile taken over without quorum.
     pub(super) fn is_silent(&self, link: &Link, now_ms: u64) -> bool {
         let timeout_ms = self.timing.ping_timeout_ms;
         let stream_ms = if self.is_two_voter_pair() {

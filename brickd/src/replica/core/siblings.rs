@@ -41,9 +41,8 @@ pub enum Pairing {
 }
 
 impl Pairing {
-    /// Returns whether a replica in this state can be one side of a split-brain, because it serves
-    /// alone or is fenced. An administrator's choice of which host's data to keep applies to all
-    /// such replicas of that host.
+    /// Returns whether a replica in this state may be in split-brain: it is fenced, or it is the
+    /// only in-sync replica of its set.
     pub fn is_split_brain_candidate(self) -> bool {
         match self {
             Pairing::Standalone | Pairing::Sole | Pairing::Fenced => true,
@@ -142,9 +141,9 @@ impl Core {
         out
     }
 
-    /// Returns whether this replica, a primary fenced after a split-brain, can resume serving. It
-    /// can if the registry has not committed the other side's epoch, and still holds an ancestor of
-    /// this replica's.
+    /// Returns whether this primary, which was fenced after a split-brain, may resume serving. It
+    /// may if the registry's epoch is an ancestor of this replica's epoch, which shows that the
+    /// registry has not accepted the other side's history.
     fn can_unfence(&self) -> bool {
         let serves = self.is_member() && self.epoch.primary == self.me.0;
         self.role == Role::Split && serves && self.stale_registry_epoch().is_some()
@@ -157,13 +156,15 @@ impl Core {
         self.siblings_allow_timeout(now_ms) && self.has_active_client(now_ms)
     }
 
-    /// Returns whether this replica may continue without quorum after a timeout, given that all
-    /// replica sets of the volume must continue on the same host. Always `true` for a set that
-    /// decides independently; any other needs an active client.
+    /// Returns whether the volume's other replica sets allow this replica to continue without
+    /// quorum when its partner times out. All sets must continue on the same host, so one of them,
+    /// the lead set, decides:
+    /// - A replica of the lead set needs every set to have an in-sync replica on this host.
+    /// - A replica of another set needs the registry to list this host as the lead set's only
+    ///   in-sync replica.
     ///
-    /// One set, the lead, decides first, and needs every set to have an in-sync replica on this
-    /// host. The others may follow once the registry lists this host as the lead set's only in-sync
-    /// replica.
+    /// Both cases also require an active client. A set that does not coordinate with others is
+    /// always allowed.
     pub(super) fn siblings_allow_timeout(&self, now_ms: u64) -> bool {
         match self.siblings {
             Siblings::None => true,
@@ -200,9 +201,10 @@ impl Core {
         }
     }
 
-    /// Returns whether the wait for another replica's state, which is needed to judge a
-    /// split-brain, is over. It ends when a replica reports its state during the current epoch, or
-    /// one ping timeout after the registry was first read with quorum in this epoch.
+    /// Returns whether this replica can stop waiting for its partner's state, which it needs to
+    /// pick the winner of a split-brain. True once the partner has reported its state in the
+    /// current epoch, or the wait has timed out. The timeout is the ping timeout, counted from this
+    /// epoch's first linearizable registry read.
     fn partner_reported_or_timed_out(&self, now_ms: u64) -> bool {
         let mut others = self.states.values();
         let since_ms = self.entered_ms;
@@ -221,11 +223,11 @@ impl Core {
             && others.any(|state| has_diverged(state) && !self.is_survivor(state))
     }
 
-    /// Returns whether this replica wins a split-brain under the rule that all replica sets of a
-    /// volume keep the same host's data, or `None` if the registry must decide.
+    /// Returns whether this replica wins a split-brain, given that all replica sets of a volume
+    /// must keep the same host's data. Returns `None` if the sets have not picked a host.
     ///
-    /// One set, the lead, picks the host, and the others follow it. If only one host made changes
-    /// during the partition, that host wins. `theirs` is whether the other host made any.
+    /// One set, the lead set, picks the host for all. If only one host made changes during the
+    /// partition, the lead set picks that host. `theirs` says whether the other host made changes.
     pub(super) fn is_survivor_by_siblings(&self, theirs: StandaloneChanges) -> Option<bool> {
         match self.siblings {
             Siblings::Follow(Pairing::Sole) => Some(true),
@@ -237,9 +239,11 @@ impl Core {
         }
     }
 
-    /// Returns whether this host made changes while running without quorum; a host that made none
-    /// loses a split-brain to one that did. Only the lead replica set, which picks the winner for
-    /// the whole volume, tracks this. Other sets always report changes.
+    /// Returns whether this host made changes while running without quorum. In a split-brain, a
+    /// host without changes loses to a host with changes.
+    ///
+    /// Only the lead replica set, which picks the winning host for the whole volume, has this
+    /// information. A replica of any other set conservatively returns `Some`.
     pub fn standalone_changes(&self) -> StandaloneChanges {
         match self.siblings {
             Siblings::Lead { changed, .. } => changed,

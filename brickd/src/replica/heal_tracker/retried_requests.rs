@@ -40,10 +40,12 @@ pub(super) struct RetriedRequests {
 }
 
 impl RetriedRequests {
-    /// Remembers a change that was in flight when the other replica was evicted, so that a
-    /// split-brain merge does not treat it as a conflict if both applied it. `ordered` says which
-    /// replica was its primary. Returns `false` if the change is not remembered because
-    /// `UNACKED_MAX` changes from this primary are already tracked.
+    /// Remembers a change that was in flight when the partner replica was evicted. Both replicas
+    /// may have applied it, and a split-brain merge must not treat that as a conflict. `ordered`
+    /// says which of the two was primary for the change.
+    ///
+    /// Returns `false`, and remembers nothing, if this replica was primary and already tracks
+    /// `UNACKED_MAX` such changes.
     pub(super) fn track_in_flight(&mut self, change: &Change, ordered: Ordered) -> bool {
         match ordered {
             Ordered::There => {
@@ -58,11 +60,13 @@ impl RetriedRequests {
         }
     }
 
-    /// Tracks `change` if both sides of a split-brain may execute it, so that the merge does not
-    /// treat it as a conflict. That applies to the first request on each session slot (as in
-    /// NFSv4.1) since the other replica's eviction, which may be a client's retry.
+    /// Remembers `change` if it may be a client's retry of a request that the evicted partner
+    /// replica also executed. A split-brain merge must not treat such a duplicate as a conflict.
+    /// Only the first request on each session slot (as in NFSv4.1) after the eviction can be such a
+    /// retry.
     ///
-    /// Returns `true` only if `change` was already sent to that replica and never acknowledged.
+    /// The return value answers a separate question: whether `change` was sent to the partner
+    /// before the eviction and is still unacknowledged.
     pub(super) fn record_change(&mut self, change: &Change) -> bool {
         if self.unacked.contains_key(&change.number) {
             return true;
@@ -94,9 +98,9 @@ impl RetriedRequests {
         applied_ids.copied().collect()
     }
 
-    /// Returns the changes that were in flight at the start of a split-brain and never reached the
-    /// other replica. `applied_ids` are the ones that it reports having applied. Stops tracking all
-    /// in-flight changes, and returns `None` if there were none.
+    /// Returns the changes that were in flight when a split-brain began and that the partner
+    /// replica did not apply. `applied_ids` lists the changes that the partner reports as applied.
+    /// Returns `None` if no changes were in flight. Clears the list of in-flight changes.
     pub(super) fn take_missing(&mut self, applied_ids: &[u64]) -> Option<Vec<Change>> {
         let unanswered = std::mem::take(&mut self.unacked);
         let is_missing = |change: &Change| !applied_ids.contains(&change_id(change));

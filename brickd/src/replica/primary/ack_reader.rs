@@ -116,8 +116,8 @@ impl AckReader {
         state.wake_next_follower();
     }
 
-    /// Keeps a backup's acks being read when the request thread that was woken to read them no
-    /// longer needs to. Wakes the next waiting request thread instead, if the ack socket is free.
+    /// Wakes the next waiting request thread to read the backup's acks, if no thread is reading
+    /// them. Called by a thread that was woken to read acks but has already received its own.
     pub fn hand_over(&self) {
         self.lock().wake_next_follower();
     }
@@ -132,13 +132,12 @@ impl AckReader {
         self.ended.notify_all();
     }
 
-    /// Lets the replication stream's background thread read a backup's acks when no request thread
-    /// does. Blocks until the ack socket is free and request threads have stopped asking for it,
-    /// then takes it.
+    /// Takes the socket that carries a backup's acks, for the background thread that reads them
+    /// while no request thread does. Blocks until the socket is free and request threads have
+    /// stopped trying to take it.
     ///
-    /// Also returns how often request threads have asked for the socket so far. Pass that count as
-    /// `read_attempts` in the next call, which does not wait if the count is unchanged and the
-    /// socket is free.
+    /// Returns the socket and a counter of the request threads' attempts to take it. Pass the
+    /// counter as `read_attempts` in the next call, which uses it to detect new attempts.
     ///
     /// # Errors
     /// The error that broke the connection.

@@ -17,12 +17,13 @@ use mortar_proto::data::{Caller, GetAttr, Object, Op, op};
 use crate::fs::{Fs, FsResult, target_object};
 
 impl Fs {
-    /// Returns whether a request that got ESTALE must be resent because its file has migrated to
-    /// another replica set, and updates the file's cached location. A range copy fails with
-    /// `NotSupported` instead if either file has migrated.
+    /// Checks `reply` for files that have migrated to another replica set, and updates their cached
+    /// locations. Returns `true` if the request failed with ESTALE because of a migration and must
+    /// be resent to the new set. Also fetches, from the new set, any attributes that `reply` lacks
+    /// because of a migration.
     ///
-    /// If a file migrated just after the request was applied, `reply` lacks its attributes. They
-    /// are filled in from the new set.
+    /// A `copy_file_range` request is not resent: this function fails with `NotSupported` if its
+    /// source or destination has migrated.
     pub(in crate::fs) fn needs_resend_after_migration(
         &self,
         caller: Caller,

@@ -63,10 +63,12 @@ impl Fs {
         self.gfids.generate_in(&layout, slot)
     }
 
-    /// Applies the placement policy of the directory `parent` to decide which replica set stores a
-    /// new child. The result is either a fixed hash slot, which maps to a set, or `Independent`:
-    /// the caller may pick any set. If no policy is cached, children of the root are independent,
-    /// and all others get `parent_slot`, the parent's own slot.
+    /// Decides where to store a new child of the directory `parent`, according to that directory's
+    /// placement policy. Returns either a hash slot, which determines the replica set, or
+    /// `Independent`, which lets the caller pick any set.
+    ///
+    /// If the policy is unknown, returns `Independent` for a child of the root. Any other child
+    /// gets the parent's hash slot, `parent_slot`.
     fn placement_in(&self, parent: Gfid, parent_slot: Slot, new: NewKind) -> Placement {
         let node = self.inodes.node(parent);
         let policy = self.inodes.last_attrs(node).and_then(|attrs| attrs.begins);

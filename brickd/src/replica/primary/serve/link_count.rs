@@ -17,8 +17,8 @@ impl Replica {
     /// Reports 1 (unknown) for the root and for directories that may have subdirectories in other
     /// sets.
     ///
-    /// `unlink_count` is the session state's counter of completed unlinks, sampled before `results`
-    /// were read, to detect a racing unlink.
+    /// `unlink_count` is the number of unlinks that had completed before `results` were read. It is
+    /// used to detect objects that were unlinked since then, whose link counts are read again.
     pub(super) fn fix_link_counts(
         &self,
         layout: &Layout,

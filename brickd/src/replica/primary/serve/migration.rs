@@ -130,10 +130,9 @@ impl Replica {
     }
 }
 
-/// Returns whether a reply must be amended to tell the client that `object` is stored in this
-/// replica set, `set`. True if the object is local and its location field `home` is still unset.
-/// `is_stored` tests whether a gfid exists on the local brick, as that of a file migrated here
-/// does.
+/// Returns whether `object`, part of a reply to a client, is stored in this replica set (`set`) but
+/// does not say so yet in its `home` field. `is_stored` tests whether a gfid exists on the local
+/// brick; it detects files that migrated here although `layout` assigns them to another set.
 fn needs_home_field(
     set: SetIndex,
     layout: &Layout,

@@ -456,8 +456,8 @@ pub fn is_memory_only(step: &Step) -> bool {
     }
 }
 
-/// Returns whether `change` is a heal step or the sync of a whole replica. Such a change goes to a
-/// single replica and is not recorded in any heal log.
+/// Returns whether `change` is a heal step or a request to flush a replica's whole disk. Such a
+/// change goes to a single replica and is not recorded in any heal log.
 pub fn is_heal(change: &Change) -> bool {
     match change.step.as_ref().map(kind_of) {
         Some(StepKind::Heal | StepKind::Sync) => true,

@@ -202,10 +202,12 @@ impl GfidGenerator {
         Gfid::new(slot, clock_us, random_id() | KIND_UNPLACED)
     }
 
-    /// Generates a gfid that `layout` maps to the replica set that currently owns the hash slot
-    /// `slot`. A gfid's timestamp selects which version of the layout applies to it. If this host's
-    /// clock is behind the time at which `layout` took effect, this and all later timestamps are
-    /// advanced.
+    /// Generates a gfid for a new object in the replica set to which `layout` assigns the hash slot
+    /// `slot`.
+    ///
+    /// A gfid is routed by the layout that was in effect at the gfid's timestamp. If this host's
+    /// clock is earlier than the start of `layout`, the generator therefore adds an offset to its
+    /// timestamps from now on.
     pub fn generate_in(&self, layout: &Layout, slot: Slot) -> Gfid {
         if let Some(cut_over_us) = layout.cut_over_us() {
             let now_us = Self::clock_us();

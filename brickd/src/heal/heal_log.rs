@@ -98,9 +98,10 @@ impl HealLog {
     /// Loads the partner replica's heal log from disk and reports whether it is known to be
     /// complete. Returns `None` if there is no log.
     ///
-    /// The log may be incomplete if it is damaged, predates the current boot or mount (`writer`),
-    /// or is not for the partner's last in-sync epoch (`last_in_sync`). A comparison of the objects
-    /// in `fallback_scope` between both replicas is then scheduled and saved in the log.
+    /// Records may be missing if the log is damaged, was written before the current boot or mount
+    /// (identified by `writer`), or does not belong to the partner's last in-sync epoch
+    /// (`last_in_sync`). To find the unlogged differences, this function then durably schedules a
+    /// scan that compares the objects in `fallback_scope` on both replicas.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -178,9 +179,10 @@ impl HealLog {
         })
     }
 
-    /// Logs a change that is in flight to the partner replica, so that it can be healed if it never
-    /// arrives. The change is marked dirty only if the partner turns out to have missed it, or if
-    /// the log is reloaded first. Does not sync the log file.
+    /// Logs a change that is in flight to the partner replica, so that the change can be healed if
+    /// it never arrives. The change becomes dirty (due for healing) only if the partner turns out
+    /// to have missed it, or if the log is reloaded from disk while the outcome is unknown. Does
+    /// not sync the log file.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -256,9 +258,10 @@ impl HealLog {
         inner.dirty.is_empty() && inner.sent.is_empty()
     }
 
-    /// Decides whether a client change can be sent to the syncing partner replica. A change that
-    /// touches unhealed state is logged as dirty instead; any other is logged as in flight. Call
-    /// this when the change is assigned its number.
+    /// Decides whether a client change can be sent to the partner replica while that replica is
+    /// being healed. If the change touches anything not yet healed, logs it for a later heal and
+    /// returns `Logged`. Otherwise logs it as in flight and returns `Send`. Call this when the
+    /// change is assigned its sequence number.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -355,12 +355,13 @@ impl<'a> Healer<'a> {
         Ok(())
     }
 
-    /// Heals an object's attributes and xattrs, but not its entries or data. The heal target
-    /// creates the object if it is missing, and replaces one of the wrong type. Returns `None` if
+    /// Sends an object's attributes and xattrs, but not its entries or data, to the heal target.
+    /// The target creates the object if it is missing or has the wrong file type. Returns `None` if
     /// the object no longer exists on the source.
     ///
-    /// Pass `NeedsResend` as `after` to keep the attributes dirty for a second send; any other
-    /// value marks them as sent. Dirty ranges beyond EOF are marked as sent too.
+    /// Afterwards, marks the attributes as sent in the heal log, unless `after` is `NeedsResend`,
+    /// which keeps them dirty. Also marks dirty byte ranges beyond EOF as sent, since they hold no
+    /// data.
     fn send_object(&mut self, gfid: Gfid, after: DirtyState) -> Result<Option<()>, HealError> {
         let (port, dirty) = (self.port, self.heal_log());
         let seen = self.target_cache.get(&gfid).copied();

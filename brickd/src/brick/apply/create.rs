@@ -138,8 +138,9 @@ impl Inner {
 
     /// Creates a file without a directory entry (as for O_TMPFILE) and marks it as an orphan.
     ///
-    /// The orphan marker is created last. Without it, crash recovery frees the file; with it, a
-    /// repeated create is a no-op.
+    /// The orphan marker is written last and shows that the create is complete. Crash recovery
+    /// frees a file that lacks the marker. If the file already exists with the marker, this
+    /// function does nothing.
     fn create_unnamed(&self, new: &NewObject<'_>) -> Result<(), Errno> {
         let _creating = self.creating.read();
         let inode = match self.create_node_at_handle(new) {

@@ -24,27 +24,30 @@ pub enum Link {
 }
 
 impl DirtyRecords {
-    /// Returns whether this log of changes made without quorum needs the brick's coarse record of
-    /// recently modified objects to fill its gaps. If so, the caller supplies that record with
-    /// [`DirtyRecords::set_dirty_spans`]. Returns `false` if the log is complete, already has the
-    /// record, or treats all objects as changed.
+    /// Returns whether the caller should call [`DirtyRecords::set_dirty_spans`] to tell this
+    /// incomplete change log which objects may have been modified without being logged. Returns
+    /// `false` if the log is complete, has already been told, or must treat every object as
+    /// modified.
     pub fn needs_dirty_spans(&self) -> bool {
         self.comparison_generation.is_some()
             && self.scope == CompareScope::DirtySpans
             && self.within.is_none()
     }
 
-    /// Narrows down which objects an incomplete log treats as possibly changed; by default all are.
-    /// Each of `spans` names a group of objects by a range of the creation times in their gfids.
-    /// The groups must include every object that this replica modified since all replicas were last
-    /// identical.
+    /// Tells an incomplete change log which objects may have been modified without being logged.
+    /// Until this call, the log assumes that of every object.
+    ///
+    /// Each span is a range of creation times, and selects all objects created in that range.
+    /// Together, `spans` must select every object that this replica has modified since the replicas
+    /// were last identical.
     pub fn set_dirty_spans(&mut self, spans: Vec<Span>) {
         self.within = Some(spans);
     }
 
-    /// Returns whether the object, or one of its entries, may have a change that this log failed to
-    /// record. Always `false` for a complete log. An incomplete log suspects every object, or only
-    /// the recently modified ones if the brick has supplied them.
+    /// Returns whether the object `gfid`, or a directory entry in it, may have a change that is
+    /// missing from this log. Always `false` for a complete log. For an incomplete log, `true` if
+    /// the object was created within a time range given to [`DirtyRecords::set_dirty_spans`], or if
+    /// that function was never called.
     fn may_have_changed(&self, gfid: Gfid) -> bool {
         let holds = |spans: &Vec<Span>| {
             let bucket = handle_bucket(gfid);

@@ -66,12 +66,14 @@ impl Tail {
             .collect()
     }
 
-    /// Returns the changes that an evicted replica must be healed for, because it may differ from
-    /// this replica on them. They are all recent changes retained in memory, plus `unacked`, which
-    /// it has not acknowledged. Those with the sequence numbers `named` are repeated at the front.
+    /// Returns the changes to record in the heal log of a replica that is being evicted. The list
+    /// may contain duplicates. It consists of:
+    /// - the recent changes whose sequence numbers are in `named`;
+    /// - all recent changes that are still retained in memory;
+    /// - `unacked`, the changes that the evicted replica has not acknowledged.
     ///
-    /// Acknowledged changes count too: the evicted replica may have applied one that this replica
-    /// never applies because it crashes first.
+    /// Even an acknowledged change can make the replicas differ, if this replica crashes before
+    /// applying it locally.
     pub fn possibly_divergent(
         &self,
         named: &[u64],

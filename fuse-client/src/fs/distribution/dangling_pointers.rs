@@ -64,10 +64,10 @@ impl Fs {
         Some(object)
     }
 
-    /// Answers a request for a file or directory that was lost with its replica set, so that its
-    /// leftover directory entry can still be looked up and removed. The client keeps a placeholder
-    /// inode for such an object. If `gfid` has one and `reply` starts with ESTALE, a stat
-    /// (`is_stat`) gets the placeholder's attributes instead, and any other request gets EIO.
+    /// Replaces the ESTALE in `reply` if the object `gfid` was lost with its replica set and the
+    /// client has a placeholder inode for it. A stat (`is_stat`) then returns the placeholder's
+    /// attributes, and any other request fails with EIO. This lets users look up and remove the
+    /// lost object's directory entry.
     pub(in crate::fs) fn rewrite_placeholder_reply(
         &self,
         gfid: Gfid,

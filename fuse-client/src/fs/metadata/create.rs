@@ -173,9 +173,10 @@ impl Fs {
         Ok((entry, opened?))
     }
 
-    /// Creates the handle for a file that the primary has just created and opened. If a session was
-    /// lost during the create, the primary may have dropped the open, so it is repeated. To detect
-    /// that, `session_losses` is the number of sessions that this mount had lost before the create.
+    /// Creates the file handle for a file that the primary has just created and opened. If this
+    /// mount lost a session during the create, opens the file on the primary again, because the
+    /// first open may have been lost too. `session_losses` is the number of sessions that this
+    /// mount had lost before the create.
     fn open_created(
         &self,
         caller: Caller,
@@ -277,10 +278,9 @@ impl Fs {
         outcome
     }
 
-    /// Returns the session ID that a create-and-open request must carry if the new file is placed
-    /// in a different replica set than its parent directory; otherwise 0. The parent's set handles
-    /// the request and opens the file in the other set on this mount's behalf. The ID is that of
-    /// this mount's session with the other set.
+    /// Returns the ID of this mount's session with the replica set that will store the new file, or
+    /// 0 if that set also stores the parent directory. The create request goes to the parent's set,
+    /// which needs the ID to open the file in the other set on this mount's behalf.
     fn remote_session_id(&self, caller: &Caller, create: &Create) -> FsResult<u64> {
         let (parent, gfid) = (
             create.parent.unwrap_or_default(),

@@ -68,12 +68,12 @@ impl Replica {
         home.is_none_or(|home| home == SetIndex(self.setting().set))
     }
 
-    /// Returns the reply cache entry of the client operation identified by `origin`, to detect that
-    /// a rename between replica sets has already completed. Returns `None` if the operation has not
-    /// been executed or a later request has superseded it.
+    /// Looks up the client operation `origin` in the reply cache, to detect that a rename between
+    /// replica sets has already completed. Returns `None` if the operation has not been executed,
+    /// or if a later request has replaced its cache entry.
     ///
-    /// Such a rename caches its reply atomically with the removal of the old name, so a retry finds
-    /// either the reply or the old name.
+    /// The rename caches its reply and removes the old name in one atomic step. A retried rename
+    /// therefore finds either the cached reply or the old name.
     pub(super) fn cached_outcome(&self, origin: Origin) -> Option<Recorded> {
         let Origin {
             session,

@@ -28,11 +28,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const START_BYTES_MIN: u64 = 1 << 20;
 
 impl Replica {
-    /// Applies a replicated change on the primary, retrying while the disk is full. Only
-    /// conflicting changes wait meanwhile. Gives up if this replica stops or is no longer primary.
+    /// Applies a replicated change on the primary, retrying while the disk is full. The retries
+    /// delay only the changes that conflict with this one. Gives up if this replica stops or is no
+    /// longer primary.
     ///
-    /// Takes this brick offline on any error other than a lack of resources. Also does so if the
-    /// disk stays full for `STEP_DOWN_AFTER` and another replica has applied the change.
+    /// Takes the brick offline if the error is not a lack of resources, or if the disk stays full
+    /// for `STEP_DOWN_AFTER` and another replica has applied the change.
     pub(in crate::replica) fn apply_as_primary(
         self: &Arc<Self>,
         numbered: &OrderedChange,
@@ -70,7 +71,8 @@ impl Replica {
         }
     }
 
-    /// Returns the error of the oldest ordered change that is blocked on a full local disk, if any.
+    /// Returns the error message of the oldest change that is waiting for free space on the local
+    /// disk, or `None` if no change is waiting.
     pub fn blocked_change_error(&self) -> Option<String> {
         self.space.lock().waiting.values().next().cloned()
     }
@@ -89,9 +91,10 @@ impl Replica {
         *lock(&self.space.fence_reason)
     }
 
-    /// Returns whether this replica took itself offline and can now restart automatically. After
-    /// files went missing from the brick, it can at once. After a full disk, it needs free space
-    /// again. A stopped replica cannot restart.
+    /// Returns whether this replica, having taken itself offline, is ready to restart
+    /// automatically. If the cause was a full disk, it is ready once space is free again. If the
+    /// cause was files missing from the brick, it is ready immediately. Returns `false` for any
+    /// other cause, or if the replica has been shut down.
     pub fn can_restart(&self) -> bool {
         let has_space = || {
             let free = self.store.free_space(SpaceClass::Users);

@@ -206,8 +206,9 @@ fn single_replica_warning(volume: &Volume) -> String {
     let mut sets = volume.sets.iter();
     match sets.any(|set| set.bricks.len() > 1 && in_sync(set) == 1) {
         true => format!(
-            "only one replica is in sync until 'mortar volume heal {} info' lists nothing: if \
-             its host fails before then, I/O blocks until the host is back",
+            "only one replica is in sync until the heal completes ('mortar volume heal {} info' \
+             then lists nothing): if that replica's host fails meanwhile, I/O blocks until the \
+             host is back",
             volume.name
         ),
         false => String::new(),

@@ -295,8 +295,9 @@ impl HandleName {
         CStr::from_bytes_until_nul(&self.0).unwrap_or(c"")
     }
 
-    /// Returns the name of the subdirectory of `.mortar/handle` that holds this handle. All objects
-    /// created in the same 268-second window share one.
+    /// Returns the name of the subdirectory of `.mortar/handle` that holds this gfid handle.
+    /// Handles are grouped by the creation time of their objects, with one subdirectory per 268
+    /// seconds.
     pub fn bucket(&self) -> &[u8] {
         &self.0[..6]
     }

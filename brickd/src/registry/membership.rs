@@ -252,9 +252,9 @@ fn ready_learners(metrics: &Metrics) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Returns the other voters that have not acknowledged a heartbeat within `SILENCE_MS`.
-/// `leads_since` is when this peer became leader. A new leader has no heartbeat history, so this
-/// waits for missing replies until `SILENCE_MS` after that time.
+/// Returns the other Raft voters that have not acknowledged a heartbeat within `SILENCE_MS`. If
+/// there are any, first gives them until `leads_since` + `SILENCE_MS` to reply, because a newly
+/// elected leader has not heard from its voters yet.
 async fn unresponsive_voters(node: &Node, leads_since: tokio::time::Instant) -> BTreeSet<u64> {
     let deadline = leads_since + Duration::from_millis(SILENCE_MS);
     loop {
@@ -328,12 +328,13 @@ async fn apply_step(inner: &Arc<Inner>, node: &Node, step: MembershipStep) {
 }
 
 impl Inner {
-    /// Removes peer `id` from the Raft membership as the first step of `peer detach`, so that the
-    /// peer can safely discard its log. Returns `None` if the leader may now commit the detach
-    /// command `change`, or else the result to report.
+    /// Removes peer `id` from the Raft membership, as the first step of `peer detach`. Returns
+    /// `None` on success; the caller then commits `change`, the registry command that detaches the
+    /// peer.
     ///
-    /// Refuses if `change` is invalid, `id` is the last peer, or the remaining voters would lack
-    /// quorum. If `id` is the leader itself, only transfers the leadership.
+    /// Returns `Some` with the reason if the detach cannot proceed, for example because the
+    /// remaining voters would lack quorum. A leader does not remove itself: it transfers the
+    /// leadership and returns `NotAccepted`.
     pub(super) async fn remove_from_raft(
         &self,
         node: &Node,

@@ -180,8 +180,8 @@ impl Inner {
         written.map_err(|error| RegistryError::storage(&self.file(), error))
     }
 
-    /// Spawns a task that retries an interrupted or timed-out pool bootstrap until it completes. No
-    /// other change is accepted before then.
+    /// Spawns a task that retries the bootstrap of this peer's new or recovered pool until it
+    /// completes. The registry accepts no other commands until the bootstrap is complete.
     pub(super) fn spawn_finish_bootstrap(self: &Arc<Self>) {
         let inner = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -253,9 +253,10 @@ impl Inner {
         Ok((peer, note))
     }
 
-    /// Returns a warning for the administrator about the bricks and volumes that this host (named
-    /// `me`) stops serving when it joins the inviting pool. These are bricks that the pool does not
-    /// have, and volumes that it has stopped. Returns an empty string if there are none.
+    /// Returns a warning that lists what this host stops serving by joining the pool that sent
+    /// `request`, or "" if there is nothing to list. The warning names local bricks that are
+    /// unknown to that pool, and volumes that run here but are stopped in that pool. `me` is this
+    /// host's name.
     fn join_notice(&self, request: &JoinRequest, me: &str) -> String {
         let mut notes = Vec::new();
         let left = self.bricks_unknown_to_inviter(request);
@@ -389,8 +390,10 @@ impl Inner {
     }
 
     /// Handles the notification that this peer was detached from its pool: takes a new peer id and
-    /// wipes the registry state. Ignores a stale `request`, one that predates this peer's join or
-    /// concerns a Raft cluster that this peer is not in. The reply then has `failed` set.
+    /// wipes the registry state.
+    ///
+    /// If `request` predates this peer's join or comes from another Raft cluster, changes nothing
+    /// and returns a reply with `failed` set.
     pub(super) async fn leave(
         self: &Arc<Self>,
         request: &LeaveRequest,
@@ -497,10 +500,12 @@ impl Inner {
             .await
     }
 
-    /// Starts a new single-member Raft cluster to recover or restore the pool with the id `pool`,
-    /// wiping the registry database first. `view` is the registry contents to start from, and
-    /// `generation` the pool's new recovery count. `me`, this peer's record, takes over the bricks
-    /// of the peer with id `replaces`, unless that is 0.
+    /// Wipes the registry database and starts a new Raft cluster with this peer, `me`, as its only
+    /// member. Used to recover or restore the pool with the id `pool`.
+    ///
+    /// - `generation`: the pool's new generation number, which increases with each recovery.
+    /// - `view`: the initial contents of the registry.
+    /// - `replaces`: the id of a former peer whose bricks `me` takes over, or 0 for none.
     async fn bootstrap_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),

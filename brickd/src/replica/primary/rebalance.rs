@@ -147,8 +147,8 @@ impl Replica {
     }
 
     /// Spawns a rebalance round in the background if this replica is primary, rebalancing is
-    /// enabled, and no round is running. A round that ends idle is followed by a pause, during
-    /// which this does nothing.
+    /// enabled, and no round is running. After a round that found no work or had to wait, the next
+    /// round starts only after a pause.
     pub(in crate::replica) fn spawn_rebalance_round(self: &Arc<Self>) {
         let state = &self.relocations;
         let is_paused = now_ms() < state.paused_until_ms.load(Ordering::Relaxed);
@@ -274,8 +274,8 @@ impl Replica {
     }
 
     /// Runs one rebalance worker: migrates files from `queue` to replica set `to` until the queue
-    /// is empty, and adds the results to `outcome`. `rate` maps the bytes left to the throughput so
-    /// far, in bytes per second.
+    /// is empty, and adds the results to `outcome`. The callback `rate` computes the bytes per
+    /// second for the progress report, given the number of bytes still to migrate.
     ///
     /// # Errors
     /// Returns `Err` to end the round for all workers: rebalancing has stopped, a replica is out of

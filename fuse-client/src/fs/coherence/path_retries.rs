@@ -37,10 +37,10 @@ impl PathRetries {
         self.session_losses.load(Ordering::SeqCst)
     }
 
-    /// Chooses between ESTALE and EIO for a path operation of `thread` whose file no longer exists.
-    /// Normally returns ESTALE, on which the kernel resolves the path again and retries once.
-    /// Returns EIO if this is already the retry and the mount has lost a session since the retry's
-    /// lookup, as for other operations in flight during a client eviction.
+    /// Returns the error for a path-based system call of `thread` whose file no longer exists. The
+    /// error is normally ESTALE, which makes the kernel look up the path again and retry once. It
+    /// is EIO if the retry itself was interrupted by the loss of a session with a replica set, as
+    /// in a client eviction.
     pub fn stale(&self, thread: u32) -> FsError {
         let now = self.session_losses();
         self.update(|threads| {
@@ -55,10 +55,11 @@ impl PathRetries {
         })
     }
 
-    /// Records a successful lookup during the kernel's retry after ESTALE, so that only a session
-    /// lost after this lookup began makes the retry fail with EIO. `session_losses` is the number
-    /// of sessions with replica sets that the mount had lost at that time. Does nothing unless
-    /// `thread` is retrying.
+    /// Records a successful lookup by `thread` while the kernel retries a system call after ESTALE.
+    /// Does nothing if `thread` is not retrying.
+    ///
+    /// `session_losses` is the value of [`Self::session_losses`] when the lookup began.
+    /// [`Self::stale`] compares against that value to detect a session lost since the lookup.
     pub fn looked_up(&self, thread: u32, session_losses: u64) {
         if self.len.load(Ordering::Relaxed) > 0 {
             self.update(|threads| {

@@ -23,10 +23,12 @@ const HOLD_DURATION: Duration = Duration::from_millis(500);
 const LOOKUP_ATTEMPTS_MAX: usize = 16;
 
 impl Fs {
-    /// Looks up `name` in the directory `parent` and records the dentry. A missing entry yields
-    /// [`FsError::NotFound`], which the kernel may cache for [`Fs::negative_timeout`]. During the
-    /// kernel's retry after ESTALE, also holds a regular file open briefly. If another mount has
-    /// moved the directory found, arranges to invalidate its old dentry.
+    /// Handles LOOKUP: finds `name` in the directory `parent` and records the dentry. A missing
+    /// entry yields [`FsError::NotFound`], which the kernel may cache for [`Fs::negative_timeout`].
+    ///
+    /// If the kernel is retrying after ESTALE, briefly holds a regular file open, to keep it from
+    /// being freed before the retry uses it. If `name` is a directory that another mount has moved,
+    /// arranges to invalidate the dentry at its old location.
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
         check_entry_name(name)?;
         self.invalidate_deferred_dentry(caller.pid);

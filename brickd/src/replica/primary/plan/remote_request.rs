@@ -76,10 +76,10 @@ impl RemoteRequest {
         }
     }
 
-    /// Returns the object to lock while this request to another replica set is in flight. The
-    /// object's local directory entry may dangle for a moment, and the lock keeps other operations
-    /// from renaming or removing it. Returns `None` for create, link and unlink requests, which
-    /// need no lock.
+    /// Returns the object to lock while this request to another replica set is in flight, or `None`
+    /// for create, link and unlink requests. The lock keeps other operations from renaming or
+    /// removing the object's local directory entry, which may briefly point to nothing during the
+    /// request.
     pub fn object_to_lock(&self) -> Option<Gfid> {
         match self {
             RemoteRequest::Rename(arrive) => arrive.gfid,

@@ -78,10 +78,12 @@ pub(super) fn check_cross_set_mode(how: RenameMode) -> Result<(), PlanError> {
     }
 }
 
-/// Prepares a rename to overwrite the entry `old`, which points to an object in another replica
-/// set. Checks that the file types are compatible and, if the object is a directory, has that set
-/// remove it. With `RENAME_NOREPLACE`, fails with EEXIST unless `old` is dangling; then the caller
-/// removes it and plans again.
+/// Checks that a rename may overwrite its destination entry `old`, whose file or directory is
+/// stored in another replica set. The file types must be compatible. A destination directory is
+/// first removed from that other set.
+///
+/// With `RENAME_NOREPLACE`, fails with EEXIST. If the destination's object no longer exists, the
+/// error instead tells the caller to unlink `old` and retry.
 pub(super) fn check_replaced(
     op: &Rename,
     how: RenameMode,
@@ -144,12 +146,14 @@ fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
     })
 }
 
-/// Plans a rename that atomically overwrites a local object with the entry `at`, which points to an
-/// object in another replica set.
+/// Plans a rename whose source file or directory is stored in another replica set, and whose
+/// existing destination is stored in this set. `at` is the source's directory entry.
 ///
-/// The entry is first linked under the new name, where the local object shadows it; a
-/// `Prerequisite` error makes the caller do that. The plan then removes the local object, which
-/// reveals the entry, and finally the old name.
+/// To replace the destination atomically, the rename takes three steps:
+/// 1. Link `at` under the destination name, where lookups still find the old destination. If this
+///    link is missing, returns a `Prerequisite` error that makes the caller create it.
+/// 2. Remove the old destination, so that lookups find the source.
+/// 3. Remove the source's old name.
 fn replace_local(
     op: &Rename,
     how: RenameMode,

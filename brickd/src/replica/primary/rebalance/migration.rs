@@ -193,9 +193,10 @@ impl Replica {
         is_sound()
     }
 
-    /// Checks, before `file` is migrated, that its directory entry in another replica set points to
-    /// the copy stored here. Returns `false` if the entry is missing or outdated, or if an earlier
-    /// migration of the file to this set has not finished. Fails if the entry's set does not reply.
+    /// Returns whether the directory entry of `file` points to the copy in this replica set, as a
+    /// check before migrating the file. The entry may be stored in another replica set, and the
+    /// call fails if that set does not reply. Also returns `false` while an earlier migration of
+    /// the file to this set is unfinished.
     fn pointer_resolves_here(&self, file: &Candidate) -> Result<bool, SkipReason> {
         let internal_name = pointer::pointer_to(file.gfid, &file.name);
         let (pointer_id, set) = internal_name.ok_or(SkipReason::Transient(FsError::Stale))?;
@@ -436,12 +437,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether the copy of a file that a migration left in replica set `home` must be kept,
-    /// because it is complete and has a newer ctime than the local `original`. Returns `None` if
-    /// `home` does not reply.
+    /// Returns whether the migrated copy of a file in replica set `home` must be kept: that copy is
+    /// complete and has a newer ctime than the local file `original`. Returns `None` if `home` does
+    /// not reply.
     ///
-    /// This happens if the migration succeeded and a restore from backup later brought `original`
-    /// back.
+    /// The migrated copy can be the newer one if `original` was restored from a backup after a
+    /// successful migration.
     pub(in crate::replica::primary) fn copy_is_newer(
         &self,
         original: &Object,
@@ -526,10 +527,11 @@ impl Replica {
         }
     }
 
-    /// Throttles a migration by sleeping in proportion to `work`, the time just spent on it, to
-    /// leave disk and network time to applications. Adds `work` and the sleep to the running total
-    /// `paced`, so that the caller does not throttle for that time again. Fails if rebalancing is
-    /// disabled or the replica stops.
+    /// Throttles a file migration by sleeping in proportion to `work`, the time just spent
+    /// migrating. Fails if rebalancing is disabled or the replica stops.
+    ///
+    /// `paced` totals the time that needs no further throttling; this call adds `work` and the
+    /// sleep.
     fn throttle_migration(&self, work: Duration, paced: &Cell<Duration>) -> Result<(), SkipReason> {
         let wanted = *lock(&self.relocations.settings);
         let wanted = wanted.ok_or(SkipReason::Transient(FsError::Interrupted))?;

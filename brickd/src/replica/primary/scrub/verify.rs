@@ -43,10 +43,12 @@ impl KeepVersions for NoVersions {
 }
 
 impl Verifier {
-    /// Verifies and repairs the primary's data in `range` of a file, using the other in-sync
-    /// replicas or the stored checksums. `donor` is an out-of-sync replica that may supply correct
-    /// data. A file that cannot be repaired is listed as damaged, see [`Replica::is_damaged`]. May
-    /// lock the file, so the caller must hold no lock (conflict key).
+    /// Verifies the primary's data in `range` of a file, and repairs it if needed. Compares the
+    /// data with the other in-sync replicas or, if there are none, with the stored checksums. A
+    /// repair may also take data from the out-of-sync replica `donor`. A file that cannot be
+    /// repaired is listed as damaged, see [`Replica::is_damaged`].
+    ///
+    /// A repair locks the file, so the caller must not hold any conflict key (request lock).
     ///
     /// # Errors
     /// Fails if the replica set has changed or this brick has failed.

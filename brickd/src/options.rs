@@ -463,8 +463,9 @@ fn bytes_text(bytes: u64) -> String {
     }
 }
 
-/// Returns the option name with the smallest edit distance to `key`, also trying the part after the
-/// dot. Returns `None` if none is close enough to be a likely typo, or if `key` is very long.
+/// Returns the volume option name most similar to the mistyped `key`, as a suggestion. Compares
+/// `key` with each name both with and without its prefix (such as `cluster.`). Returns `None` if no
+/// name is similar enough or `key` is very long.
 fn nearest(key: &str) -> Option<&'static str> {
     /// Longer names get no suggestion, because the cost grows with the length.
     const GUESSED_BYTES_MAX: usize = 64;

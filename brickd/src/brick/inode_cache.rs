@@ -141,8 +141,9 @@ impl InodeState {
         self.mark_dirty(Dirty::Times);
     }
 
-    /// Marks the inode as needing write-back of at least the fields in `level`: ctime and version
-    /// counters, or mtime as well.
+    /// Marks the cached inode as needing write-back. `level` selects the fields to write:
+    /// `Attributes` for ctime and the version counters, `Times` for mtime as well. Never lowers the
+    /// current level.
     pub fn mark_dirty(&mut self, level: Dirty) {
         self.dirty = self.dirty.max(level);
     }

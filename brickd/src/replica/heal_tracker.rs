@@ -145,9 +145,9 @@ impl HealTracker {
 
     /// Records a change before it is applied, so that any replica that misses it can be healed.
     ///
-    /// The change goes into the brick's write-intent log, the list of unsynced changes and the logs
-    /// kept for offline replicas. A heal's own writes go only into the write-intent log. The
-    /// offline replicas' logs are synced if the change promises durability, as an fsync does.
+    /// Every change is recorded in the brick's write-intent log. Unless a heal made the change, it
+    /// is also added to the list of unsynced changes and to the heal logs of offline replicas.
+    /// Those heal logs are synced to disk if the change must be durable, as for an fsync.
     pub fn record_change(&self, change: &Change) -> Result<(), BrickError> {
         self.dirty_spans.mark_before_apply(change, now_ms())?;
         if is_heal(change) {
@@ -194,9 +194,10 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Returns whether `change` must be withheld from the heal target `to` because it affects
-    /// something not yet healed there. A withheld change is added to the heal log. Also returns
-    /// `true` if the log cannot be written. Call under the lock that assigns change numbers.
+    /// Decides whether to send `change` to the replica `to`, which is being healed. If the change
+    /// affects data that is not healed yet, adds it to the heal log and returns `true`: do not send
+    /// it. Also returns `true` if writing the log fails. Call under the lock that assigns change
+    /// numbers.
     pub fn withhold_if_dirty(&self, to: BrickId, change: &Change) -> bool {
         let log = self.heal_log(to);
         match log.map(|log| log.route_change(change)) {
@@ -215,16 +216,18 @@ impl HealTracker {
         if let Some(log) = self.heal_log(brick_id)
             && let Err(failure) = log.mark(change)
         {
-            warn!(%failure, "heal: cannot write to the heal log that the replica being healed did not apply \
-                 a change");
+            warn!(%failure, "heal: cannot write a heal log record for a change that the replica being healed \
+                 did not apply");
         }
     }
 
-    /// Drops the heal logs that became obsolete when this replica took `role` in `epoch`. An
-    /// in-sync replica deletes those for the other in-sync replicas, and tracks their unsynced
-    /// changes after number `last` instead. A replica being healed discards those for all `bricks`
-    /// of the set, because they lack the changes that it missed. `incarnation` identifies this
-    /// replica's current run.
+    /// Discards obsolete heal logs after this replica takes `role` in `epoch`.
+    ///
+    /// - If this replica is being healed, discards its heal logs for all `bricks` of the set.
+    /// - If this replica is in sync, discards its heal logs for the other in-sync replicas. Starts
+    ///   tracking which changes after change number `last` those replicas have not synced to disk.
+    ///
+    /// `incarnation` identifies the current run of this replica, as listed in `epoch`.
     pub fn on_role_change(
         &self,
         role: &Role,
@@ -252,9 +255,11 @@ impl HealTracker {
         Ok(())
     }
 
-    /// Discards what this replica recorded for healing the other `bricks`, because it is now being
-    /// healed itself, by `healer`. Logs of changes made here without quorum are kept for a
-    /// split-brain merge. The one for `healer` is first loaded, or built from the heal log.
+    /// Discards this replica's heal logs for the other `bricks`, because this replica is now itself
+    /// being healed by the primary `healer`.
+    ///
+    /// The separate logs of changes made without quorum are kept, since a split-brain merge needs
+    /// them. If no such log exists for `healer`, first creates it from the heal log for `healer`.
     fn discard_heal_logs(&self, bricks: &[BrickId], healer: BrickId) -> Result<(), BrickError> {
         let mut inner = self.lock();
         self.load_standalone_log(inner.partners.entry(healer).or_default(), healer)?;
@@ -287,8 +292,8 @@ impl HealTracker {
     }
 
     /// Discards the heal and split-brain state kept for replica `brick_id`, which is in sync again.
-    /// Deletes its heal log and the log of changes made here without it, and forgets all
-    /// split-brain merge sessions.
+    /// Deletes the heal log for that replica and the log of changes made without quorum during its
+    /// absence. Also forgets all split-brain merge sessions.
     pub fn on_partner_in_sync(&self, brick_id: BrickId) {
         let mut inner = self.lock();
         inner.merging.clear();
@@ -473,10 +478,12 @@ impl HealTracker {
             .collect()
     }
 
-    /// Trims the brick's write-intent log, so that a later heal has less to scan. The log lists
-    /// time spans in which changes were made; a span is dropped once it is idle and its changes are
-    /// durable on all replicas. Does nothing unless this replica and all `others` in the set are in
-    /// sync.
+    /// Trims the brick's write-intent log, so that a later heal has less to scan. Does nothing
+    /// unless this replica and all `others` in its set are in sync.
+    ///
+    /// Each log entry (a dirty time span) marks a group of objects, those created in one time
+    /// range, as possibly modified. An entry is dropped once its objects have been unchanged for a
+    /// minute and their changes are durable on all replicas.
     pub fn trim_dirty_spans(&self, others: &[BrickId]) -> Result<(), BrickError> {
         let (number, in_sync_from) = {
             let inner = self.lock();
@@ -497,9 +504,10 @@ impl HealTracker {
         self.dirty_spans.drop_synced(number, in_sync_from, now_ms())
     }
 
-    /// Returns the dirty records from which the replica `brick_id` would be healed if it rejoined
-    /// now. Returns `None` if it has no heal log and its unsynced changes are not fully tracked.
-    /// Clones all records, so it is meant for consistency checks only.
+    /// Returns the records of the changes that replica `brick_id` may be missing: its heal log plus
+    /// the changes that it has not synced to disk. Returns `None` if there is no heal log and the
+    /// unsynced changes are not all known. Clones all records, so use it only for consistency
+    /// checks.
     pub fn possibly_missing(&self, brick_id: BrickId) -> Option<DirtyRecords> {
         let inner = self.lock();
         let partner = inner.partners.get(&brick_id)?;

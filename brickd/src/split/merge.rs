@@ -292,10 +292,12 @@ impl<'a> Merger<'a> {
         }
     }
 
-    /// Returns the directory on the surviving replica into which the fenced replica's directory
-    /// `gfid` is merged, creating it if needed like `mkdir -p`. An existing directory of the same
-    /// name is reused. A file of that name is removed; if that is refused, the directory is created
-    /// in `/.split-brain` as a conflict. `depth` limits the recursion.
+    /// Finds or creates, on the surviving replica of a split-brain, the counterpart of the fenced
+    /// replica's directory `gfid`, and returns the counterpart's gfid. Creates missing ancestors
+    /// too, up to `depth` levels.
+    ///
+    /// If a file occupies the directory's name, tries to unlink that file. If the surviving replica
+    /// refuses the unlink, creates the directory in `/.split-brain` as a conflict.
     fn survivor_directory(&mut self, gfid: Gfid, depth: u32) -> Result<Gfid, MergeError> {
         if let Some(known) = self.directories.get(&gfid) {
             return Ok(*known);
@@ -486,11 +488,13 @@ impl<'a> Merger<'a> {
         Ok(EntryOutcome::Done)
     }
 
-    /// Checks whether a split-brain merge can avoid copying the fenced replica's file `entry`, and
-    /// caches the finding in `copied` or `differing`. No copy is needed if the surviving replica
-    /// already has the file's content; an identical file only receives its `fallocate`
-    /// preallocation. Returns whether the file's gfid exists on the surviving replica, whatever its
-    /// content.
+    /// Returns whether the surviving replica of a split-brain has a file with the same gfid as the
+    /// fenced replica's file `entry`.
+    ///
+    /// Also determines whether the merge must copy the file's data. Records the file in
+    /// `self.copied` if the surviving replica already has the data, or in `self.differing` if the
+    /// contents differ. If the contents compare equal, copies just the file's `fallocate`
+    /// preallocation.
     fn probe_survivor_object(&mut self, entry: FencedEntry) -> Result<bool, MergeError> {
         let survivor_object = self.survivor.getattr(entry.gfid)?;
         if self.copied.contains_key(&entry.gfid) || self.differing.contains(&entry.gfid) {

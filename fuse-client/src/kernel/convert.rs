@@ -38,8 +38,8 @@ pub fn rename_mode(flags: u32) -> FsResult<RenameHow> {
 }
 
 /// Derives the options of a write from the FUSE WRITE request's flags and the file's open(2) flags.
-/// Page writeback never counts as an append. A write counts as direct if it has
-/// FUSE_WRITE_LOCKOWNER.
+/// `O_APPEND` is ignored for page cache writeback. A request with the FUSE_WRITE_LOCKOWNER flag is
+/// treated as direct I/O.
 pub fn decode_write(write_flags: u32, open_flags: i32) -> WriteFlags {
     let from_page_cache = write_flags & WRITE_CACHE != 0;
     WriteFlags {

@@ -157,9 +157,10 @@ impl AdminService {
         }
     }
 
-    /// Returns whether every in-sync replica other than `outgoing` has restarted since the current
-    /// epoch was recorded. Such replicas wait for `outgoing`, so they cannot take over from it. An
-    /// unreachable replica counts as not restarted.
+    /// Returns whether every in-sync replica other than the brick being removed (`outgoing`) has
+    /// restarted since the current epoch was recorded. If so, no replica can take over, because a
+    /// restarted replica waits for `outgoing` before it serves again. An unreachable replica is
+    /// assumed not to have restarted.
     async fn others_have_restarted(&self, outgoing: &OutgoingBrick) -> bool {
         let view = self.registry.view();
         let epoch = set_of(&view, outgoing).and_then(|set| set.epoch.as_ref());

@@ -62,10 +62,12 @@ impl Inner {
         Ok(())
     }
 
-    /// Drops a file's setuid and setgid bits and capabilities when its data changes. `new_mode` is
-    /// the mode without those bits, or `None` to keep the mode. `drop_capability` removes
-    /// `security.capability` explicitly. The inode cache always records the capabilities as gone,
-    /// because the kernel removes them on a write.
+    /// Clears a file's setuid and setgid bits and its capabilities, as required when its data
+    /// changes. `new_mode` is the mode without those bits, or `None` to keep the mode.
+    ///
+    /// Removes the `security.capability` xattr only if `drop_capability` is set; otherwise relies
+    /// on the kernel, which removes it on every write. Either way, the cached inode is marked as
+    /// having no capabilities.
     pub(super) fn clear_privileges(
         &self,
         inode: &CachedInode,

@@ -129,13 +129,13 @@ impl Merger<'_> {
     }
 
     /// Copies the fenced replica's file `fenced_gfid` to a temporary name on the surviving replica,
-    /// so that the caller can rename it into place atomically. Creates a hard link instead if the
-    /// content is already there. Returns the gfid and directory entry of the temporary file.
+    /// so that the caller can rename it into place atomically. If the surviving replica already has
+    /// the content, hard-links that file instead. Returns the gfid and directory entry of the
+    /// temporary file.
     ///
-    /// - `survivor_gfid`: the object that now has the final name; used only to form the temporary
-    ///   name.
-    /// - `survivor_has_object`: whether `fenced_gfid` is taken there, so that a copy needs a new
-    ///   gfid.
+    /// - `survivor_gfid`: the file that is to be replaced; used only to build the temporary name.
+    /// - `survivor_has_object`: whether the surviving replica already uses the gfid `fenced_gfid`.
+    ///   If so, the copy gets a new gfid.
     pub(super) fn stage_temporary(
         &mut self,
         fenced_gfid: Gfid,

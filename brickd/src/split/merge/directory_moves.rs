@@ -56,11 +56,12 @@ impl Merger<'_> {
         Ok(moved)
     }
 
-    /// Moves a directory out of the way during a split-brain merge, as needed after `mv a b; mkdir
-    /// a` on the fenced replica. On the surviving replica, the old directory `survivor_gfid` still
-    /// has the name `from`, which the directory `new` needs. The rename is replayed or queued
-    /// first, so that the contents of `new` do not end up in the old directory. Returns whether the
-    /// name is free now, later or never.
+    /// Tries to free the name `from` on the surviving replica for the fenced replica's directory
+    /// `new`, during a split-brain merge. Returns whether the name is free now, later or never.
+    ///
+    /// For example, after `mv a b; mkdir a` on the fenced replica, the surviving replica still has
+    /// the old directory (`survivor_gfid`) at `a`. This call replays or queues the rename to `b`.
+    /// `depth` limits the recursion.
     pub(super) fn vacate_name(
         &mut self,
         from: &Dentry,
@@ -113,10 +114,10 @@ impl Merger<'_> {
         Ok(NameAvailability::Later)
     }
 
-    /// Returns whether a split-brain merge must postpone creating the fenced replica's directory
-    /// `new` as `name` in `parent`. That is so if the surviving replica has another directory under
-    /// that name whose rename cannot be replayed yet. If the rename can be replayed now, this call
-    /// does so and returns `false`.
+    /// Returns whether a split-brain merge must postpone creating the directory `new` as `name` in
+    /// `parent` on the surviving replica. If another directory occupies the name and the fenced
+    /// replica has renamed that directory, tries to replay the rename. Returns `true` only if the
+    /// rename had to be queued for later.
     pub(super) fn must_postpone_directory(
         &mut self,
         parent: Gfid,

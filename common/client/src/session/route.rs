@@ -205,10 +205,11 @@ impl Route {
     }
 
     /// Returns whether to stop waiting for the reply to a request sent to `brick` at `sent_at`.
-    /// `version` is the value of [`Route::version`] at that time. The wait ends in either case:
-    /// - `brick` is not the presumed primary, and the route has changed or [`PROBE_TIMEOUT`] has
-    ///   passed.
-    /// - The client has switched to a relay host for `brick` since `sent_at`.
+    /// Returns `true` if `brick` is not the presumed primary, or if the client has since switched
+    /// to reaching `brick` through a relay host.
+    ///
+    /// `version` is the value of [`Route::version`] at `sent_at`. While that value is unchanged,
+    /// the request is given at least [`PROBE_TIMEOUT`].
     pub fn should_abandon(&self, brick: BrickId, version: u64, sent_at: Instant) -> bool {
         if self.version() == version && sent_at.elapsed() < PROBE_TIMEOUT {
             return false;

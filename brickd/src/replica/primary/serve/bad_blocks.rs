@@ -17,9 +17,9 @@ impl Replica {
     /// Finds a bad disk block that would make the change `step` fail, so that the block can be
     /// repaired first. Returns the file and the unreadable range, if any.
     ///
-    /// Test-reads the blocks that the change overwrites only in part. Also test-reads the source of
-    /// a `copy_file_range`, but only if no other replica is in sync or the source is known to have
-    /// lost data.
+    /// Tries to read each block that the change partly overwrites. For a `copy_file_range`, also
+    /// tries to read the source range if this is the only in-sync replica or the source file is
+    /// known to have lost data.
     pub(super) fn unreadable_input(&self, step: &Step) -> Option<(Gfid, Range<u64>)> {
         let store = &*self.store;
         let is_bad = |gfid, range: &Range<u64>| {

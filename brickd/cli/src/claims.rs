@@ -120,8 +120,8 @@ async fn run_with_lock(lock: &Lock, global: &Global) -> Result<ExitCode, Failure
     }
 }
 
-/// Acquires a pool-wide lock, polling and printing the reason while another holder has it. Fails if
-/// the `--wait` timeout expires, or if an acquire request fails for any other reason.
+/// Acquires the pool-wide lock `lock`. While another holder has the lock, prints a "waiting" status
+/// message and polls. Fails if the `--wait` timeout expires or an acquire request returns an error.
 async fn acquire_lock(pool: &mut PoolClient, lock: &Lock) -> Result<GrantedClaim, Failure> {
     let deadline = lock.wait.map(|wait| Instant::now() + wait);
     let mut last_reported = String::new();

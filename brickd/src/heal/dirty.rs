@@ -351,9 +351,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Returns whether the object's existence, size, owner, mode or xattrs are waiting to be
-    /// healed. Until then, the heal target cannot apply client changes to it. Stale timestamps do
-    /// not count.
+    /// Returns whether the replica being healed cannot yet apply client changes to object `gfid`.
+    /// True while the object's existence, size, owner, mode or xattrs are waiting to be healed.
+    /// Unhealed timestamps do not block changes.
     pub fn is_blocked(&self, gfid: Gfid) -> bool {
         self.objects
             .get(&gfid)

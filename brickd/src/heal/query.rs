@@ -246,9 +246,11 @@ pub(super) fn dirty_spans_query() -> Op {
     }
 }
 
-/// Decodes a replica's write-intent log, which lists its recently modified objects, from a reply to
-/// [`dirty_spans_query`]. Each span names a group of objects by a range of the creation times in
-/// their gfids. Returns `None` if the replica has no such log.
+/// Decodes a replica's write-intent log from the reply to [`dirty_spans_query`]. Returns `None` if
+/// the replica has no such log.
+///
+/// The log tracks modified objects in groups, by creation time. Each returned span is a range of
+/// creation times: any object created in that range may have been modified recently.
 pub(super) fn parse_dirty_spans(reply: &data::Result) -> Option<Vec<Span>> {
     let Some(Answer::Bytes(bytes)) = &reply.ok else {
         return None;

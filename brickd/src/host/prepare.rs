@@ -15,10 +15,15 @@ use crate::options::Options;
 const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
 
 impl BrickHost {
-    /// Executes this host's part of a command that creates or adds bricks. `request` names a local
-    /// directory and one step: check that it can become a brick, initialize it, or undo the
-    /// initialization. A fourth step reports when an existing brick's newest object was created, to
-    /// schedule a layout change. Errors are returned in the reply's `refusal` field.
+    /// Executes, on this host, one step of a command that creates or adds bricks. `request` names a
+    /// local directory and selects the step:
+    /// - check that the directory can become a brick;
+    /// - initialize the directory as a brick;
+    /// - undo the initialization;
+    /// - report the creation time of an existing brick's newest object, so that a new layout can
+    ///   take effect after that time.
+    ///
+    /// Errors are returned in the reply's `refusal` field.
     pub(super) fn prepare_brick_directory(
         &self,
         request: &PrepareBrickRequest,

@@ -114,21 +114,23 @@ impl RollbackGate {
         self.lock().is_open()
     }
 
-    /// Returns whether `peer` has answered this peer's startup check for a rolled-back data
-    /// directory. Raft messages from `peer` are not handled before it has been queried. Always true
-    /// if this peer started with an empty log and so needs no check.
+    /// Returns whether `peer` has replied to the query with which the local peer checks at startup
+    /// that its data directory was not rolled back. Always true if the local peer started with an
+    /// empty Raft log, which needs no check.
     pub fn has_reply_from(&self, peer: u64) -> bool {
         let state = self.lock();
         state.past.is_none() || state.peers.contains(&peer)
     }
 
-    /// Evaluates another peer's reply to the startup check for a rolled-back data directory. A
-    /// rollback is detected if `report` shows that this peer once acknowledged a later Raft log
-    /// entry or vote than it found on disk. Only each peer's first reply is compared, because later
-    /// ones include progress since startup.
+    /// Records another peer's reply to the startup check that detects a rollback of the local data
+    /// directory. Either of two findings proves a rollback:
+    /// - `report` shows that the local peer once acknowledged a later Raft log entry or vote than
+    ///   it found on disk. Only a peer's first reply is compared, because later replies include
+    ///   progress since startup.
+    /// - `report` has a newer Raft membership than `own`, the newest in the local log, although the
+    ///   local peer is the only voter in `own`.
     ///
-    /// `own` is the newest Raft membership in the local log. A newer one in `report` decides whose
-    /// replies form a quorum, and proves a rollback if this peer was the only voter.
+    /// The quorum of replies is counted against the newest membership seen.
     pub fn record_reply(&self, report: PeerReport, own: &StoredMembership) {
         self.lock().record_reply(report, own);
     }

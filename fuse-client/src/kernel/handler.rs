@@ -35,8 +35,9 @@ pub trait RequestHandler: Send + Sync + 'static {
     fn pending_releases(&self) -> &Arc<PendingReleases>;
 }
 
-/// Counts `request` as activity for the `cpu-latency` option and passes it to the handler `dest`. A
-/// panic in the handler is logged and fails only this request, with EIO.
+/// Passes `request` to the handler `dest`. A panic in the handler is logged and fails only this
+/// request, with EIO. Also increments the request counter from which the `cpu-latency` option
+/// detects that the mount is busy.
 pub fn serve_guarded(dest: &impl RequestHandler, request: Request<'_>, response: impl Responder) {
     let (name, node, pid) = (request.op.name(), request.node, request.caller.pid);
     cpu_latency::count_request();
@@ -225,10 +226,12 @@ impl Handler {
         }
     }
 
-    /// Replies to a request that modified a file range on the bricks (fallocate, copy_file_range).
-    /// `outcome` may hold a guard that excludes the range from page writeback. If so, the
-    /// invalidation thread first invalidates the range's cached pages, then drops the guard and
-    /// replies.
+    /// Replies to a fallocate or copy_file_range request, which has modified a file range on the
+    /// bricks.
+    ///
+    /// If `outcome` holds a guard, the reply is deferred until a background thread has invalidated
+    /// the kernel's cached pages of the range. Until then, the guard keeps page writeback from
+    /// overwriting the range.
     fn finish_range_change(
         &self,
         node: NodeId,

@@ -78,7 +78,8 @@ pub(super) fn add_misplaced(view: &mut View, command: &AddMisplaced) -> Result<(
     check_version(volume, command.expect_layout_version)?;
     if volume.layout_fenced {
         return Err(format!(
-            "cannot record misplaced objects while the layout of volume {} is changing",
+            "cannot record misplaced objects (objects stored in the wrong replica set) while the \
+             layout of volume {} is changing",
             volume.name
         ));
     }

@@ -30,12 +30,12 @@ pub(super) fn standalone_log_id(partner: BrickId) -> BrickId {
 }
 
 impl HealTracker {
-    /// Remembers the page cache identity (a hash of boot id and mount id) that another replica sent
-    /// in its replication handshake, unless it is 0 (unknown). A different hash later means that
-    /// the replica may have lost unsynced writes.
+    /// Stores the page cache identity from another replica's handshake `hello`, to detect later
+    /// that the replica may have lost unsynced writes. The identity is a hash of the replica's boot
+    /// id and mount id, so a reboot or remount changes it. The value 0 means unknown and is
+    /// ignored.
     ///
-    /// The handshake is used because a backup may receive the hash from its primary in no other
-    /// way.
+    /// For a backup, the handshake may be the only source of its primary's identity.
     pub fn learn_page_cache(&self, hello: &Hello) {
         if hello.page_cache != 0 {
             let mut inner = self.lock();
@@ -53,11 +53,11 @@ impl HealTracker {
     }
 
     /// Starts logging the changes that this replica makes without `partner`, so that a split-brain
-    /// can be merged later. Call when `partner` is being evicted, before its heal log is created.
-    /// An open log is reused; a new one is created durably.
+    /// can be merged later. Reuses an open log, or else creates the log durably. Call while
+    /// evicting `partner`, before creating the heal log for `partner`.
     ///
-    /// `in_flight` are the changes unfinished at the eviction, which are logged first. `ordered`
-    /// says which of the two replicas was their primary.
+    /// The changes in `in_flight`, which were unfinished at the eviction, are logged too. `ordered`
+    /// says whether this replica or `partner` issued those changes as primary.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -218,15 +218,13 @@ impl HealTracker {
         state.map_or_else(Vec::new, |state| state.retried.applied(ids))
     }
 
-    /// Works out, before a split-brain merge, which changes exist only on this replica, and
-    /// corrects the log of them. Does nothing if there is no such log for `partner`.
+    /// Prepares a split-brain merge by updating the log of changes that this replica has and
+    /// `partner` lacks. Does nothing if that log does not exist.
     ///
-    /// `partner` reported the other arguments. `applied_ids` are the changes that it applied but
-    /// never acknowledged. `incarnation` (its current run) and `page_cache` (a hash of its boot and
-    /// mount ids, 0 if unknown) show whether it may have lost unsynced changes in a restart.
-    ///
-    /// Only in that case is its whole heal log added, because the heal log may also list changes
-    /// that an earlier merge attempt brought over from `partner`.
+    /// `applied_ids` are changes that `partner` applied but never acknowledged; they no longer
+    /// count as missing. `incarnation` identifies the partner's current run, and `page_cache` its
+    /// boot and mount (0 if unknown). If both have changed, the partner may have lost unsynced
+    /// writes, so every record in the heal log for `partner` is added to the log.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -282,9 +280,9 @@ impl HealTracker {
         self.lock().merging.contains(&session)
     }
 
-    /// Returns whether a split-brain merge would destroy this replica's own changes by applying
-    /// `step`. Those are the changes made while any of the replicas `others` was unreachable; if
-    /// they were not logged, everything counts as changed. `link` says whether an unlink in `step`
+    /// Returns whether applying the split-brain merge operation `step` would destroy a change that
+    /// this replica made while cut off from any of the replicas `others`. If such changes were not
+    /// logged, assumes that every object was changed. `link` says whether an unlink in `step`
     /// removes the object's last link.
     ///
     /// # Errors

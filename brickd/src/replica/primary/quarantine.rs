@@ -83,11 +83,12 @@ impl PointerTarget {
 }
 
 impl Replica {
-    /// Triggers an early scan for objects that have lost their directory entry, if any replica set
-    /// of the volume has changed its epoch. A new epoch may mean that the set was lost or restored
-    /// from a backup, which can drop its entries for objects stored here.
+    /// Triggers an early scan for local objects that have lost their directory entry, if any
+    /// replica set of the volume has a new epoch. An object's entry can be stored in another set,
+    /// and a new epoch may mean that the other set was lost or restored from a backup.
     ///
-    /// `sum` is the sum of all sets' epoch numbers, and is compared with that of the previous call.
+    /// `sum` is the sum of all sets' epoch numbers. A change since the previous call reveals a new
+    /// epoch.
     pub fn set_epochs_of_volume(&self, sum: u64) {
         lock(&self.quarantine.schedule).epochs(sum);
     }
@@ -135,7 +136,7 @@ impl Replica {
             };
             let counting_ms = now_ms();
             if let Err(failure) = done.and_then(|()| replica.count_quarantined()) {
-                debug!(%failure, "quarantine: cannot list the objects that are quarantined or about to be; \
+                debug!(%failure, "quarantine: cannot list the objects that have lost their directory entry; \
                      will retry");
             }
             lock(&state.schedule).count_finished((counting_ms, now_ms()));
@@ -143,12 +144,12 @@ impl Replica {
         });
     }
 
-    /// Finds candidates for quarantine: non-empty local objects whose directory entry in another
-    /// replica set is gone. Returns the on-brick names of those not reported before, and whether
-    /// the scan was complete.
+    /// Scans for objects to quarantine: non-empty local objects whose directory entry, stored in
+    /// another replica set, is gone. Returns the on-brick names of the objects found, and whether
+    /// the scan was complete. Omits objects that are already known to be impossible to quarantine.
     ///
-    /// Also restores quarantined objects whose entry has reappeared. After a layout change, also
-    /// records in the registry any local objects that clients would look for in the wrong set.
+    /// The scan has two side effects. It restores quarantined objects whose entry has reappeared.
+    /// After a layout change, it reports objects that are stored in the wrong set to the registry.
     fn scan_for_missing_pointers(
         &self,
         layout: &Layout,
@@ -198,10 +199,9 @@ impl Replica {
         Ok((suspects, coverage))
     }
 
-    /// Returns whether an object that has lost its directory entry is worth quarantining, that is,
-    /// whether it is a non-empty file or directory. Empty objects are ignored, because an
-    /// interrupted create leaves them behind. `remote` is stored on this brick; only its entry was
-    /// in another replica set.
+    /// Returns whether the local object that `remote` describes is a non-empty file or directory.
+    /// An object that has lost its directory entry is quarantined only if it has content, because
+    /// empty objects are normal leftovers of interrupted creates.
     fn has_content(&self, remote: &PointerTarget) -> bool {
         let is_empty = |directory| match self.store.is_empty_dir(directory) {
             Ok(is_empty) => is_empty,
@@ -239,9 +239,9 @@ impl Replica {
                 }
                 Some(false) => {
                     let path = self.store.path_of(gfid).unwrap_or_default();
-                    warn!(path, %gfid, "quarantine: an object has lost its directory entry, but clients could \
-                         not locate it in the quarantine directory; it stays at this path on the \
-                         brick");
+                    warn!(path, %gfid, "quarantine: an object has lost its directory entry, but could not be \
+                         quarantined because clients would look for it in another replica set; it \
+                         stays on the brick at the logged path");
                     lock(&self.quarantine.stranded).insert(remote.name);
                 }
                 None => {}
@@ -250,12 +250,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether an object that has lost its directory entry would be accessible to clients
-    /// in the quarantine directory. `remote` describes that object, which is stored on this brick.
+    /// Returns whether a local object that has lost its directory entry can be moved to the
+    /// quarantine directory (this replica set's `lost+found`). `remote` describes the object.
     ///
-    /// Returns `Some(false)` if clients would look for its gfid in another replica set, or if a set
-    /// restored from a backup has a duplicate. Returns `None` if a queried set gives no definite
-    /// reply.
+    /// Returns `Some(false)` if clients would send requests for the object to another replica set,
+    /// or if another set has an object with the same gfid, as after a restore from a backup.
+    /// Returns `None` if another set had to be queried and gave no definite reply.
     fn can_be_quarantined(&self, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
         let this = SetIndex(self.setting().set);
         if remote.is_directory || !layout.has_migrated() {

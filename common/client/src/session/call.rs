@@ -373,10 +373,11 @@ impl Session {
         }
     }
 
-    /// Sends `request` to `brick` and returns the reply. Uses an idle connection if there is one.
-    /// If that is dead, resends on a new one (except for a `SessionOpen`) and records in `attempts`
-    /// that the first outcome is unknown. After the first send, `request` is flagged as a
-    /// retransmission.
+    /// Sends `request` to `brick` and returns the reply, reusing an idle connection if possible.
+    ///
+    /// If the reused connection is broken, resends the request on a new connection, flagged as a
+    /// retransmission, and records in `attempts` that the brick may already have executed the
+    /// request. A `SessionOpen` request is not resent.
     fn exchange(
         &self,
         set: &SetView,
@@ -493,9 +494,8 @@ impl Attempts {
         }
     }
 
-    /// Returns whether this request is non-idempotent and an earlier attempt may have been
-    /// executed. A split-brain merge could then carry its effect over, and a retry would apply it
-    /// twice.
+    /// Returns whether a retry after a split-brain merge could apply this request twice. True if
+    /// the request is non-idempotent and an earlier attempt may have been executed.
     fn may_be_merged(&self) -> bool {
         self.outcome_unknown && self.is_non_idempotent
     }

@@ -59,9 +59,9 @@ fn spawn_brick_threads(weak: &Weak<Session>) {
     }
 }
 
-/// Sends periodic keepalives to `brick` until it leaves the replica set or the session closes. They
-/// are sent more often while no primary replies. In the volume's first replica set, they also
-/// report the mount's latency histograms every few seconds.
+/// Sends periodic keepalives to `brick` until the brick leaves the replica set or the session
+/// closes. Uses a shorter interval while no primary replies. Every few seconds, keepalives to the
+/// volume's first replica set also carry the mount's latency histograms.
 fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     let mut connection: Option<(u64, Connection)> = None;
     let mut last_report: Option<Instant> = None;

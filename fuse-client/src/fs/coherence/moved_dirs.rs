@@ -85,9 +85,9 @@ impl DirLocations {
         lock(&self.stale).remove(&node);
     }
 
-    /// Remembers that the kernel may still have a stale dentry for the moved directory `dir` at its
-    /// `old` location, so that the next lookup of `dir` can invalidate that dentry. If 65,536
-    /// directories are already recorded, forgets them first.
+    /// Records that the kernel may still cache a dentry for the moved directory `dir` at its `old`
+    /// location, so that the next lookup of `dir` can invalidate that dentry. The table of these
+    /// records is cleared when it is full (65,536 directories).
     pub fn mark_stale(&self, dir: NodeId, old: DirLocation) {
         let mut stale = lock(&self.stale);
         if stale.len() >= STALE_MAX {
@@ -115,9 +115,9 @@ impl DirLocations {
         self.count.store(threads.len(), Ordering::Relaxed);
     }
 
-    /// Dequeues the stale dentry that `thread` must invalidate before its next lookup: the old
-    /// location of a moved directory that its previous lookup found. Returns `None` if there is
-    /// none or that lookup was over 500 ms ago.
+    /// Removes and returns the dentry invalidation that is scheduled for the next lookup by
+    /// `thread`. The result is the old location of a directory that another mount has moved.
+    /// Returns `None` if no invalidation was scheduled in the last 500 ms.
     pub fn take_deferred(&self, thread: u32) -> Option<DirLocation> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;

@@ -19,10 +19,13 @@ const HEAL_BYTES_MIN: u64 = 1 << 20;
 const HEAL_OBJECTS_MIN: u64 = 2;
 
 impl SpaceTracker {
-    /// Reserves `bytes` and inodes (`objects`) from the last reported free space of brick `target`,
-    /// so that a heal does not overfill it. Returns whether they fit, and whether the caller should
-    /// request a new report (at most once per `QUERY_INTERVAL_MS`). Without a recent report, they
-    /// count as fitting and nothing is reserved.
+    /// Reserves space for a heal, so that the heal does not overfill brick `target`. Subtracts
+    /// `bytes` bytes and `objects` inodes from the free space that the brick last reported, if both
+    /// fit.
+    ///
+    /// Returns `(fits, should_query)`. `fits` is also true if the brick has no recent report.
+    /// `should_query` tells the caller to request a new report, at most once per
+    /// `QUERY_INTERVAL_MS`.
     fn reserve_for_heal(
         &self,
         target: BrickId,
@@ -50,9 +53,9 @@ impl SpaceTracker {
 }
 
 impl Replica {
-    /// Reserves `bytes` and inodes (`objects`) from the last reported free space of the heal target
-    /// `target`, and returns whether they fit. Returns `true` without reserving if there is no
-    /// recent report. Periodically requests a new report.
+    /// Reserves `bytes` bytes and `objects` inodes for healing brick `target`. Returns `false` if
+    /// the brick's last reported free space is too small. Without a recent report, reserves nothing
+    /// and returns `true`. Also asks the brick for a new report when one is due.
     pub(in crate::replica) fn reserve_heal_space(
         &self,
         target: BrickId,

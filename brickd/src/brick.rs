@@ -210,9 +210,9 @@ impl Brick {
         &self.inner.path
     }
 
-    /// Returns the record used to divide a disk's free space among bricks that share the disk. It
-    /// holds the device number and the number of the volume's replica sets with a brick on that
-    /// device.
+    /// Returns a description of the disk that holds this brick: its device number, and how many of
+    /// the volume's replica sets use that disk. Used to divide the disk's free space among those
+    /// sets.
     pub fn disk(&self) -> Arc<SharedDisk> {
         Arc::clone(&self.inner.disk)
     }

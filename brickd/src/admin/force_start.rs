@@ -146,9 +146,9 @@ fn explain_no_primary(set: &ReplicaSet, volume: &Volume, bricks: &[BrickState]) 
 }
 
 impl AdminService {
-    /// Waits up to 10 s until every replica set of the started volume `name` has a primary. Waits
-    /// only 3 s if all bricks of the sets without one are down. Fails with each brick's reason if a
-    /// set still has no primary.
+    /// Waits until every replica set of the started volume `name` has a primary. Times out after 10
+    /// s, or after 3 s if the remaining sets have no running brick. The timeout error lists the
+    /// status of each brick in those sets.
     pub(super) async fn wait_for_primaries(&self, name: &str) -> Result<(), Refusal> {
         let began = tokio::time::Instant::now();
         loop {

@@ -254,15 +254,18 @@ pub trait Store: Send + Sync {
     fn slot_bytes(&self, _slot: Slot) -> u64 {
         0
     }
-    /// Makes all applied changes durable (syncfs). A disk error is permanent.
+    /// Makes all applied changes durable (syncfs). A disk error permanently marks the brick as
+    /// failed.
     fn sync_all(&self) -> Result<(), BrickError>;
     /// Verifies that the brick is still usable: its disk has not failed or become read-only, and
     /// its directory is still at its path. These failures are permanent.
     fn check(&self) -> Result<(), BrickError>;
-    /// Checks a sample of files and fails if files were deleted directly from the brick directory.
-    /// The brick must then be reopened and healed from another replica. The mode selects whether a
-    /// suspicion is confirmed within this call or at the next one. The default implementation
-    /// always succeeds.
+    /// Detects files that were deleted directly from the brick directory, bypassing Mortar, by
+    /// checking a sample of files. Fails if any were; the brick must then be reopened and healed
+    /// from another replica.
+    ///
+    /// In `Periodic` mode, a file counts as deleted only if it was also missing at the previous
+    /// call. `Immediate` mode decides in one call. The default implementation always succeeds.
     fn check_external_deletion(&self, _mode: DeletionCheck) -> Result<(), BrickError> {
         Ok(())
     }
@@ -318,9 +321,9 @@ pub trait HealSource: Store {
     fn preallocated_ranges(&self, _gfid: Gfid) -> Result<Vec<Extent>, BrickError> {
         Ok(Vec::new())
     }
-    /// Reads one block of [`BLOCK_BYTES`] at the aligned `offset`, or less at the end of the file.
-    /// A real brick bypasses the page cache, where one bad block makes its whole folio unreadable.
-    /// The default implementation does a plain read.
+    /// Reads [`BLOCK_BYTES`] bytes at the block-aligned `offset`, or fewer at the end of the file.
+    /// The on-disk implementation bypasses the page cache, so that a bad disk block nearby cannot
+    /// fail the read. The default implementation does a plain read.
     fn read_block(&self, gfid: Gfid, offset: u64) -> Result<Vec<u8>, BrickError> {
         let mut block = Vec::new();
         self.read(gfid, offset, BLOCK_BYTES as u32, &mut block)?;

@@ -27,13 +27,13 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Fences(Mutex<HashMap<(String, u64), Instant>>);
 
 impl BrickHost {
-    /// Returns the creation time (µs) of the newest object on a brick, so that a layout change can
-    /// take effect after that time. Objects are located by the layout that was in force when they
-    /// were created, so an earlier cut-over would misplace them. In-flight creates count; `None`
-    /// means that there is no object.
+    /// Returns the creation time (µs) of the newest object on a brick, including objects still
+    /// being created, or `None` if the brick has no objects. A new layout must take effect after
+    /// that time, because an object's creation time selects the layout that is used to find the
+    /// object.
     ///
-    /// Fails if `request.layout_version` does not reach this host in time, or if the brick is
-    /// taking over as primary or cannot be queried.
+    /// First waits for this host to receive layout version `request.layout_version`. Fails if that
+    /// wait times out, or if the brick is taking over as primary or cannot be queried.
     pub(super) fn newest_gfid_us(
         &self,
         request: &PrepareBrickRequest,

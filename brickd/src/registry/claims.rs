@@ -107,9 +107,11 @@ impl Inner {
     }
 
     /// Renews the lease of claim `id` (a lock or group membership) with the Raft leader, and
-    /// returns whether the claim is still held. Fails if no leader replies within `RENEW_MS`. The
-    /// exception is a two-voter pool whose other voter is unreachable: no one can revoke the claim
-    /// then, so the local log decides.
+    /// returns whether the claim is still held.
+    ///
+    /// If no leader replies within `RENEW_MS`, the renewal normally fails. It still succeeds in a
+    /// two-voter pool if the other voter is unreachable and the local Raft log has the claim,
+    /// because neither voter can revoke a claim alone.
     async fn renew_claim(self: &Arc<Self>, id: u64) -> Result<ClaimReply, RegistryError> {
         let deadline = Instant::now() + Duration::from_millis(RENEW_MS);
         loop {
@@ -162,10 +164,12 @@ impl Inner {
         Some(reply(held))
     }
 
-    /// Lets the holder of claim `id` (a leased lock or group membership) keep it while one of two
-    /// Raft voters is down. This is safe because the unreachable voter cannot revoke the claim
-    /// alone. Fails in any other quorum situation, if the local log no longer has the claim, or if
-    /// the pool was recovered without this peer.
+    /// Confirms, without a Raft quorum, that claim `id` (a leased lock or group membership) is
+    /// still held. Succeeds only if the pool has two voters, the other voter is unreachable, and
+    /// the local Raft log has the claim. This is safe because the other voter cannot revoke the
+    /// claim alone.
+    ///
+    /// Always fails if `registry recover` has re-formed the pool without this peer.
     async fn confirm_without_quorum(
         self: &Arc<Self>,
         id: u64,

@@ -234,8 +234,8 @@ pub(super) fn report_discarded_attributes(
             gid = ours.gid,
             mode = format!("{:o}", ours.mode & 0o7777),
             xattrs = ?xattrs.collect::<Vec<_>>(),
-            "split-brain merge: both replicas changed a directory's attributes, and these are \
-             discarded; set them again if they are needed"
+            "split-brain merge: both replicas changed a directory's attributes, and the fenced \
+             replica's values (logged here) are discarded; set them again if they are needed"
         );
     }
     Ok(())

@@ -110,11 +110,12 @@ enum Remedy {
 
 /// Preserves both versions of a differing file, so that an administrator can choose between them.
 pub trait KeepVersions {
-    /// Durably saves the other replica's version of the file as a conflict copy for the
-    /// administrator, then overwrites all replicas with the primary's version.
+    /// Resolves a data mismatch between two replicas of a file when neither is known to be correct.
+    /// Durably saves the non-primary replica's version as a conflict copy for the administrator,
+    /// then overwrites all replicas with the primary's version.
     ///
     /// # Errors
-    /// Fails if the version cannot be saved. The scrub then lists the file as damaged.
+    /// Fails if the conflict copy cannot be saved. The scrub then lists the file as damaged.
     fn keep(&self, scrubber: &Scrubber<'_>, mismatch: &DataMismatch) -> Result<(), ScrubError>;
 }
 
@@ -133,12 +134,13 @@ impl Replica {
         crate::replica::lock(&self.scrub).clone()
     }
 
-    /// Sets up a scrub, which compares the replicas, for the caller to run. Returns `None` unless
-    /// this replica is primary, has other replicas, and all are in sync.
+    /// Sets up a scrub (a comparison of the replicas) for the caller to run. Returns `None` unless
+    /// this replica is the primary of a set of several replicas that are all in sync.
     ///
-    /// Only one scrub runs at a time. A full scrub (`ScrubScope::All`) replaces a running scheduled
-    /// one. Any other overlap returns `None`; if both scrubs are full, the running one then
-    /// repeats.
+    /// Only one scrub runs at a time. If a scrub is already running:
+    /// - a new scheduled scrub (`ScrubScope::Due`) is skipped, and `None` is returned;
+    /// - a new full scrub (`ScrubScope::All`) cancels and replaces a scheduled scrub;
+    /// - a new full scrub makes a running full scrub repeat, and `None` is returned.
     pub fn begin_scrub(self: &Arc<Self>, extent: ScrubScope) -> Option<Scrubber<'_>> {
         let (role, epoch) = self.role();
         let bricks = self.ports.bricks();

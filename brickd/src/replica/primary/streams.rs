@@ -87,12 +87,16 @@ impl Streams {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a replication stream to brick `to` and returns its id; the caller must spawn the
-    /// thread that connects it. Replaces any stream to another `incarnation` (run) of the brick.
-    /// `joined` means that changes must wait for the brick's acks.
+    /// Registers a replication stream to brick `to` and returns the stream's id. The caller must
+    /// spawn the thread that connects the stream. `joined` means that changes must wait for the
+    /// brick's acks.
     ///
-    /// Returns `None` if `is_wanted`, called with the stream table locked, returns false. Also
-    /// returns `None` if the stream already exists; a true `joined` still takes effect.
+    /// `incarnation` identifies the brick's current run. A stream to a different run is replaced. A
+    /// stream to the same run is kept, and is marked as joined if `joined` is set; the result is
+    /// then `None`.
+    ///
+    /// Does nothing and returns `None` if `is_wanted`, which runs with the stream table locked,
+    /// returns false.
     pub fn register(
         &self,
         to: BrickId,
@@ -235,11 +239,12 @@ impl Streams {
 }
 
 impl OutgoingStream {
-    /// Sends one change to brick `to` and retains it until it is acknowledged. If the stream is
-    /// disconnected, the change is sent on reconnect. `flush` selects whether it may stay buffered.
+    /// Sends the change `numbered` to brick `to`, and keeps the change for retransmission until it
+    /// is acknowledged. `flush` selects whether the message is flushed now or may stay buffered.
     ///
-    /// The message also carries two watermarks. All in-sync replicas have applied the changes up to
-    /// `complete`, and `synced` lists how far each has synced its disk.
+    /// The message also reports replication progress. `complete` is the sequence number up to which
+    /// all in-sync replicas have applied changes. `synced` lists how far each replica has synced
+    /// changes to disk.
     pub fn send(
         &mut self,
         to: BrickId,

@@ -145,10 +145,13 @@ impl Fs {
         Ok(())
     }
 
-    /// Sends a rename to the bricks. A rename across replica sets can complete late, so it is made
-    /// conditional to avoid overwriting a newer file: the new name must still refer to `target`
-    /// (`None` = must not exist). If the name refers to another object, retries a few times
-    /// expecting that one, and finally renames unconditionally.
+    /// Sends a rename to the bricks. `target` is the object expected at the destination name, or
+    /// `None` if the name should be free.
+    ///
+    /// A rename between replica sets can complete late and overwrite a newer file. To prevent that,
+    /// the bricks reject the rename if the destination is not `target`. After a rejection, looks up
+    /// the destination and retries with the object found. The last of a few attempts omits the
+    /// check.
     fn send_rename(
         &self,
         caller: Caller,
@@ -189,12 +192,13 @@ impl Fs {
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
-    /// Recovers a rename between directories in different replica sets that failed with EIO after a
-    /// session loss. It may be half done and could later overwrite a newer target.
+    /// Completes a rename between replica sets whose outcome is unknown because the session was
+    /// lost. If left half done, the rename could later overwrite a newer file.
     ///
-    /// Renames the source to itself, which makes the bricks finish any pending rename of it, then
-    /// calls `resend`. If the source is gone, succeeds only if the target name now refers to the
-    /// renamed object, and otherwise fails with EIO.
+    /// First renames the source name to itself, which makes the bricks finish the interrupted
+    /// rename, if any. Then retries the original rename by calling `resend`. If the source name is
+    /// gone, looks up the destination name: succeeds if it refers to the renamed object, and
+    /// otherwise fails with EIO.
     fn resolve_lost_rename(
         &self,
         caller: Caller,
@@ -310,10 +314,12 @@ impl Fs {
         target_object(&result)?.gfid.ok_or(FsError::Io)
     }
 
-    /// Sends an unlink or rmdir of the entry `name`, which succeeds only if the entry refers to
-    /// `gfid`. This mount may have closed the file without telling the primary yet. If so, and the
-    /// file is in its directory's replica set, the same request reports the close, so that the file
-    /// can be freed at once.
+    /// Sends an unlink or rmdir of the entry `name` in `parent`. The removal succeeds only if the
+    /// entry refers to `gfid`.
+    ///
+    /// If this mount has closed the file but not yet told the primary, the close is sent in the
+    /// same request, so that the file can be freed at once. This requires the file and `parent` to
+    /// be in the same replica set.
     fn remove_entry(
         &self,
         caller: Caller,

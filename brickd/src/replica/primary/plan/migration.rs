@@ -29,13 +29,14 @@ use super::unlink::without_links;
 use super::{Context, PlanError, Planned};
 use crate::replica::clients::session_state::SessionStatus;
 
-/// Plans the source side of migrating a file to another replica set, in two calls. The first
-/// records the file's future location, invisibly to clients. The second (`op.goes` is set) switches
-/// clients to that location by unlinking the local file and releasing its opens.
+/// Plans the source side of migrating a file to another replica set. A migration takes two calls.
+/// The first call records the file's future location, which clients do not see yet. The second
+/// call, with `op.goes` set, unlinks the local file and releases its open handles, so that clients
+/// use the new location.
 ///
 /// Fails with EAGAIN if the file cannot migrate now, for example because it has several links.
-/// Fails with ESTALE if `op.name` no longer refers to it, and with EEXIST if the first call is
-/// repeated.
+/// Fails with ESTALE if `op.name` no longer refers to the file, and with EEXIST if the first call
+/// is repeated.
 pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, PlanError> {
     let (parent, gfid) = (
         context.gfid_or_previous(op.parent)?,

@@ -55,12 +55,13 @@ fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsEr
     }
 }
 
-/// Rolls back the destination side of a rename between replica sets, and fails it with `error`.
-/// `staged` is the new directory entry, if it was already prepared in the staging directory; the
-/// returned plan removes it.
+/// Plans the rollback of the destination side of a rename between replica sets. The rename fails
+/// with `error`. `staged` is the new directory entry, if the rename has already prepared one in the
+/// staging directory; the returned plan removes that entry.
 ///
-/// The hard link that was added for `staged` in the object's set is removed first. A background
-/// unlink would keep `staged` on disk, and a retry would mistake that for a completed rename.
+/// Preparing `staged` may have added a hard link to the renamed object in another set. That link is
+/// removed synchronously. A background unlink would leave `staged` on disk, where a retry would
+/// mistake it for a completed rename.
 fn abort_rename(
     error: FsError,
     staged: Option<&PointerEntry>,
@@ -87,10 +88,12 @@ fn abort_rename(
     Ok(planned)
 }
 
-/// Plans the destination side of a rename between replica sets when the renamed `object` is already
-/// stored in this set. Until now its entry was in the source set, so it was kept in the hidden
-/// directory [`Gfid::REMOTE`]. The plan moves it from there to its new name, or does nothing if
-/// that has already happened.
+/// Plans the destination side of a rename between replica sets, for the case that the destination
+/// set already stores the renamed `object`.
+///
+/// A set keeps objects whose directory entry is in another set in the hidden directory
+/// [`Gfid::REMOTE`]. The plan moves `object` from that directory to the destination name. The plan
+/// is empty if the object has already been moved.
 fn rename_local_object(
     op: &Arrive,
     object: Gfid,

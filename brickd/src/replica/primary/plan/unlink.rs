@@ -87,11 +87,12 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     Ok(rmdir_local(parent, &op.name, gfid, object))
 }
 
-/// Keeps an rmdir of `directory` from failing on a dangling entry: one that points to an object
-/// that another replica set no longer has.
+/// Looks for a dangling entry that would make an rmdir of `directory` fail with ENOTEMPTY. An entry
+/// is dangling if it points to an object that another replica set no longer has.
 ///
-/// If the directory has only entries that point to other sets, checks the first of them. Its
-/// removal is returned as a `Prerequisite` error, which the caller executes before it plans again.
+/// Checks only the first entry, and only if all entries point to other sets. If the entry is
+/// dangling, returns a `Prerequisite` error, which makes the caller remove the entry and plan the
+/// rmdir again.
 fn clear_dangling(directory: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !has_pointers(directory, context)? || !context.store.is_empty_dir(directory)? {
         return Ok(());
@@ -142,9 +143,9 @@ fn unlink_pointer(op: &Unlink, at: &PointerEntry, parent: Gfid) -> Result<Planne
     Ok(planned)
 }
 
-/// Plans an rmdir whose entry `at` is in this replica set, while the directory is in another. That
-/// set removes the directory first, if it is empty, so that nothing can be created in it meanwhile.
-/// Then `at` is unlinked.
+/// Plans the rmdir of a directory that is stored in another replica set. `at` is the directory's
+/// entry in `parent`, in this set. The other set must first remove the directory, which fails
+/// unless it is empty. The returned plan then unlinks `at`.
 fn rmdir_pointer(
     op: &RmDir,
     at: &PointerEntry,
@@ -166,9 +167,12 @@ fn rmdir_pointer(
     Ok(planned)
 }
 
-/// Has another replica set remove the directory that the entry `at` points to. Returns a
-/// `Prerequisite` error until the caller has sent the request. Succeeds if the directory is already
-/// gone.
+/// Ensures that the directory to which the entry `at` points is removed from the replica set that
+/// stores it.
+///
+/// The first call returns a `Prerequisite` error, which makes the caller send the rmdir request to
+/// that set and call again. The next call returns the outcome. A directory that was already gone
+/// counts as success.
 pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(), PlanError> {
     match context.remote_reply(RemoteRequest::RemoveDirectory(at.pointer.clone())) {
         Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Ok(()),
@@ -176,11 +180,11 @@ pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(
     }
 }
 
-/// Fails with ENOTEMPTY if the local directory `gfid` has any entries, including those whose
-/// objects are in other replica sets.
+/// Checks that the local directory `gfid` is empty, and fails with ENOTEMPTY if not.
 ///
-/// The latter are kept in a separate internal directory. If that is empty but still exists, returns
-/// a `Prerequisite` error, which makes the caller remove it and plan again.
+/// Entries that point to objects in other replica sets count too; they are stored in a hidden
+/// companion directory. If an empty companion directory remains, returns a `Prerequisite` error,
+/// which makes the caller remove the companion and plan again.
 pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanError> {
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());

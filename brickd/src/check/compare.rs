@@ -224,9 +224,11 @@ fn differing_names(a: &CheckedObject, b: &CheckedObject) -> String {
     }
 }
 
-/// Returns the problems of one replica of an object that need no comparison: an unlinked object
-/// that was not freed, entries without a gfid, or a read error. With `is_open_somewhere` (some
-/// replica has the object open), an object that is marked as an orphan is not reported as unfreed.
+/// Returns the problems that `volume check` can see in a single replica of `object`: a leaked
+/// unlinked object, stray directory entries, or a read error.
+///
+/// `is_open_somewhere` says whether any replica has the object open. If so, an object that is
+/// marked as an orphan (unlinked, to be freed on last close) has not leaked.
 fn local_problems(
     object: &CheckedObject,
     is_open_somewhere: bool,

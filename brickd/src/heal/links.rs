@@ -23,9 +23,9 @@ pub enum EntryBinding {
 }
 
 impl EntryBinding {
-    /// Combines two successive changes of a directory entry into their net effect: the object that
-    /// it referred to before this change, and the one after `later`. The result is unknown if
-    /// either change is.
+    /// Merges two successive changes of a directory entry, `self` and then `later`, into one
+    /// change. The result holds the object that the entry referred to before both changes, and the
+    /// object after both. Returns `Unknown` if either input is `Unknown`.
     pub fn then(self, later: EntryBinding) -> EntryBinding {
         match (self, later) {
             (EntryBinding::Known { before, .. }, EntryBinding::Known { after, .. }) => {
@@ -62,9 +62,9 @@ impl PendingLinks {
         }
     }
 
-    /// Records that a directory entry no longer makes link counts differ between heal source and
-    /// target. `binding` names the objects that it affected, and must be the value given to
-    /// [`PendingLinks::add`].
+    /// Stops tracking a directory entry that no longer needs healing. The entry then no longer
+    /// marks its objects as having different link counts on heal source and target. `binding` lists
+    /// those objects, and must be the value given to [`PendingLinks::add`].
     pub fn remove(&mut self, binding: EntryBinding) {
         self.unknown -= usize::from(binding == EntryBinding::Unknown);
         for gfid in binding.objects() {

@@ -48,16 +48,17 @@ pub trait HealPort: Send + Sync {
     /// Returns the heal source, which is the primary's own brick.
     fn source(&self) -> &dyn HealSource;
 
-    /// Returns the log of the changes that the heal target is missing. The primary checks every
-    /// client change against the same log.
+    /// Returns the heal log, which records the changes that the heal target is missing. The healer
+    /// shares this log with the primary's write path.
     fn heal_log(&self) -> &HealLog;
 
-    /// Runs `work` once with client changes to the objects and directory entries in `keys` locked
-    /// out. All earlier changes to them have been applied locally by then. `work` should only read
-    /// from the source and send a few heal changes.
+    /// Runs `work` while holding locks on `keys`, the objects and directory entries to heal. Client
+    /// changes to them are blocked meanwhile, and earlier ones have been applied to the local
+    /// brick. `work` should therefore be short: read from the heal source and send a few changes to
+    /// the target.
     ///
     /// # Errors
-    /// Returns [`TargetLost`] without having run `work`.
+    /// Returns [`TargetLost`] if the heal cannot continue; `work` is then not run.
     fn with_keys(&self, keys: &[Key], work: &mut dyn FnMut()) -> Result<(), TargetLost>;
 
     /// Assigns the next change number to a heal step (`HealObject`, `HealData`, `HealName` or

@@ -88,10 +88,12 @@ impl BrickHost {
     }
 }
 
-/// Returns the replica set's past epochs, oldest first, from which the replica on `brick`
-/// determines whether its data has diverged. `volume start force` can promote a stale replica and
-/// so abandon epochs in which `brick` was in sync. Those epochs are left out until their changes
-/// are merged or discarded, so that a heal does not overwrite the changes.
+/// Returns the replica set's past epochs, oldest first, for the replica on `brick` to check whether
+/// its data has diverged.
+///
+/// Omits the epochs of `brick` that were abandoned when `volume start force` promoted a stale
+/// replica. `brick` then detects a split-brain, and no heal overwrites its changes from those
+/// epochs. The epochs are included again once the changes are merged or discarded.
 fn history_for(set: &ReplicaSet, brick: u64) -> Vec<EpochRef> {
     let mut abandoned: Vec<&Epoch> = Vec::new();
     let mut lineage: Vec<&Epoch> = Vec::new();

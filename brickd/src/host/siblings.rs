@@ -47,11 +47,11 @@ impl BrickHost {
         }
     }
 
-    /// Returns whether this host's replica of `set`, which is not running, is about to start
-    /// (`Starting`) or not (`Unavailable`). The volume's other replica sets wait for a starting
-    /// replica before they serve without quorum, because it may hold changes that the other host
-    /// lacks. A replica is starting if the registry wants its brick up and no start failure is
-    /// recorded.
+    /// Classifies this host's offline replica of `set` as `Starting` or `Unavailable`. The replica
+    /// is `Starting` if its brick is configured to run and has not failed to start.
+    ///
+    /// The volume's other replica sets do not serve without quorum while a replica is starting,
+    /// because that replica may hold changes that the other host lacks.
     fn pairing_of_offline_replica(&self, volume: &Volume, set: &ReplicaSet, me: PeerId) -> Pairing {
         let mut bricks = volume.bricks.iter();
         let here = bricks.find(|brick| brick.peer == me.0 && set.bricks.contains(&brick.id));
@@ -102,13 +102,16 @@ fn peer_of(volume: &Volume, brick: u64) -> Option<u64> {
     bricks.find(|it| it.id == brick).map(|it| it.peer)
 }
 
-/// Returns the state of the volume's other replica sets that set `index` consults before it serves
-/// without quorum in a two-host pool. The first set that spans both hosts decides for the whole
-/// volume, so it gets a summary of all others. Other two-host sets get that set's state, and
-/// single-host sets get `Siblings::None`.
+/// Returns what replica set `index` must know about the volume's other sets before it serves
+/// without quorum in a two-host pool. The lead set, the first with bricks on both hosts, makes that
+/// decision for the whole volume.
 ///
-/// `pairing` returns the state of a set's local replica, and `standalone_changes` whether this host
-/// made changes without quorum.
+/// - For the lead set, returns a summary of all other sets.
+/// - For another set on both hosts, returns the state of the lead set.
+/// - For a set on one host, returns `Siblings::None`.
+///
+/// `pairing` returns the state of a set's replica on this host. `standalone_changes` returns
+/// whether this host has made changes without quorum.
 fn siblings_of(
     volume: &Volume,
     index: u32,

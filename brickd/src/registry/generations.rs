@@ -81,12 +81,12 @@ struct GenerationReport {
 }
 
 /// Decides whether this peer's registry is obsolete (`Superseded`) because `registry recover`
-/// re-created the pool without it. That is so if one of the other peers' `reports` shows a higher
-/// recovery count than `mine`, this peer's pool metadata. `now` is the previous status. Assumes
-/// that this peer has no quorum.
+/// re-created the pool on another peer. The evidence is a higher recovery count in the other peers'
+/// `reports` than in `mine`, this peer's pool metadata. `now` is the status before this call.
 ///
-/// A restarting peer stays `Current` if its own Raft cluster is still active. A superseded peer
-/// stays so until the peer that reported the recovery joins this peer's cluster.
+/// The reports of a recovery are ignored at startup if this peer's own Raft cluster is still
+/// active. `Superseded` lasts until the peer that reported the recovery joins this peer's cluster.
+/// The caller must check separately whether this peer still has quorum.
 fn next_status(
     now: &GenerationStatus,
     mine: &PoolMeta,
@@ -139,9 +139,11 @@ pub async fn run(inner: Weak<Inner>) {
 
 impl Inner {
     /// Polls other peers to learn whether `registry recover` has re-created the pool without this
-    /// peer, and stores and returns the resulting status. A `Current` peer that still has quorum
-    /// stays `Current`. The first poll after a restart queries all peers. Later polls query at most
-    /// `QUERIES_MAX`, starting at index `from` of the peer list.
+    /// peer, which would make its registry obsolete. Stores and returns the verdict. An up-to-date
+    /// registry that still has quorum is never declared obsolete.
+    ///
+    /// The first poll after a restart queries all peers. Later polls query at most `QUERIES_MAX`
+    /// peers, starting at index `from` of the peer list.
     pub(super) async fn poll_generations(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -252,8 +254,8 @@ impl Inner {
             let puts = vec![Put::Meta(Key::LeftBehind, written)];
             if let Err(error) = instance.disk.write_durable(puts).await {
                 tracing::info!(
-                    "cannot write to the registry database whether the pool was recovered \
-                     without this peer: {error}"
+                    "cannot write this peer's recovery status (whether the pool was recovered \
+                     without this peer) to the registry database: {error}"
                 );
             }
         }

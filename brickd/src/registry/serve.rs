@@ -384,11 +384,12 @@ impl Pool for RegistryService {
 
 type Watch = tokio::sync::watch::Receiver<Arc<View>>;
 
-/// Waits for the next registry snapshot to send to a watching client, and returns it with the
-/// stream's state for the next call. Returns `None` once the registry is gone.
+/// Produces the next item of a client's watch stream: waits for the registry to change, then
+/// returns its snapshot and the arguments for the next call. Returns `None` once the registry has
+/// shut down.
 ///
-/// `first` is `Some` only on the first call, and holds the version that the client already has. If
-/// that is 0 or not the current version, the current snapshot is returned without waiting.
+/// On the first call only, `first` holds the registry version that the client already has, or 0 for
+/// none. A client that is not up to date gets the current snapshot without waiting.
 async fn next_view(
     (mut views, first): (Watch, Option<u64>),
 ) -> Option<(View, (Watch, Option<u64>))> {

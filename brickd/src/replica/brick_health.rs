@@ -23,10 +23,11 @@ impl Replica {
         }
     }
 
-    /// Fails if files were deleted directly from the brick directory, bypassing Mortar. The check
-    /// is skipped unless this replica is in sync and another in-sync replica could restore the
-    /// files. `look` selects whether to fail on the first detection (`Immediate`) or the second
-    /// (`Periodic`).
+    /// Fails if files were deleted directly from the brick directory, bypassing Mortar. Checks only
+    /// if this replica and at least one other are in sync, so that a heal could restore the files.
+    ///
+    /// If `look` is `Periodic`, a file must be missing in two consecutive checks. If it is
+    /// `Immediate`, a single check decides.
     pub(in crate::replica) fn check_entries_if_healable(
         &self,
         look: DeletionCheck,
@@ -48,10 +49,12 @@ impl Replica {
         }
     }
 
-    /// Returns the error to report after the brick rejected a change with `failure`. If files were
-    /// deleted directly from the brick directory, that deletion is reported as the cause; otherwise
-    /// `failure` is returned. Deletions are looked for only if another replica is in sync, and
-    /// never after a disk failure or a lack of resources.
+    /// Returns the error to report for a change that the brick rejected with `failure`. If files
+    /// were deleted directly from the brick directory, bypassing Mortar, returns that deletion as
+    /// the likely cause. Otherwise returns `failure`.
+    ///
+    /// Disk failures and out-of-resource errors are always returned unchanged. So is any error if
+    /// no other replica is in sync.
     pub(in crate::replica) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
         let is_difference =
             matches!(failure, BrickError::Refused { .. }) && !failure.is_out_of_resources();

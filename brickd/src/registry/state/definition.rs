@@ -54,10 +54,12 @@ pub fn mark_restored(backup: &mut View, id: u64) {
     backup.volumes = volumes;
 }
 
-/// Returns whether `volume` was restored from an outdated registry backup, judging by the
-/// definition `stored` on one of its bricks. True if `stored` has a later version than the backup,
-/// or records a rebalance that `volume` lacks. Always false if `volume` was never restored, or if
-/// `stored` was written after the restore or describes another volume.
+/// Returns whether a brick holds a newer definition of `volume` than the registry backup from which
+/// the volume was restored. The brick's definition, `stored`, is newer if it has a later version or
+/// records a rebalance that `volume` lacks.
+///
+/// Returns `false` if `volume` was never restored. A definition that was written after the restore,
+/// or for another volume, is ignored.
 pub fn is_later(stored: &View, volume: &Volume) -> bool {
     let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
     else {
@@ -69,10 +71,12 @@ pub fn is_later(stored: &View, volume: &Volume) -> bool {
             || theirs.rebalance.is_some() && volume.rebalance.is_none())
 }
 
-/// Returns the version that decides which of two definitions of a volume is newer, as (pool
-/// recovery count, registry version). This is normally the version of `stored`, the registry copy
-/// that contains `volume`. A volume restored from a backup keeps the backup's version until its
-/// bricks change, so that a newer definition on a brick still wins.
+/// Returns the version of `volume`'s definition in the registry copy `stored`, for deciding which
+/// of two definitions is newer. The version is the pair (number of registry recoveries, registry
+/// version).
+///
+/// A volume restored from a backup keeps the backup's version until its list of bricks changes.
+/// Otherwise the restore would look newer than the definitions stored on the bricks.
 fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     match &volume.restored {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
@@ -80,10 +84,12 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
     }
 }
 
-/// Updates a volume that was restored from a registry backup to the newer definition `stored` on a
-/// brick, adding any missing peers. Does nothing if `stored` is not newer than the backup. Options
-/// changed since the restore are kept. Fails if the bricks changed both after the backup and after
-/// the restore.
+/// Brings a volume that was restored from an outdated registry backup up to date in `view`. Takes
+/// the bricks, their peers and the options from `stored`, the newer volume definition found on a
+/// brick. If options were changed since the restore, the current options are kept. Does nothing
+/// unless `stored` is newer than the backup.
+///
+/// Fails on a conflict: `stored` and the current volume both list other bricks than the backup.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     let mut volumes = stored.volumes.values();
     let (Some(theirs), None) = (volumes.next(), volumes.next()) else {

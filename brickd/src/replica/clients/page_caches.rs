@@ -5,9 +5,10 @@ use mortar_proto::data::PageCache;
 use crate::replica::Replica;
 
 impl Replica {
-    /// Returns the brick id and host boot id of this replica and of each in-sync backup that has
-    /// reported one. The boot id identifies the host's page cache: if it changes, unsynced writes
-    /// may have been lost. A disk removed without a reboot causes a brick failure instead.
+    /// Returns the brick id and host boot id of this replica, and of each in-sync backup whose boot
+    /// id is known. Clients use them to detect lost writes: a new boot id means that the host
+    /// rebooted and may have lost unsynced data. Losing a disk without a reboot is detected
+    /// separately, as a brick failure.
     pub fn page_caches(&self) -> Vec<PageCache> {
         let mut caches = vec![self.own_page_cache()];
         let streams = self.streams.lock();

@@ -221,10 +221,12 @@ impl SessionTable {
         self.sessions.ids()
     }
 
-    /// Returns whether exactly one client has a session with this replica set.
+    /// Returns whether exactly one client has a session with this replica set. Replies use the
+    /// result to tell that client that it is the only one.
     ///
-    /// Sessions opened by other replica sets are not counted. They either act for a client that has
-    /// its own session here, or make changes that are slower than a directory listing.
+    /// Sessions that other replica sets open for cross-set operations are ignored. Such a session
+    /// either acts for a client that is already counted, or changes directories more slowly than a
+    /// client lists them.
     pub fn has_single_client(&self) -> bool {
         let clients = self.sessions.iter();
         let clients = clients.filter(|(_, session)| session.mount_point != INTER_SET_MOUNT_POINT);
@@ -340,31 +342,36 @@ impl SessionTable {
         self.pointers.add_pending_unlink(gfid, name, now_ms);
     }
 
-    /// Returns the replica set to which `file` has migrated, so that requests can be redirected.
-    /// Only migrations of files whose directory entry is in this set are tracked, and they may be
-    /// forgotten; the result is then `None`.
+    /// Returns the replica set to which `file` has migrated, so that requests can be redirected, or
+    /// `None` if no migration is on record. The record is best effort, and covers only files whose
+    /// directory entry is in this set.
     pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
         self.pointers.migrated_to(file)
     }
 
-    /// Returns how much to subtract from the link count of the local `object` before reporting it
-    /// to clients. This is the number of its links whose directory entry in another replica set is
-    /// already removed. A link stops being subtracted after two minutes.
+    /// Returns the number of deferred unlinks that are pending for `object`, to subtract from the
+    /// link count shown to clients. An unlink is pending if another replica set has removed the
+    /// directory entry, but the link on this brick still exists. Unlinks pending for over two
+    /// minutes are left out.
     pub fn pending_unlink_count(&self, object: Gfid, now_ms: u64) -> u32 {
         self.pointers.pending_unlinks(object, now_ms)
     }
 
-    /// Returns a counter for detecting link counts that went stale while a reply was built; pass it
-    /// to [`Self::unlink_completed_since`] later. It counts the local links that were unlinked
-    /// after their directory entry in another replica set was removed.
+    /// Returns how many deferred unlinks have completed in this replica set. A deferred unlink
+    /// removes a link on this brick after another set has removed its directory entry.
+    ///
+    /// To detect a stale link count, call this before reading the link count, and pass the result
+    /// to [`Self::unlink_completed_since`] afterwards.
     pub fn completed_unlink_count(&self) -> u64 {
         self.pointers.completed_count()
     }
 
-    /// Returns whether a link count of `object` read earlier may be stale, because a deferred
-    /// unlink has completed since. A deferred unlink drops a local link after its directory entry
-    /// in another replica set was removed. `count` is the earlier value of
-    /// [`Self::completed_unlink_count`]; one that is too old to check yields `true`.
+    /// Returns whether a deferred unlink of `object` has completed since
+    /// [`Self::completed_unlink_count`] returned `count`. If so, a link count read in the meantime
+    /// may be stale. Also returns `true` if `count` is too old to check.
+    ///
+    /// A deferred unlink removes a link on this brick after another replica set has removed its
+    /// directory entry.
     pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
         self.pointers.completed_since(object, count)
     }

@@ -101,10 +101,12 @@ impl Fs {
         }
     }
 
-    /// Writes `bytes` to an open file at `offset`, or at EOF for an append. Returns the number of
-    /// bytes written and, for a direct write, any page range to invalidate before replying. Page
-    /// writeback skips the kernel's zero padding after EOF. If a buffered write fails or is short,
-    /// queues the invalidation of the unwritten range.
+    /// Handles a FUSE WRITE: writes `bytes` to an open file at `offset`, or at EOF for an append.
+    /// Returns the number of bytes written.
+    ///
+    /// If concurrent readers may have cached old data during a direct write, also returns the page
+    /// range that the caller must invalidate before replying. If a buffered write fails or is
+    /// short, schedules the invalidation of the cached pages that were not written.
     pub fn write(
         &self,
         caller: Caller,
@@ -177,9 +179,12 @@ impl Fs {
             });
     }
 
-    /// Writes back pages dirtied through a shared mapping. Skips zeros that the kernel added as
-    /// padding after an earlier EOF, and ranges that a concurrent fallocate or copy is changing on
-    /// the bricks. Returns the full length of `bytes`, including skipped parts.
+    /// Sends pages that were modified through a shared mmap to the bricks. Returns the full length
+    /// of `bytes`, even if parts are skipped.
+    ///
+    /// Two kinds of ranges are skipped, because they could overwrite newer data: the zeros with
+    /// which the kernel padded a page beyond EOF, and ranges that a concurrent fallocate or
+    /// copy_file_range is changing.
     fn write_back_pages(
         &self,
         caller: Caller,

@@ -48,10 +48,12 @@ impl fmt::Debug for PendingReleases {
 }
 
 impl PendingReleases {
-    /// Registers a FUSE RELEASE (last close of a file) as in flight until the returned guard is
-    /// dropped, so that a refused lock request can wait for the close to release its locks. Call
-    /// this before the thread that read the RELEASE from `/dev/fuse` is marked as done with it.
-    /// Otherwise a concurrent [`Self::wait`] could miss the RELEASE.
+    /// Marks a FUSE RELEASE (last close of a file) as in flight until the returned guard is
+    /// dropped. A lock request that hits a conflict waits for such requests, because they may
+    /// release the conflicting lock.
+    ///
+    /// Call this right after reading the RELEASE from `/dev/fuse`, before reporting the read as
+    /// finished. Otherwise a concurrent [`Self::wait`] could miss the RELEASE.
     pub fn begin(self: &Arc<Self>) -> ReleaseGuard {
         let mut state = self.lock();
         state.last += 1;

@@ -52,12 +52,12 @@ impl Schedule {
         }
     }
 
-    /// Returns the quarantine work that is due at `now_ms`, if any, and advances the schedule. The
-    /// work is a scan for objects without a directory entry, a recheck of the objects found, or a
-    /// recount of those in quarantine.
+    /// Returns the quarantine task that is due at `now_ms`, if any, and advances the schedule. The
+    /// quarantine holds objects that have lost their directory entry. The tasks are:
     ///
-    /// A pending recheck holds off all other work. Recounts are skipped while `quarantined`, the
-    /// current count, is 0.
+    /// - `Scan`: search for such objects.
+    /// - `Confirm`: recheck the objects found. No other task runs between a scan and its recheck.
+    /// - `Count`: recount the objects in quarantine, unless their number, `quarantined`, is 0.
     pub fn next_pass(&mut self, now_ms: u64, quarantined: u64) -> Option<QuarantinePass> {
         if let Some((due_ms, _)) = &self.suspects {
             let suspects = (now_ms >= *due_ms).then(|| self.suspects.take())?;

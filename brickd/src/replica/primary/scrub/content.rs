@@ -53,12 +53,11 @@ impl Scrubber<'_> {
     }
 
     /// Tries to repair the file range `piece`, which is unreadable or differs between replicas.
-    /// Restores unreadable blocks from other replicas, or else copies the range from a replica that
-    /// matches the stored checksum. `donor` is an out-of-sync replica that may serve as that
-    /// source.
+    /// First restores unreadable blocks from other replicas. Failing that, copies the range from a
+    /// replica that matches the stored checksum, which may be the out-of-sync replica `donor`.
     ///
-    /// Returns nothing on success, and otherwise the readable subranges, for the caller to settle
-    /// by majority vote.
+    /// Returns an empty list if the range was repaired. Otherwise returns its readable subranges,
+    /// for the caller to repair by a majority vote of the replicas.
     pub(super) fn repair_piece(
         &self,
         gfid: Gfid,
@@ -130,12 +129,14 @@ impl Scrubber<'_> {
     }
 
     /// Decides which checksums to store for a scrubbed file, so that corrupt data never becomes the
-    /// reference for later scrubs. A repaired or damaged file keeps its old checksums. One that was
-    /// suspect, or has changed since `version` (taken when its scrub began), gets none. Any other
-    /// gets the new ones.
+    /// reference for later scrubs. `version` is the file's version when its scrub began.
     ///
-    /// Also lists the file as damaged if the replicas agree with each other but not with valid
-    /// stored checksums.
+    /// - A repaired or damaged file keeps its old checksums.
+    /// - A file that changed during the scrub, or had a suspected mismatch, gets no checksums.
+    /// - Any other file gets the checksums just computed.
+    ///
+    /// Also marks an unchanged file as damaged if all replicas agree but contradict the checksums
+    /// stored for this version.
     pub(super) fn checksums_to_store(
         &self,
         gfid: Gfid,

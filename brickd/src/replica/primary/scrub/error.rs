@@ -24,8 +24,9 @@ pub enum ScrubError {
     Unreadable,
     /// The two versions of the file cannot be kept as a conflict.
     #[error(
-        "saving both versions of a mismatched file is not possible here: only a scrub of the \
-         volume's first replica set, with two replicas, can do that"
+        "cannot save both versions of a file whose replicas differ: this is supported only \
+         during a scrub of the volume's first replica set, and only if that set has two in-sync \
+         replicas"
     )]
     NoVersions,
     /// Saving both versions of a file failed with this error.

@@ -77,9 +77,11 @@ impl Pointer {
     }
 }
 
-/// Builds the name under which a replica set stores an object whose directory entry is in another
-/// set: `<name>~<low half of pointer>.<set>`, in the hidden directory [`Gfid::REMOTE`]. `pointer`
-/// is the gfid of the entry, and `set` is the set that holds the entry. `name` is truncated to fit.
+/// Builds the internal name of an object whose directory entry is in another replica set. The
+/// object is stored under that name in the hidden directory [`Gfid::REMOTE`].
+///
+/// The format is `<name>~<low 64 bits of pointer, in hex>.<set>`. `pointer` is the gfid of the
+/// directory entry, and `set` is the set that holds the entry. `name` is truncated to fit.
 pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
     let unique = format!("~{:016x}.{set}", pointer.lo);
     let max_len = NAME_BYTES_MAX - unique.len();

@@ -28,13 +28,13 @@ pub(super) struct CutOver {
 }
 
 impl AdminService {
-    /// Chooses the cut-over time for adding replica sets to `volume`. Objects created from then on
-    /// are placed by the new layout, so the time must be later than the timestamp in every existing
-    /// gfid.
+    /// Chooses the cut-over time for expanding `volume`: objects created from that time on are
+    /// placed by the new layout. Each gfid contains its creation time, so the cut-over must be
+    /// later than the newest existing gfid.
     ///
-    /// Blocks creates while it queries the bricks for their newest gfid, and leaves them blocked on
-    /// success. With a single replica set or a peer of an older release, only picks a time slightly
-    /// in the future.
+    /// Blocks file creation in the volume, then queries the bricks for their newest gfid. On
+    /// success, creation stays blocked. Both steps are skipped if the volume has one replica set or
+    /// a peer runs an older release; the time is then just slightly in the future.
     pub(super) async fn choose_cut_over(&self, volume: &Volume) -> Result<CutOver, Refusal> {
         let former = volume.former_layouts.iter().map(|former| former.until_us);
         let now_us = GfidGenerator::clock_us();
@@ -95,9 +95,11 @@ impl AdminService {
     }
 
     /// Queries every in-sync brick of `volume` for the latest creation timestamp among its gfids,
-    /// in microseconds. Fails if any of them does not reply. `version` is the layout version that
-    /// blocks creates. Out-of-sync bricks are skipped: one that becomes primary later already knows
-    /// that creates are blocked.
+    /// in microseconds. Fails if any of these bricks does not reply.
+    ///
+    /// File creation must be blocked during the query. `version` is the layout version that
+    /// introduced the block, and each brick waits for that version before it replies. Out-of-sync
+    /// bricks need no query, because they learn of the block before they can become primary.
     async fn newest_gfids_us(&self, volume: &Volume, version: u64) -> Result<Vec<u64>, Refusal> {
         let volume = &self.volume(&volume.name)?;
         let is_in_sync = |brick: &&Brick| {

@@ -157,8 +157,9 @@ impl AdminService {
         Ok(message)
     }
 
-    /// Checks that the `planned` replica can be created on the disk of the brick `beside`, and that
-    /// its replica set's data fits there. Returns that file system's limits.
+    /// Checks that the `planned` brick can be created on the same disk as the existing brick
+    /// `beside`, and that the disk has room for the data to be moved. Returns the limits of that
+    /// disk's file system.
     async fn check_move_target(
         &self,
         volume: &Volume,
@@ -418,9 +419,10 @@ pub(super) fn choose_move_targets<'a>(
     }
 }
 
-/// Checks that enough hosts are online to move replica set `set` next to the bricks of other sets.
-/// `online_peers` holds the ids of the peers with an online brick of another set. Fails if they are
-/// fewer than the set's current hosts, unless all hosts of the other sets are online.
+/// Checks that offline hosts will not force `remove-brick` to move replica set `set` onto fewer
+/// hosts than it spans now. The possible destinations are the hosts of the volume's other sets, and
+/// `online_peers` holds the ids of those that are online. The check always passes if all of them
+/// are online.
 fn check_host_spread(
     view: &View,
     volume: &Volume,

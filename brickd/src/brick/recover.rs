@@ -24,12 +24,13 @@ const SWEEP_SLACK_MS: u64 = 60_000;
 
 impl Inner {
     /// Runs crash recovery when the brick is opened: completes or rolls back interrupted
-    /// operations. If `swept_from_ms`, the time of the last sync, is given, also frees files left
-    /// without a directory entry since then.
+    /// operations. If `swept_from_ms`, the time of the last sync, is given, also frees files that
+    /// were left without a directory entry after that time.
     ///
-    /// For a brick that was copied or restored from a backup, pass the root's current kernel file
-    /// handle as `new_handles`. Recovery then rebuilds the gfid index and discards the outdated
-    /// record of recently modified objects.
+    /// `new_handles` is `Some` if the brick was copied or restored from a backup, which invalidates
+    /// its stored kernel file handles. It holds the root directory's new handle. Recovery then
+    /// rebuilds the gfid-to-handle index, and discards the brick's record of modified objects,
+    /// which is no longer reliable.
     pub fn recover(
         &self,
         new_handles: Option<String>,
@@ -88,11 +89,12 @@ impl Inner {
         Ok(())
     }
 
-    /// Cleans up after interrupted creates and unlinks: frees files that have a gfid handle but
-    /// neither a directory entry nor an orphan marker. Skips subdirectories of `.mortar/handle`
-    /// that were last modified over a minute before `synced_ms`, the time of the last sync.
+    /// Frees the files that interrupted creates and unlinks have leaked. A leaked file is in the
+    /// gfid index (`.mortar/handle`), but has neither a directory entry nor an orphan marker (the
+    /// record of an unlinked file that is still open). Also removes obsolete orphan markers.
     ///
-    /// Also removes the orphan markers of files that are gone or have a directory entry again.
+    /// To save time, scans only the index directories modified since a minute before `synced_ms`,
+    /// the time of the last sync.
     fn sweep(&self, synced_ms: u64) -> Result<(), Errno> {
         let mut freed = 0;
         for bucket in names_in(&self.handle)? {

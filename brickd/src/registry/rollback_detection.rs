@@ -107,9 +107,10 @@ impl PeerPositions {
         }
     }
 
-    /// Remembers the latest Raft log entry and vote term that `peer` has acknowledged, so that it
-    /// can later detect a rollback of its data directory. Recorded positions never decrease and are
-    /// persisted lazily. A new peer is ignored once `POSITIONS_MAX` peers are recorded.
+    /// Remembers the latest Raft log entry and vote term that `peer` has acknowledged. After a
+    /// restart, `peer` queries this record to detect that its data directory was rolled back. The
+    /// record never moves backwards, and is persisted lazily. Further peers are ignored once
+    /// `POSITIONS_MAX` are recorded.
     pub fn record(&self, peer: u64, position: Position) {
         let mut peers = self.peers();
         let known = peers.get(&peer).copied();

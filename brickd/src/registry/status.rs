@@ -10,8 +10,8 @@ use super::{Inner, Registry};
 const AWAITING_ROLLBACK_CHECK: &str =
     "waiting for a majority of the voters to reply before rejoining the registry";
 
-/// Returns the status text of a peer whose data directory was rolled back. `why` is the error that
-/// keeps it from resetting its identity, or empty.
+/// Returns the status text of a peer whose data directory was rolled back to an older state. Such a
+/// peer must reset itself to a new identity. `why` is the error of a failed reset, or empty.
 fn rolled_back_status(why: &str) -> String {
     let state = "this peer's data directory was rolled back to an older state; the peer is inactive \
          until it is reset to a new peer identity";

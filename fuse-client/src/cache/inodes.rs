@@ -201,10 +201,10 @@ impl Inodes {
         Ok((node, attrs))
     }
 
-    /// Updates an inode's cached attributes from `object`, part of the reply to a request sent at
-    /// `sent_at`, and returns the newest known attributes. Caches nothing if the inode is not in
-    /// the table. Returns `None` if `object` has no gfid, or if it reports the deletion of an inode
-    /// in the table.
+    /// Caches the attributes in `object`, from the reply to a request sent at `sent_at`, and
+    /// returns the inode's newest known attributes. For an inode that is not in the table, returns
+    /// the attributes without caching them. Returns `None` if `object` has no gfid or reports that
+    /// a cached inode was deleted.
     pub fn update_attrs(&self, object: &Object, sent_at: Instant) -> Option<Attrs> {
         let (gfid, attrs) = Attrs::from_object(object)?;
         let node = self.node(gfid);
@@ -291,8 +291,8 @@ impl Inodes {
             .map(|known| known.attrs)
     }
 
-    /// Records that the kernel's cached ACLs of an inode are no older than `attrs`. Called on
-    /// GETATTR, before which the kernel drops its cached ACLs.
+    /// Records that the kernel's cached ACLs of an inode are at least as new as `attrs`. Called on
+    /// GETATTR, because the kernel drops its cached ACLs before sending that request.
     pub fn record_acl_refresh(&self, node: NodeId, attrs: &Attrs) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.acl_counter = acl_counter_of(attrs);
@@ -307,9 +307,9 @@ impl Inodes {
         inode.is_some_and(|inode| inode.acl_counter != acl_counter_of(attrs))
     }
 
-    /// Remembers which version of a file the kernel has received the size of, so that a later open
-    /// can detect a stale size. `data_counter` is the file's content version in the reply to the
-    /// kernel. Does nothing if the inode has no cached attributes.
+    /// Records that the kernel was sent a file's attributes as of content version `data_counter`. A
+    /// later open compares versions to detect that the kernel's cached size is stale. Does nothing
+    /// if the inode has no cached attributes.
     pub fn record_reported(&self, node: NodeId, data_counter: u64) {
         let mut shard = self.shard(node);
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
@@ -318,9 +318,9 @@ impl Inodes {
     }
 
     /// Returns whether the kernel's cached size of a file may be stale, so that an open must
-    /// invalidate it. True if the attributes last sent to the kernel were of another content
-    /// version than the current one, `data_counter`; `false` if that is unknown. The attribute TTL
-    /// is ignored, because the client cannot know when the kernel started it.
+    /// invalidate it. That is so if the attributes last sent to the kernel are known to be from a
+    /// content version other than the current one, `data_counter`. Ignores the attribute TTL,
+    /// because the client cannot know when it expires in the kernel.
     pub fn is_kernel_size_stale(&self, node: NodeId, data_counter: u64) -> bool {
         let shard = self.shard(node);
         let reported = shard
@@ -447,8 +447,8 @@ impl Inodes {
 
     /// Records a write by this mount, so that the next open can tell whether the kernel's cached
     /// pages are still valid. `data_counter` is the file's content version after the write. The
-    /// pages stay valid only if they contain the written data, which depends on `origin`, and no
-    /// other change came in between.
+    /// pages stay valid unless another change came in between, or `origin` says that they may lack
+    /// some of the file's data, as after an append.
     pub fn record_write(&self, node: NodeId, data_counter: u64, origin: WriteOrigin) {
         let mut shard = self.shard(node);
         let Some(inode) = shard.get_mut(&node) else {

@@ -16,11 +16,12 @@ const RANGED_EPOCHS: u64 = 1 << 23;
 const RANGE_BITS: u32 = 40;
 
 impl Core {
-    /// Brings this replica in line with `view`, the registry's record of the replica set, and
-    /// returns the commands to execute. Adopts a newer epoch, and stops healing removed bricks.
+    /// Updates this replica from `view`, the registry's record of the replica set, and returns the
+    /// commands to execute. Adopts a newer epoch, and stops healing removed bricks.
     ///
-    /// A registry epoch that has diverged from this replica's means split-brain and fences it,
-    /// unless the view is merely stale or this replica is the only member of both epochs.
+    /// Fences this replica if its epoch conflicts with the registry's (split-brain). A conflict is
+    /// not a split-brain if `view` is outdated, or if this replica is the only member of both
+    /// epochs.
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.registry_read_done |= view.linearizable;
@@ -143,10 +144,12 @@ impl Core {
         out
     }
 
-    /// Switches to `epoch`, read from the registry, if it is newer than this replica's. The switch
-    /// takes effect once the epoch is on disk, but a replaced primary steps down at once. If
-    /// another replica is known to have diverged from `epoch` (split-brain), fences this one
-    /// instead.
+    /// Switches this replica to `epoch`, read from the registry, unless its own epoch is at least
+    /// as new. The switch takes effect once the epoch is on disk, but a replaced primary steps down
+    /// at once.
+    ///
+    /// Fences this replica instead if another replica is known to be in a conflicting epoch
+    /// (split-brain).
     pub(super) fn adopt(&mut self, epoch: Epoch, history: Vec<EpochRef>, out: &mut Vec<Command>) {
         let newest = self
             .storing
@@ -201,8 +204,11 @@ impl Core {
     }
 
     /// Switches to the epoch that this replica proposed, now that the registry has committed it.
-    /// The epoch is first written to disk; if it is already current, the registry is only reread.
-    /// If another replica is known to have diverged from it (split-brain), fences this one instead.
+    /// The switch takes effect once the epoch is on disk. If this replica is already in that epoch,
+    /// only rereads the registry.
+    ///
+    /// Fences this replica instead if another replica is known to be in a conflicting epoch
+    /// (split-brain).
     fn on_committed(&mut self, out: &mut Vec<Command>) {
         let Some(proposal) = self.proposal.take() else {
             return;
@@ -248,12 +254,13 @@ impl Core {
         epoch.in_sync == [me] && epoch.primary == self.me.0
     }
 
-    /// Avoids a false split-brain when this replica is the only member of both its own epoch and
-    /// the registry's diverged one in `view`. Stores, without quorum, a new epoch that descends
-    /// from both. Does nothing while another epoch is being stored.
+    /// Resolves a false split-brain, in which this replica's epoch conflicts with the registry's
+    /// epoch in `view`, but this replica is the only member of both. Stores a new epoch that
+    /// descends from both, without waiting for quorum. Does nothing while another epoch is being
+    /// stored.
     ///
-    /// The case arises if a handover from the old primary races with this replica's own takeover.
-    /// No change was made in the registry's epoch, so nothing is lost.
+    /// The conflict arises if the old primary hands over to this replica while this replica is
+    /// already taking over. The registry's epoch has no writes, so none are lost.
     fn supersede(&mut self, view: &RegistryView, out: &mut Vec<Command>) {
         if self.storing.is_some() || !self.is_sole_member_of(&self.epoch) {
             return;
@@ -334,9 +341,9 @@ impl Core {
 
     /// Returns whether this replica, rather than `other`, wins a split-brain and keeps serving.
     ///
-    /// If the volume's replica sets have jointly picked a host, that choice applies. Otherwise this
-    /// replica wins if it was primary in the registry's epoch, and its own epoch descends from
-    /// that.
+    /// If the volume's replica sets have jointly picked a host, the replica on that host wins.
+    /// Otherwise this replica wins if the registry still lists it as primary, in an ancestor of
+    /// this replica's current epoch.
     pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => StandaloneChanges::None,
@@ -539,12 +546,12 @@ impl Core {
         }
     }
 
-    /// Schedules a heal scan of the evicted `brick`, because it may hold changes from epoch `old`
-    /// that never reached this replica and are therefore in no heal log.
+    /// Schedules a heal scan of the evicted `brick`. It may have applied changes in epoch `old`
+    /// that never reached this replica, and no heal log lists those.
     ///
-    /// No scan is needed if `brick` was the primary of `old` and passed on all that it inherited
-    /// from its predecessor, if any: a primary applies its own changes only once all replicas have
-    /// them.
+    /// Skips the scan if `brick` was the primary of `old` and had already forwarded the previous
+    /// primary's pending changes. Such a brick cannot be ahead, because a primary applies a new
+    /// change only after all replicas have received it.
     fn suspect_divergence(
         &self,
         brick: BrickId,

@@ -112,8 +112,8 @@ impl Core {
     /// Takes this replica out of service until it is restarted, because its disk has failed. The
     /// caller should then send a shutdown notice (`Goodbye`), so that a backup takes over at once.
     ///
-    /// A primary also proposes a backup as its successor. With two in-sync replicas and two
-    /// registry voters, it leaves the takeover to the backup.
+    /// A primary also proposes a backup as its successor, unless there are only two in-sync
+    /// replicas and two registry voters. In that case the backup takes over by itself.
     pub fn disk_failed(&mut self, reason: String, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail(reason, &mut out);
@@ -133,9 +133,11 @@ impl Core {
         out
     }
 
-    /// Stops this replica until it is restarted. A primary abandons its pending changes and
-    /// schedules a handover to a backup. With two in-sync replicas and two registry voters there is
-    /// no handover: the backup takes over by itself.
+    /// Takes this replica out of service until it is restarted. A primary abandons its pending
+    /// changes and schedules a handover to a backup.
+    ///
+    /// The handover is skipped if there are only two in-sync replicas and two registry voters,
+    /// because the backup then takes over by itself.
     pub(super) fn fail(&mut self, reason: String, out: &mut Vec<Command>) {
         if matches!(self.role, Role::Stopped(_)) {
             return;
@@ -287,9 +289,9 @@ impl Core {
         self.death_of(brick, incarnation).is_some()
     }
 
-    /// Returns whether the death of replica `brick` also cost the registry's Raft group that host's
-    /// vote, because the whole brickd process ended. `incarnation` identifies the run of the
-    /// replica in question.
+    /// Returns whether replica `brick` died because its whole brickd process ended, which means
+    /// that the registry has lost that host's Raft vote too. `incarnation` identifies one run of
+    /// the replica, from start to stop.
     pub(super) fn died_with_its_vote(&self, brick: BrickId, incarnation: Incarnation) -> bool {
         self.death_of(brick, incarnation).is_some_and(|death| {
             matches!(

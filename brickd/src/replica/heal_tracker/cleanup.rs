@@ -9,9 +9,10 @@ use super::{HealTracker, standalone};
 use crate::heal::HealLog;
 
 impl HealTracker {
-    /// Deletes the heal log and the split-brain change log kept for replica `brick_id`, so that
-    /// they are not trusted at its next eviction. `log` holds whichever of the two are open; files
-    /// left from before a restart are deleted too. Errors are only logged.
+    /// Deletes the two logs of changes that replica `brick_id` has missed: its heal log, and the
+    /// log of changes made without quorum. This keeps a later heal from relying on outdated logs.
+    /// The `log` array holds those that are open; log files from before a restart are deleted too.
+    /// Errors are only logged.
     ///
     /// Call with the tracker's lock held, or a concurrently created log could be deleted too.
     pub(super) fn delete_logs(&self, brick_id: BrickId, log: [Option<Arc<HealLog>>; 2]) {
@@ -27,12 +28,12 @@ impl HealTracker {
         }
     }
 
-    /// Stops tracking all replicas that are no longer in the replica set, and deletes their heal
-    /// logs. Once in sync, also deletes the log files of replicas removed before a restart. Does
-    /// nothing if this replica itself has left the set.
+    /// Stops tracking the replicas that were removed from the replica set, and deletes their heal
+    /// logs. If this replica is in sync, also deletes leftover log files of replicas that were
+    /// removed before it started. Does nothing if this replica itself was removed.
     ///
-    /// `bricks` returns the set's members. It is called under the tracker's lock, so that a newly
-    /// added replica is not mistaken for a removed one.
+    /// `bricks` returns the set's current members. It is called under the tracker's lock, so that a
+    /// newly added replica is not mistaken for a removed one.
     pub fn retain_partners(&self, bricks: impl FnOnce() -> Vec<BrickId>) {
         let mut inner = self.lock();
         let bricks = bricks();

@@ -151,12 +151,12 @@ impl Replica {
         }
     }
 
-    /// Finishes deleting files that are stored in replica set `home` and whose directory entries in
-    /// this set are already deleted. `pointers` lists those entries with their gfids; each is freed
-    /// once `home` has durably unlinked its file. Returns whether `home` replied for all of them.
+    /// Unlinks files in the replica set `home` whose directory entries in this set are already
+    /// deleted. `pointers` holds the gfid and content of each deleted entry. The local record of an
+    /// entry is freed once the unlink is durable. Returns whether `home` replied for every file.
     ///
-    /// If this set also stores a file, as after an aborted migration, the copy in `home` is kept if
-    /// it is complete and newer.
+    /// An aborted migration can leave a file in both sets. The copy in `home` is then kept if it is
+    /// complete and newer than the local copy.
     fn unlink_remote_targets(
         self: &Arc<Self>,
         home: SetIndex,
@@ -216,12 +216,12 @@ impl Replica {
         Ok(replied)
     }
 
-    /// Runs `ops` on replica set `set`, continuing after failures. If any succeeds, makes them
-    /// durable with one fsync. `fsync_target` maps the index of the last successful operation to
-    /// the object to fsync.
+    /// Runs `ops` on replica set `set`, continuing after failures, then makes the successful
+    /// operations durable with a single fsync. `fsync_target` chooses the object to fsync, given
+    /// the index of the last successful operation.
     ///
-    /// Returns one result per operation, up to where the set stopped replying, or no results if the
-    /// fsync fails. The caller must retry the operations that have no result.
+    /// Returns the results in order. The list is short if the set stopped replying, and empty if
+    /// the fsync failed. The caller must retry the operations that have no result.
     pub(super) fn run_remote_ops_durably(
         &self,
         set: SetIndex,
@@ -269,12 +269,12 @@ impl Replica {
         read_pointer(&*self.store, pointer_id).ok()?
     }
 
-    /// Cleans up after renames and file migrations between replica sets that a crash interrupted.
+    /// Cleans up after a crash that interrupted renames or file migrations between replica sets.
     /// Runs when this replica becomes primary, in a volume of several sets.
     ///
-    /// A crash can leave one name as both a local object and a pointer (a directory entry for an
-    /// object in another set); such pointers are removed. Also schedules the remaining recovery and
-    /// restricts the brick's internal directories to mode 0700.
+    /// Such a crash can leave two entries with the same name: a local object, and a pointer to an
+    /// object in another set. This function removes those pointers, and schedules the completion of
+    /// the interrupted operations. It also restricts the brick's internal directories to mode 0700.
     pub(in crate::replica) fn remove_hidden_pointers(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
@@ -391,12 +391,12 @@ impl Replica {
         self.list_all_entries_as(directory, directory)
     }
 
-    /// Lists all entries of `directory`, or those read so far if the store rejects the listing, as
-    /// for a missing directory.
+    /// Lists all entries of `directory`. If the brick rejects the listing, for example because the
+    /// directory is missing, returns the entries read so far.
     ///
-    /// Entries are sorted by a hash of their name that depends on the directory, and `order_of` is
-    /// the directory whose hash is used. An internal directory can thus be listed in the same order
-    /// as the user's directory to which it belongs.
+    /// The entries are sorted as if they were in the directory `order_of`, since each directory has
+    /// its own hash order. This lets an internal directory be listed in the same order as the user
+    /// directory to which it belongs.
     fn list_all_entries_as(
         &self,
         directory: Gfid,

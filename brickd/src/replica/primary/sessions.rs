@@ -48,10 +48,12 @@ impl Replica {
         });
     }
 
-    /// Expires timed-out client sessions and runs the primary's other periodic cleanup; does
-    /// nothing in other roles. Time in which clients could not renew their sessions does not count.
-    /// The cleanup starts pending unlinks in other replica sets. After the failover grace period,
-    /// it also frees unlinked files that are no longer open and starts any due quarantine pass.
+    /// Runs the primary's periodic cleanup; does nothing in other roles.
+    ///
+    /// - Expires idle client sessions. Their timeouts restart if this primary was unable to serve.
+    /// - Starts completing operations that span two replica sets, such as deferred unlinks.
+    /// - Once the failover grace period is over, frees unlinked files that are no longer open, and
+    ///   starts any due check for objects that have lost their directory entry.
     pub(in crate::replica) fn maintain_sessions(self: &Arc<Self>) {
         if self.role().0 != Role::Primary {
             return;

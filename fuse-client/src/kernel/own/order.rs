@@ -104,9 +104,9 @@ impl RequestOrder {
         }
     }
 
-    /// Records that the calling thread, with index `reader`, is about to read from /dev/fuse. Until
-    /// [`RequestOrder::end_read`], threads that wait for earlier requests assume that it may hold
-    /// one, unless it is asleep in the read.
+    /// Records that the calling thread, with index `reader`, is about to read a request from
+    /// /dev/fuse. Threads that need all earlier requests to be registered then wait until this
+    /// thread calls [`RequestOrder::end_read`] or is found sleeping in the read.
     pub fn begin_read(&self, reader: usize) {
         let reader = &self.readers[reader];
         if reader.thread.load(Ordering::Relaxed) == 0 {
@@ -117,10 +117,12 @@ impl RequestOrder {
         reader.sequence.store((round + 1) | 1, Ordering::SeqCst);
     }
 
-    /// Records that thread `reader` has returned from reading /dev/fuse, and wakes threads that
-    /// wait for its request. `message` holds the request ID, or is `None` if nothing was read. For
-    /// a direct O_APPEND write it also holds the inode and byte range, which are queued for
-    /// [`RequestOrder::acquire`].
+    /// Records that thread `reader` has finished a read of /dev/fuse, and wakes the threads that
+    /// wait for the request it read. `message` is `None` if nothing was read.
+    ///
+    /// Otherwise `message` holds the request ID and, for a direct O_APPEND write, the inode and
+    /// byte range. Such a write is queued, so that [`RequestOrder::acquire`] can run appends in
+    /// order.
     pub fn end_read(&self, reader: usize, message: Option<(u64, Option<AppendChunk>)>) {
         if let Some((unique, chunk)) = message {
             let mut state = self.lock();
@@ -173,8 +175,8 @@ impl RequestOrder {
     }
 
     /// Blocks until every FUSE request with an ID below `unique` has been read from /dev/fuse and
-    /// registered here; it does not wait for them to complete. IDs that no reader thread turns out
-    /// to hold are treated as cancelled and forgotten.
+    /// passed to [`RequestOrder::end_read`]. Does not wait for the requests to complete. An ID that
+    /// no reader thread has received is assumed to belong to a cancelled request, and is skipped.
     pub fn wait_for_earlier(&self, unique: u64) {
         drop(self.lock_after_earlier(unique));
     }

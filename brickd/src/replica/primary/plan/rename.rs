@@ -71,11 +71,11 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     resolved.build_plan(touched, context)
 }
 
-/// Plans a rename if the source object or the destination directory is in another replica set.
-/// Otherwise returns `None`, and the caller plans a local rename.
+/// Plans a rename whose source object or destination directory is in another replica set. Returns
+/// `None` for any other rename, which the caller then plans locally.
 ///
-/// In both cases, may first return a `Prerequisite` error, which makes the caller complete an
-/// unfinished rename or remove a leftover entry, and plan again.
+/// Returns a `Prerequisite` error if an unfinished rename or a leftover directory entry is in the
+/// way, even of a local rename. The caller must clear that obstacle and plan again.
 fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     let from_parent = context.gfid_or_previous(op.from_parent)?;

@@ -91,9 +91,12 @@ pub fn returned_gfid(reply: &Answered) -> Option<Gfid> {
     reply.objects.first().and_then(|object| object.gfid)
 }
 
-/// Returns the objects whose attributes belong in the reply to the retransmitted `op`. First comes
-/// the object in the reply cache entry `recorded`, then the parent directories or the copy source.
-/// `previous` stands in for a gfid that `op` omits.
+/// Returns the objects whose attributes belong in the reply to the retransmitted operation `op`.
+/// The first is the object named in its cached result, `recorded`. The parent directories, or the
+/// source file of a copy, follow.
+///
+/// `previous` is the object returned by the request's preceding operation, and is used wherever
+/// `op` omits a gfid.
 fn touched_by(op: &Op, previous: Option<Gfid>, recorded: &Recorded) -> Vec<Gfid> {
     let mut touched = Vec::from_iter(recorded.gfid);
     match &op.op {

@@ -117,10 +117,12 @@ impl Scrubber<'_> {
         Ok(is_whole.then(|| Bytes::from(bytes).slice(wanted)))
     }
 
-    /// Looks for a readable copy of the file range `block`, trying the primary first. Returns the
-    /// data, if found, and whether any replica failed to read it. `Search::Primary` stops at the
-    /// first good copy; otherwise every replica is checked. Fails once this brick has had more than
-    /// `FETCHED_MAX` bad blocks.
+    /// Reads the file range `block` from the replicas, starting with the primary, to find a
+    /// readable copy. Returns the data, if found, and whether any replica failed to read it. If
+    /// `search` is `Primary`, stops at the first readable copy; if `All`, tries every replica.
+    ///
+    /// Reports a disk failure once the local brick has needed more than `FETCHED_MAX` blocks from
+    /// other replicas.
     fn find_good_block(
         &self,
         gfid: Gfid,

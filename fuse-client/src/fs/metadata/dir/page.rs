@@ -43,10 +43,12 @@ pub(super) struct Item {
 }
 
 impl DirCursor {
-    /// Starts a directory listing by loading its first page of entries into the cursor; does
-    /// nothing if `page` is `None`. For a directory of several pages, also starts collecting the
-    /// entries, so that the complete listing can be cached under `version`. A listing of version 0
-    /// is not cached.
+    /// Starts a directory listing by loading its first `page` of entries into the cursor. Does
+    /// nothing if `page` is `None`.
+    ///
+    /// If more pages follow, also starts collecting all entries, so that the complete listing can
+    /// be cached. `version` is the directory's version, which validates the cached listing; without
+    /// one (0), nothing is collected.
     pub(super) fn load_first_page(
         &mut self,
         version: &DirVersion,
@@ -125,9 +127,10 @@ impl Item {
     }
 }
 
-/// Computes an entry's READDIR cookie, the offset at which a listing resumes, from the top 59 bits
-/// of its name hash `hash`. The low 4 bits of the cookie number colliding entries, counting on from
-/// `last`, the previous entry's cookie. After 16 collisions, further entries share a cookie.
+/// Computes a directory entry's READDIR cookie, the offset at which a listing resumes. The cookie
+/// is the top 59 bits of the name hash `hash`, followed by a 4-bit index that distinguishes entries
+/// whose hash bits collide. `last` is the previous entry's cookie. If more than 16 entries collide,
+/// the extra ones share the last index.
 fn cookie_after(last: u64, hash: u64) -> u64 {
     let first = (hash >> HASH_BITS_OMITTED << NUMBER_BITS).max(DOT_DOT + 1);
     if last > DOT_DOT && last >> NUMBER_BITS == first >> NUMBER_BITS {

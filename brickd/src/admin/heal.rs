@@ -218,7 +218,9 @@ fn summarize_launch(replies: &PeerHealReplies<'_>) -> Result<String, Refusal> {
     let refusals: Vec<String> = replies
         .iter()
         .filter_map(|(_, result)| match result {
-            Err(refusal) => Some(format!("{refusal}: the heal on that peer starts when the peer is back online")),
+            Err(refusal) => Some(format!(
+                "{refusal}: the heal on that peer starts when the peer is back online"
+            )),
             Ok(reply) => reply
                 .done
                 .as_ref()

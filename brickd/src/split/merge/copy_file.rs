@@ -52,7 +52,9 @@ impl Merger<'_> {
         };
         let same = comparison == Comparison::Identical;
         // A file with several hard links must remain a single file.
-        if same && self.source.object(fenced_gfid)?.nlink == 1 {
+        // An open file must keep its gfid, or its descriptors would fail.
+        let needs_gfid = survivor_gfid != fenced_gfid && (self.is_open)(fenced_gfid);
+        if same && !needs_gfid && self.source.object(fenced_gfid)?.nlink == 1 {
             copy_preallocation(self.source, self.survivor, fenced_gfid, existing)?;
             self.copied.insert(fenced_gfid, survivor_gfid);
             return Ok(());

@@ -103,6 +103,14 @@ fn a_request_delayed_by_a_partition_does_not_bring_back_a_name() {
     // Leaves an idle connection between the sets.
     fs::rename(from.join("first"), to.join("first")).unwrap();
     let source = cluster.host("gfs01");
+    // A removed pointer identifies a duplicate until its deferred unlink, and those start late.
+    fs::remove_file(to.join("first")).unwrap();
+    wait_until(TIMEOUT, "deferred unlinks are running", || {
+        fs::read_dir(source.brick("brick/.mortar-set-0"))
+            .unwrap()
+            .count()
+            == 0
+    });
     source.drop_between(cluster.host("gfs02"));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -111,10 +119,10 @@ fn a_request_delayed_by_a_partition_does_not_bring_back_a_name() {
         });
         fs::rename(from.join("file"), to.join("file")).unwrap();
     });
-    fs::rename(to.join("file"), to.join("final")).unwrap();
+    fs::rename(to.join("file"), from.join("final")).unwrap();
     std::thread::sleep(RETRANSMITTED_WITHIN);
     let mount = cluster.mount("client", SOURCE, "");
-    assert_eq!(contents(mount.path()), ["file", "first"]);
+    assert_eq!(contents(mount.path()), ["file"]);
 }
 
 #[test]

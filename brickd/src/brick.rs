@@ -21,6 +21,7 @@ mod handle;
 mod heal_source;
 mod inner;
 mod inode_cache;
+mod link_locks;
 mod lost_ranges;
 mod negative_cache;
 mod newest_gfid;
@@ -61,6 +62,7 @@ use dirty_spans::DirtySpanFile;
 pub use inner::SharedDisk;
 use inner::{Inner, ObjectLocks, Wake, disk_clock_ms};
 use inode_cache::{InodeCache, lock};
+use link_locks::LinkLocks;
 use negative_cache::MissingHandles;
 use reclaim::ReclaimQueue;
 use records::Records;
@@ -355,8 +357,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
         number_ceiling: AtomicU64::new(0),
         last_applied: AtomicU64::new(0),
         state: Mutex::new(StateFile::new(file, private_handle)),
-        link_locks: ObjectLocks::default(),
-        creating: Default::default(),
+        link_locks: LinkLocks::default(),
         new_symlinks: ObjectLocks::default(),
         write_behind: WriteBehindQueue::default(),
         reclaim: ReclaimQueue::default(),

@@ -33,8 +33,6 @@ const RESAMPLE_INTERVAL: Duration = Duration::from_secs(600);
 const SMALL_RESAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The resampling interval is at least this multiple of the time that the last resampling took.
 const RESAMPLE_BACKOFF_FACTOR: u32 = 100;
-/// Maximum time between the removal of a file's last entry and of its handle in a regular unlink.
-const HANDLE_REMOVAL_GRACE: Duration = Duration::from_millis(500);
 /// Number of sampled files without an entry that indicates external deletion. In a smaller sample,
 /// all files must lack one.
 const NAMELESS_MIN: usize = 2;
@@ -77,9 +75,9 @@ impl Inner {
     /// Mortar. On detecting such deletions, durably flags the brick for a full heal and fails with
     /// `BrickError::Emptied`.
     ///
-    /// To rule out a race, a file must be found missing twice. The second check runs after 500 ms
-    /// if `mode` is `Immediate`, and otherwise in the next call. Errors during sampling are
-    /// ignored, except disk failures.
+    /// If `mode` is `Periodic`, a file must be found missing in two consecutive calls, which leaves
+    /// time to retry an unlink that hit ENOSPC. Errors during sampling are ignored, except disk
+    /// failures.
     pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
         let mut sample = std::mem::take(&mut *lock(&self.file_sample));
         let lost = self.detect_deletion(&mut sample, mode);
@@ -103,16 +101,7 @@ impl Inner {
 
     fn detect_deletion(&self, sample: &mut FileSample, mode: DeletionCheck) -> Result<bool, Errno> {
         if mode == DeletionCheck::Immediate {
-            let files = self.sample_linked_files()?;
-            let nameless = self.files_without_entry(&files)?;
-            if !indicates_deletion(nameless.len(), files.len()) {
-                return Ok(false);
-            }
-            std::thread::sleep(HANDLE_REMOVAL_GRACE);
-            return Ok(indicates_deletion(
-                self.files_without_entry(&nameless)?.len(),
-                files.len(),
-            ));
+            return self.was_emptied();
         }
         // The sample includes files that have already lost their entries, and a suspicious sample
         // is kept for the second check. Otherwise a deletion just before resampling would go
@@ -122,12 +111,6 @@ impl Inner {
         {
             let began = Instant::now();
             sample.files = self.sample_linked_files()?;
-            if self.creating.try_write().is_err() {
-                // A file that is being created has no entry yet either, and a slow disk can prolong
-                // that.
-                let nameless = self.files_without_entry(&sample.files)?;
-                sample.files.retain(|gfid| !nameless.contains(gfid));
-            }
             (sample.sampled_at, sample.took) = (Some(began), began.elapsed());
         }
         let before = std::mem::take(&mut sample.nameless);
@@ -243,10 +226,13 @@ impl Inner {
 
     /// Returns whether the file `gfid` has unexpectedly lost all its directory entries: its only
     /// hard link is its handle in `.mortar/handle`, and it is not marked as an orphan. Returns
-    /// false for a directory or a missing handle.
+    /// false for a directory, a missing handle, or a file that is being created or unlinked.
     fn lacks_entry(&self, gfid: Gfid) -> Result<bool, Errno> {
         let name = HandleName::of(gfid);
-        let _names = self.link_locks.of(gfid);
+        let in_transition = self.link_locks.of(gfid);
+        if in_transition.contains(gfid) {
+            return Ok(false);
+        }
         let result = self.stat_handle(&name).and_then(|stat| {
             let has_none = stat.st_nlink == 1 && !self.is_orphan(gfid);
             Ok(has_none && !self.is_dir_handle(&name)?)

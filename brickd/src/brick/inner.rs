@@ -21,6 +21,7 @@ use super::dirty_spans::DirtySpanFile;
 use super::disk_format::HandleName;
 use super::external_deletion::FileSample;
 use super::inode_cache::{CachedInode, Dirty, InodeCache, InodeState, Touch, lock};
+use super::link_locks::LinkLocks;
 use super::negative_cache::MissingHandles;
 use super::readdir::ListingCache;
 use super::reclaim::ReclaimQueue;
@@ -35,7 +36,7 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 /// The file in `.mortar` that all orphan markers are hard links to.
 const MARKER: &CStr = c"marker";
 /// Number of lock stripes in [`ObjectLocks`].
-const OBJECT_LOCKS: usize = 32;
+pub(super) const OBJECT_LOCKS: usize = 32;
 /// Interval at which the per-slot usage is persisted.
 const SLOT_BYTES_WRITTEN_EVERY_MS: u64 = 60_000;
 /// A cached directory listing is dropped after being unused for one to two times this interval.
@@ -75,14 +76,7 @@ pub(super) struct Inner {
     pub number_ceiling: AtomicU64,
     /// Highest change number applied since the brick was opened.
     pub last_applied: AtomicU64,
-    /// Held while linking or unlinking a file, to make the last-link check, the orphan marker
-    /// update and the operation atomic. Conflict keys serialize the changes to one object, but a
-    /// heal displaces entries without holding the displaced object's key. No other lock is taken
-    /// under it.
-    pub link_locks: ObjectLocks,
-    /// Read-locked by every create while its file has a handle but no directory entry yet. Never
-    /// waited for.
-    pub creating: std::sync::RwLock<()>,
+    pub link_locks: LinkLocks,
     /// Held while creating a symlink, until its gfid is set: before that it looks like a
     /// directory's handle. No other lock is taken under it.
     pub new_symlinks: ObjectLocks,

@@ -102,7 +102,7 @@ impl Inner {
         dir: &Arc<OwnedFd>,
         name: &EntryName,
     ) -> Result<(), Errno> {
-        let _creating = self.creating.read();
+        let _creating = self.link_locks.begin_transition(new.gfid);
         let handle = HandleName::of(new.gfid);
         let inode = match self.create_node_at_handle(new) {
             Ok(inode) => inode,
@@ -142,7 +142,7 @@ impl Inner {
     /// frees a file that lacks the marker. If the file already exists with the marker, this
     /// function does nothing.
     fn create_unnamed(&self, new: &NewObject<'_>) -> Result<(), Errno> {
-        let _creating = self.creating.read();
+        let _creating = self.link_locks.begin_transition(new.gfid);
         let inode = match self.create_node_at_handle(new) {
             Ok(inode) => inode,
             Err(Errno::EXIST) if self.is_orphan(new.gfid) => return Ok(()),

@@ -101,6 +101,7 @@ impl Inner {
         remove: impl FnOnce() -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
+        let _unlinking = self.link_locks.begin_transition(gfid);
         let is_last = {
             let _names = self.link_locks.of(gfid);
             // Two links, the entry and the handle, mean that this is the last entry.
@@ -302,6 +303,7 @@ impl Inner {
         gfid: Gfid,
     ) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
+        let _unlinking = self.link_locks.begin_transition(gfid);
         let is_free = {
             let _names = self.link_locks.of(gfid);
             rustix::fs::unlinkat(dir, name.c_str(), AtFlags::empty())?;

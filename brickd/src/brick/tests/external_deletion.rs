@@ -53,8 +53,7 @@ fn deletion_on_an_open_brick_fails_it_until_it_is_healed() {
         fix.brick().check_external_deletion(look).unwrap();
         delete_externally(&fix);
         if look == DeletionCheck::Periodic {
-            // One check is not conclusive: an unlink may have removed the entry but not yet the
-            // handle.
+            // One periodic check is not conclusive.
             fix.brick().check_external_deletion(look).unwrap();
         }
         let refused = fix.brick().check_external_deletion(look).unwrap_err();
@@ -120,6 +119,28 @@ fn regular_unlinks_are_not_reported_as_external_deletion() {
         .check_external_deletion(DeletionCheck::Immediate)
         .unwrap();
     assert_eq!(fix.brick().stored_state().synced, 12);
+}
+
+/// During a create and during an unlink, a file briefly has a handle but no directory entry.
+#[test_macros::needs_root]
+#[test]
+fn creates_and_unlinks_in_flight_are_not_reported_as_external_deletion() {
+    const FILES_CREATED: usize = 2_000;
+    let fix = Fixture::new();
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            for _ in 0..FILES_CREATED {
+                let file = fix.file(Gfid::ROOT, "f");
+                fix.apply(unlink(Gfid::ROOT, "f", file, false));
+            }
+        });
+        while !worker.is_finished() {
+            fix.brick()
+                .check_external_deletion(DeletionCheck::Immediate)
+                .unwrap();
+        }
+    });
+    assert!(!fix.brick().stored_state().emptied);
 }
 
 /// The handles of both are symlinks. The handle of a deleted directory is stale and is removed.

@@ -284,16 +284,16 @@ impl HealLog {
     /// client changes since its last confirmed sync, which are marked dirty.
     ///
     /// # Errors
-    /// Fails on a disk error.
+    /// Fails on a disk error. All records are then in memory, and the next write journals them.
     pub fn on_target_lost(&self, recent: &DirtyRecords) -> Result<(), BrickError> {
         let mut inner = self.lock();
         inner.dirty.reset();
         inner.sent = DirtyRecords::new(); // `recent` covers all of it.
-        for record in recent.to_batches() {
-            inner.dirty.restore(&record);
-            inner.persist(&record)?;
+        let batches = recent.to_batches();
+        for batch in &batches {
+            inner.dirty.restore(batch);
         }
-        Ok(())
+        batches.iter().try_for_each(|batch| inner.persist(batch))
     }
 
     /// Makes the heal compare all objects in `scope` between this replica and the partner, to find
@@ -309,12 +309,13 @@ impl HealLog {
     /// Adds all records of `dirty` to this heal log and writes the new ones to disk.
     ///
     /// # Errors
-    /// Fails on a disk error.
+    /// Fails on a disk error. All records are then in memory, and the next write journals them.
     pub fn merge_all(&self, dirty: &DirtyRecords) -> Result<(), BrickError> {
-        let records = dirty.to_batches();
-        records
-            .iter()
-            .try_for_each(|record| self.merge_batch(record))
+        let mut outcome = Ok(());
+        for batch in dirty.to_batches() {
+            outcome = outcome.and(self.merge_batch(&batch));
+        }
+        outcome
     }
 
     /// Adds a batch of dirty records to this heal log, appends the new ones to the log file and

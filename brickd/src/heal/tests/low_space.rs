@@ -99,3 +99,33 @@ fn dirty_records_are_journaled_after_enospc_clears() {
     let (written, _) = written.unwrap().expect("the dirty records are journaled");
     assert!(written.with_records(|written| written.blocks_change(&change)));
 }
+
+/// The records span several batches, and the journal rejects the first.
+#[test]
+fn enospc_drops_none_of_many_dirty_records() {
+    const OBJECTS: u64 = 2_500;
+    let mut records = DirtyRecords::new();
+    for number in 1..=OBJECTS {
+        records.add(&Change {
+            number,
+            step: Some(Step::Setattr(SetAttrStep {
+                gfid: Some(Gfid { hi: 7, lo: number }),
+                ..SetAttrStep::default()
+            })),
+            ..Change::default()
+        });
+    }
+    for add in [HealLog::on_target_lost, HealLog::merge_all] {
+        let store = Arc::new(MemBrick::new(Tree::new()));
+        let empty = DirtyRecords::new();
+        let heal_log = HealLog::create(store.clone(), PARTNER, EPOCH, &writer(), empty).unwrap();
+        store.is_full.store(true, Ordering::Relaxed);
+        assert!(add(&heal_log, &records).unwrap_err().is_out_of_resources());
+        store.is_full.store(false, Ordering::Relaxed);
+        heal_log.make_durable().unwrap();
+        let written = HealLog::load(store, PARTNER, &writer(), None, CompareScope::All);
+        let (written, _) = written.unwrap().expect("the dirty records are journaled");
+        let objects = written.with_records(|written| written.oldest_pending(usize::MAX).len());
+        assert_eq!(objects as u64, OBJECTS);
+    }
+}

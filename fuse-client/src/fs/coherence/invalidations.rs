@@ -3,7 +3,7 @@
 //! An invalidation may block on locks that the kernel holds while it waits for a FUSE reply. So
 //! request threads never send one: they queue it here for a dedicated thread.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::fmt;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -12,7 +12,7 @@ use crate::fs::RangeChangeGuard;
 
 /// Maximum number of recently seen files kept as eviction candidates for the inode limit.
 const CANDIDATES_MAX: usize = 65_536;
-/// Queue length above which invalidations without a callback are discarded.
+/// Queue length above which invalidations without a callback are coalesced or discarded.
 const QUEUE_MAX: usize = 4_096;
 
 /// Callback that runs after an invalidation has been sent.
@@ -100,8 +100,20 @@ pub struct InvalidationQueue {
 #[derive(Default)]
 struct State {
     queue: VecDeque<Invalidation>,
+    /// Inodes for which an invalidation of all pages was queued beyond [`QUEUE_MAX`].
+    overflowed: HashSet<NodeId>,
     eviction_candidates: VecDeque<NodeId>,
     stopped: bool,
+}
+
+impl State {
+    fn pop(&mut self) -> Option<Invalidation> {
+        let next = self.queue.pop_front()?;
+        if let Invalidation::Pages { node, .. } = &next {
+            self.overflowed.remove(node);
+        }
+        Some(next)
+    }
 }
 
 impl fmt::Debug for InvalidationQueue {
@@ -111,29 +123,32 @@ impl fmt::Debug for InvalidationQueue {
 }
 
 impl InvalidationQueue {
-    /// Queues a kernel cache invalidation. If the queue is full, an invalidation without a
-    /// completion callback is discarded. Once the queue is stopped, nothing is queued and the
+    /// Queues a kernel cache invalidation. Once the queue is stopped, nothing is queued and the
     /// callback runs immediately.
     ///
     /// Invalidations with a callback need no limit: they are bounded by the FUSE requests in
-    /// flight.
+    /// flight. If the queue is full, the other page invalidations are coalesced into one per inode,
+    /// and the rest is discarded.
     pub fn push(&self, invalidation: Invalidation) {
         let mut state = self.lock();
-        let awaited = matches!(
-            invalidation,
-            Invalidation::Attributes { .. }
-                | Invalidation::Range { .. }
-                | Invalidation::Pages { then: Some(_), .. }
-                | Invalidation::Dentry { then: Some(_), .. }
-        );
         if state.stopped {
             drop(state);
-            finish(invalidation);
-        } else if awaited || state.queue.len() < QUEUE_MAX {
-            state.queue.push_back(invalidation);
-            drop(state);
-            self.not_empty.notify_one();
+            return finish(invalidation);
         }
+        let is_full = state.queue.len() >= QUEUE_MAX;
+        let queued = match invalidation {
+            Invalidation::FailedWrite { node, .. } | Invalidation::Pages { node, then: None }
+                if is_full =>
+            {
+                let is_first = state.overflowed.insert(node);
+                is_first.then_some(Invalidation::Pages { node, then: None })
+            }
+            Invalidation::Evict { .. } | Invalidation::Dentry { then: None, .. } if is_full => None,
+            other => Some(other),
+        };
+        state.queue.extend(queued);
+        drop(state);
+        self.not_empty.notify_one();
     }
 
     /// Appends the file `node` to a FIFO list of candidates for eviction from the kernel's inode
@@ -163,7 +178,7 @@ impl InvalidationQueue {
             let invalidation = {
                 let mut state = self.lock();
                 loop {
-                    match state.queue.pop_front() {
+                    match state.pop() {
                         Some(invalidation) => break invalidation,
                         None if state.stopped => return,
                         None => {
@@ -228,6 +243,7 @@ fn finish(invalidation: Invalidation) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fs::page_cache::range_changes::RangeChanges;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -242,6 +258,28 @@ mod tests {
         fn invalidate_dentry(&self, _: NodeId, _: &[u8]) {
             self.0.fetch_add(100, Ordering::SeqCst);
         }
+    }
+
+    #[test]
+    fn full_queue_keeps_one_page_invalidation_per_inode() {
+        let queue = InvalidationQueue::default();
+        for _ in 0..QUEUE_MAX {
+            queue.push(Invalidation::Evict { node: NodeId::ROOT });
+        }
+        let changes = Arc::new(RangeChanges::default());
+        for node in [7, 8, 7].map(NodeId) {
+            let change = changes.begin(0..1, 0).unwrap();
+            queue.push(Invalidation::FailedWrite { node, change });
+            queue.push(Invalidation::Evict { node });
+        }
+        let mut state = queue.lock();
+        let overflow = std::iter::from_fn(|| state.pop()).skip(QUEUE_MAX);
+        let invalidated = overflow.map(|invalidation| match invalidation {
+            Invalidation::Pages { node, .. } => node,
+            _ => panic!("only page invalidations may exceed the limit"),
+        });
+        assert_eq!(invalidated.collect::<Vec<_>>(), [7, 8].map(NodeId));
+        assert!(state.overflowed.is_empty());
     }
 
     #[test]

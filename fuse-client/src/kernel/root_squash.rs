@@ -81,11 +81,17 @@ impl PermissionChecker<'_> {
             }
             Operation::Unlink { name } | Operation::RmDir { name } => self.check_remove(node, name),
             Operation::Rename {
-                name, to, to_name, ..
+                name,
+                to,
+                to_name,
+                flags,
             } => {
                 self.check_remove(node, name)?;
                 if node != *to {
                     self.check_reparent(node, name)?;
+                    if flags & libc::RENAME_EXCHANGE != 0 {
+                        self.check_reparent(*to, to_name)?;
+                    }
                 }
                 match self.check_remove(*to, to_name) {
                     Err(FsError::NotFound) => Ok(()),
@@ -209,15 +215,15 @@ impl PermissionChecker<'_> {
 
     fn check_access(&self, node: NodeId, wanted: u32) -> FsResult<()> {
         let attrs = self.attrs(node)?;
-        let mut allowed = self.mode_permissions(&attrs);
+        let mut is_allowed = self.mode_permissions(&attrs) & wanted == wanted;
         if attrs.uid != self.caller.uid
             && attrs.presence & Presence::AclAccess as u32 != 0
             && let Ok(XattrReply::Bytes(acl)) =
                 self.fs.getxattr(self.caller, node, ACL, ACL_BYTES_MAX)
         {
-            allowed = self.acl_permissions(&attrs, &acl).unwrap_or(allowed);
+            is_allowed = self.acl_allows(&attrs, &acl, wanted).unwrap_or(is_allowed);
         }
-        match allowed & wanted == wanted {
+        match is_allowed {
             true => Ok(()),
             false => Err(FsError::Access),
         }
@@ -284,10 +290,10 @@ impl PermissionChecker<'_> {
         }
     }
 
-    /// Returns the rwx bits that the POSIX access ACL `acl` (in xattr format) grants the caller,
-    /// who must not be the owner. The rights of all matching group entries are combined. Returns
-    /// `None` if no entry applies, which means that the ACL is malformed.
-    fn acl_permissions(&self, attrs: &Attrs, acl: &[u8]) -> Option<u32> {
+    /// Returns whether the POSIX access ACL `acl` (in xattr format) grants the rwx bits `wanted` to
+    /// the caller, who must not be the owner. Of several matching group entries, one must grant all
+    /// the bits. Returns `None` if no entry applies, which means that the ACL is malformed.
+    fn acl_allows(&self, attrs: &Attrs, acl: &[u8], wanted: u32) -> Option<bool> {
         const USER: u32 = 0x02;
         const GROUP_OWNER: u32 = 0x04;
         const GROUP: u32 = 0x08;
@@ -306,15 +312,21 @@ impl PermissionChecker<'_> {
             .collect();
         let of = |tag| entries.iter().find(|it| it.0 == tag).map(|it| it.1);
         let mask = of(MASK).unwrap_or(7);
+        let grants = |rights: u32| rights & wanted == wanted;
         let user = (USER, self.caller.uid);
         if let Some((_, rights, _)) = entries.iter().find(|it| (it.0, it.2) == user) {
-            return Some(rights & mask);
+            return Some(grants(rights & mask));
         }
         let matches_caller = |it: &&(u32, u32, u32)| {
             it.0 == GROUP_OWNER && self.in_group(attrs.gid) || it.0 == GROUP && self.in_group(it.2)
         };
-        let groups = entries.iter().filter(matches_caller).map(|it| it.1 & mask);
-        groups.reduce(|one, other| one | other).or(of(OTHER))
+        let groups = entries
+            .iter()
+            .filter(matches_caller)
+            .map(|it| grants(it.1 & mask));
+        groups
+            .reduce(|one, other| one | other)
+            .or(of(OTHER).map(grants))
     }
 }
 

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Command, SetAdminAllow};
-use tests::cluster::{AllowedLogLine, Cluster, PORT, VOLUME, wait_until};
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::io::Errno;
+use tests::cluster::{AllowedLogLine, Cluster, PORT, VOLUME, run, wait_until};
 use tests::raw_client;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -246,7 +248,7 @@ fn root_squash_maps_root_on_clients_to_nobody() {
         let script = cluster
             .host(host)
             .script(mount.path(), &format!("set +e\n{script}"));
-        tests::cluster::run(script, SOON).stdout
+        run(script, SOON).stdout
     };
     sh("gfs02", &own, prepare);
     let as_nobody = "65534:65534\nnew\n";
@@ -277,6 +279,48 @@ fn root_squash_maps_root_on_clients_to_nobody() {
     // Hosts of the pool are exempt, so that an administrator can create directories for users.
     assert_eq!(sh("gfs02", &own, "cat private/file"), "secret\n");
     [client, own].into_iter().for_each(|mount| mount.unmount());
+    cluster.assert_logs_clean(&[]);
+}
+
+/// The kernel skips these checks for a caller with CAP_DAC_OVERRIDE, so the client must make them.
+#[test]
+fn root_squash_checks_acl_groups_and_both_ends_of_an_exchange() {
+    let cluster = Cluster::two_hosts();
+    let source = "gfs01,gfs02:/v01";
+    let own = cluster.mount("gfs02", source, "");
+    let squashed = cluster.mount("client", source, "root-squash");
+    let prepare = "mkdir -m 777 a b a/writable; mkdir -m 755 b/protected
+        echo text >file; chgrp 65534 file";
+    run(cluster.host("gfs02").script(own.path(), prepare), SOON).ok();
+    // Tag, permissions and id. The owning group may read, and a second entry lets it write.
+    let entries: [(u16, u16, u32); 5] = [
+        (0x01, 6, u32::MAX),
+        (0x04, 4, u32::MAX),
+        (0x08, 2, 65_534),
+        (0x10, 6, u32::MAX),
+        (0x20, 0, u32::MAX),
+    ];
+    let mut acl = 2_u32.to_le_bytes().to_vec();
+    for (tag, permissions, id) in entries {
+        acl.extend([tag, permissions].map(u16::to_le_bytes).concat());
+        acl.extend(id.to_le_bytes());
+    }
+    let name = "system.posix_acl_access";
+    rustix::fs::setxattr(own.join("file"), name, &acl, XattrFlags::empty()).unwrap();
+
+    let open = |flags| rustix::fs::open(squashed.join("file"), flags, Mode::empty()).map(drop);
+    let [from, to] = ["a/writable", "b/protected"].map(|path| squashed.join(path));
+    let exchanged = rustix::fs::renameat_with(CWD, &from, CWD, &to, RenameFlags::EXCHANGE);
+    assert_eq!(
+        (
+            [OFlags::RDONLY, OFlags::WRONLY, OFlags::RDWR].map(open),
+            exchanged
+        ),
+        ([Ok(()), Ok(()), Err(Errno::ACCESS)], Err(Errno::ACCESS))
+    );
+    [squashed, own]
+        .into_iter()
+        .for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
 }
 

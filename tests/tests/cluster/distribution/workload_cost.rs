@@ -13,10 +13,6 @@ use tests::{report, scale};
 
 /// Number of replica sets in the second volume.
 const SETS: usize = 5;
-/// Number of measurements before a difference fails the test. The kernel revalidates cache entries
-/// older than a second, so a busy machine adds requests on either volume; overhead caused by the
-/// sets shows in every attempt.
-const ATTEMPTS: usize = 3;
 /// Timeout for one workload script.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_FULL: Duration = Duration::from_secs(1_200);
@@ -40,75 +36,55 @@ const LOCKS_PER_RENAME: u64 = 2;
 const ANCESTOR_REQUESTS_MAX: u64 = 4;
 const ANCESTOR_ENTRIES_MAX: u64 = 8;
 
-/// A file that is unlinked just as it is closed is freed by a separate change. The change counts
-/// may therefore differ by the total divided by this value.
-const CHANGE_TOLERANCE_DIVISOR: u64 = 20;
+/// Operations that may remove the last entry of a closed file. If its release is still pending, the
+/// file is freed by a separate change, so each may add one change, depending on timing.
+const REMOVALS: [&str; 2] = ["Unlink", "Rename"];
 
-/// A dentry older than a second is looked up again before use, so the number of lookups depends on
-/// the machine's speed. It may differ by the total divided by this value.
-const LOOKUP_TOLERANCE_DIVISOR: u64 = 10;
+/// Operations that look up their dentry again if it is older than a second, so each may add a
+/// lookup, depending on the machine's speed. `operation_cost.rs` counts lookups exactly.
+const REVALIDATING: [&str; 5] = ["Getattr", "Setattr", "Setxattr", "Removexattr", "Link"];
 
 /// Runs `work` in a directory on a one-set and on a five-set volume, and asserts that both cost the
 /// same. `workload` names the workload in reports.
 #[track_caller]
 fn assert_same_cost(workload: &str, dir_renames: DirRenames, work: impl Fn(&CountedVolume, &Path)) {
-    for attempt in 1..=ATTEMPTS {
-        let [one, five] = [1, SETS].map(|sets| {
-            let counted = CountedVolume::new(sets);
-            let dir = counted.create_top_level_dir().join("work");
-            // Not counted: the first change in a set opens a session with it.
-            fs::create_dir(&dir).unwrap();
-            let tally = counted.tally(|| work(&counted, &dir));
-            report::measurement(&format!(
-                "{workload}, {sets} sets: {} requests, {} changes",
-                tally.requests, tally.changes
-            ));
-            tally
-        });
-        match compare(&one, &five, dir_renames) {
-            Ok(()) => return,
-            Err(difference) if attempt < ATTEMPTS => {
-                report::measurement(&format!("{workload}, attempt {attempt}: {difference}"));
-            }
-            Err(difference) => panic!("{workload}, {ATTEMPTS} times: {difference}"),
-        }
-    }
+    let [one, five] = [1, SETS].map(|sets| {
+        let counted = CountedVolume::new(sets);
+        let dir = counted.create_top_level_dir().join("work");
+        // Not counted: the first change in a set opens a session with it.
+        fs::create_dir(&dir).unwrap();
+        let tally = counted.tally(|| work(&counted, &dir));
+        report::measurement(&format!(
+            "{workload}, {sets} sets: {} requests, {} changes",
+            tally.requests, tally.changes
+        ));
+        tally
+    });
+    let one = with_lookups_of(&five, one);
+    let expected = expected_multi_set_cost(&one, &five, dir_renames);
+    assert_eq!(five.ops, expected.ops, "{workload}: operations");
+    assert_eq!(five.requests, expected.requests, "{workload}: requests");
+    let pages = [one.first_pages, five.first_pages];
+    assert!(
+        pages[1] <= 2 * pages[0],
+        "{workload}: {pages:?} first pages"
+    );
+    let changes = [expected.changes, five.changes];
+    assert!(
+        changes[0].abs_diff(changes[1]) <= total(&one, &REMOVALS),
+        "{workload}: {changes:?} changes"
+    );
 }
 
-/// Compares the cost on five sets with the cost on one. The error describes the first unexpected
-/// difference.
-fn compare(one: &Tally, five: &Tally, dir_renames: DirRenames) -> Result<(), String> {
-    let one = &with_lookups_of(five, one);
-    let expected = expected_multi_set_cost(one, five, dir_renames);
-    let same = |what: &str, [expected, five]: [String; 2]| {
-        (expected == five)
-            .then_some(())
-            .ok_or_else(|| format!("{what}: {five} on {SETS} sets instead of {expected}"))
-    };
-    same(
-        "operations",
-        [&expected.ops, &five.ops].map(|ops| format!("{ops:?}")),
-    )?;
-    same(
-        "requests",
-        [&expected, five].map(|tally| tally.requests.to_string()),
-    )?;
-    let pages = [one.first_pages, five.first_pages];
-    if pages[1] > 2 * pages[0] {
-        return Err(format!("{pages:?} first pages"));
-    }
-    let changes = [expected.changes, five.changes];
-    if changes[0].abs_diff(changes[1]) > one.changes / CHANGE_TOLERANCE_DIVISOR {
-        return Err(format!("{changes:?} changes"));
-    }
-    Ok(())
+fn total(tally: &Tally, ops: &[&str]) -> u64 {
+    ops.iter().map(|op| tally.of(op)).sum()
 }
 
 /// Returns `one` with the lookup count of `five`, if dentry revalidation can explain the
 /// difference.
-fn with_lookups_of(five: &Tally, one: &Tally) -> Tally {
-    let (mut one, lookups, wanted) = (one.clone(), one.of("Lookup"), five.of("Lookup"));
-    if lookups != wanted && lookups.abs_diff(wanted) <= lookups / LOOKUP_TOLERANCE_DIVISOR {
+fn with_lookups_of(five: &Tally, mut one: Tally) -> Tally {
+    let (lookups, wanted) = (one.of("Lookup"), five.of("Lookup"));
+    if lookups != wanted && lookups.abs_diff(wanted) <= total(&one, &REVALIDATING) {
         one.ops.insert("Lookup".to_owned(), wanted);
         one.requests = one.requests + wanted - lookups;
     }

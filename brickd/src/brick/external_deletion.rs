@@ -36,6 +36,8 @@ const RESAMPLE_BACKOFF_FACTOR: u32 = 100;
 /// Number of sampled files without an entry that indicates external deletion. In a smaller sample,
 /// all files must lack one.
 const NAMELESS_MIN: usize = 2;
+/// The same number after a crash, which leaves such files too. They must also be most of the sample.
+const NAMELESS_AFTER_CRASH_MIN: usize = 16;
 
 /// The sample of files that is monitored for external deletion.
 #[derive(Default)]
@@ -152,6 +154,14 @@ impl Inner {
         self.retry_with_ballast(BallastUse::Metadata, || {
             lock(&self.state).record_external_deletion(self.private.as_fd())
         })
+    }
+
+    /// Returns whether more files lack a directory entry than the creates and unlinks that a crash
+    /// interrupted can explain.
+    pub(super) fn lacks_most_entries(&self) -> Result<bool, Errno> {
+        let files = self.sample_linked_files()?;
+        let nameless = self.files_without_entry(&files)?.len();
+        Ok(nameless >= NAMELESS_AFTER_CRASH_MIN && nameless > files.len() / 4 * 3)
     }
 
     fn was_emptied(&self) -> Result<bool, Errno> {

@@ -49,7 +49,10 @@ impl Inner {
             _ => {}
         }
         self.recover_txn()?;
-        if let Some(synced_ms) = swept_from_ms {
+        // The sweep would destroy the evidence that the brick was emptied.
+        if let Some(synced_ms) = swept_from_ms
+            && !self.lacks_most_entries()?
+        {
             self.sweep(synced_ms)?;
         }
         if let Some(root_handle) = new_handles {

@@ -1,5 +1,5 @@
 //! Detects a brick that was removed or emptied externally, so that another replica takes over and
-//! heals this one.
+//! heals this one. If none is in sync, the set waits for the administrator's choice.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ impl Replica {
     }
 
     /// Fails if files were deleted directly from the brick directory, bypassing Mortar. Checks only
-    /// if this replica and at least one other are in sync, so that a heal could restore the files.
+    /// if this replica is in sync and its set has another brick. Even an out-of-sync brick may have
+    /// the last copy of those files, which a heal from this replica would remove.
     ///
     /// If `look` is `Periodic`, a file must be missing in two consecutive checks. If it is
     /// `Immediate`, a single check decides.
@@ -32,9 +33,8 @@ impl Replica {
         &self,
         look: DeletionCheck,
     ) -> Result<(), BrickError> {
-        let (role, epoch) = self.role();
-        let can_be_healed = match role {
-            Role::Primary | Role::Backup => epoch.in_sync.len() > 1,
+        let can_be_healed = match self.role().0 {
+            Role::Primary | Role::Backup => !self.partner_bricks().is_empty(),
             Role::Starting
             | Role::Waiting(_)
             | Role::Out
@@ -54,7 +54,7 @@ impl Replica {
     /// the likely cause. Otherwise returns `failure`.
     ///
     /// Disk failures and out-of-resource errors are always returned unchanged. So is any error if
-    /// no other replica is in sync.
+    /// the set has no other brick.
     pub(in crate::replica) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
         let is_difference =
             matches!(failure, BrickError::Refused { .. }) && !failure.is_out_of_resources();

@@ -83,6 +83,8 @@ pub struct Core {
     applied_at_start: u64,
     /// The brick was a file-level copy at startup. See `StoredState::copied`.
     copied_at_start: bool,
+    /// Files had been deleted directly from the brick at startup. See `StoredState::emptied`.
+    emptied_at_start: bool,
     /// The disk has lost changes that this replica once reported as synced.
     rolled_back: bool,
     /// A linearizable registry read has succeeded since startup.

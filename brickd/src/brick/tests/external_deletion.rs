@@ -102,6 +102,15 @@ fn deletion_on_a_closed_brick_requires_a_full_heal() {
 
 #[test_macros::needs_root]
 #[test]
+fn deletion_on_a_crashed_brick_requires_a_full_heal() {
+    let (mut fix, _, files) = populated_brick();
+    let dir = fix.root().join("d");
+    fix.crash_then(|| std::fs::remove_dir_all(dir).unwrap());
+    assert_needs_full_heal(&fix, &files);
+}
+
+#[test_macros::needs_root]
+#[test]
 fn regular_unlinks_are_not_reported_as_external_deletion() {
     let (mut fix, dir, files) = populated_brick();
     fix.brick()

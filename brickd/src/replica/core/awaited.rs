@@ -55,7 +55,8 @@ impl Awaited {
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),
             Awaited::LostState => {
                 "this brick's disk was rolled back to an older state or has lost files: waiting \
-                 for a replica that has the newer data"
+                 for a replica that has the newer data. If none is in sync, force the most \
+                 complete one, because the others are healed from it"
                     .to_owned()
             }
         }

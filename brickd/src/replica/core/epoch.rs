@@ -25,7 +25,10 @@ impl Core {
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.registry_read_done |= view.linearizable;
-        self.rolled_back |= self.synced_at_start.is_some_and(|mine| mine < view.synced);
+        // Without another brick, the files that remain on an emptied one are the best state.
+        let lost_files = self.emptied_at_start && view.bricks.len() > 1;
+        let is_behind = |mine| lost_files || mine < view.synced;
+        self.rolled_back |= self.synced_at_start.is_some_and(is_behind);
         if view.linearizable {
             self.quorum_ms.get_or_insert(now_ms);
         }

@@ -63,7 +63,7 @@ impl Core {
             synced_at_start: Some(stored.synced),
             applied_at_start: stored.applied,
             copied_at_start: stored.copied,
-            // Without another replica, the remaining files are the best state there is.
+            emptied_at_start: stored.emptied,
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,
             epoch,
             registry_read_done: false,

@@ -26,7 +26,7 @@ use super::order::Origin;
 use super::replica_client::{REPLY_TIMEOUT, ReplicaClient};
 use super::scrub::{ScrubError, Verifier};
 use super::streams::{OrderedChange, lock_unacked};
-use crate::brick::{BrickError, HealSource};
+use crate::brick::{BrickError, DeletionCheck, HealSource};
 use crate::heal::record::DirtyBatch;
 use crate::heal::{
     CompareScope, HealControl, HealError, HealLog, HealPort, Healer, Progress, TargetLost,
@@ -183,7 +183,10 @@ impl Replica {
             last_sent: AtomicU64::new(0),
             paused_at: Mutex::new(Instant::now()),
         };
-        let ended = match port.import_standalone_records() {
+        // A heal from a brick that has just been emptied would remove the last copy of its files.
+        let intact = self.check_entries_if_healable(DeletionCheck::Immediate);
+        let intact = intact.map_err(HealError::Source);
+        let ended = match intact.and_then(|()| port.import_standalone_records()) {
             Ok(()) => Healer::new(&port, self.heal_driver.control(), &run.progress).run(),
             Err(error) => error,
         };

@@ -138,6 +138,51 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
     ]);
 }
 
+/// The out-of-sync brick has the last copy of the files.
+#[test]
+fn an_emptied_sole_replica_does_not_heal_its_partner() {
+    for emptied in [Emptied::Primary, Emptied::WhileDown] {
+        let cluster = Cluster::three_peers();
+        let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+        let [sole, partner] = [cluster.primary(VOLUME), cluster.backup(VOLUME)];
+        fs::create_dir(mount.join("d")).unwrap();
+        (0..FILES).for_each(|at| fs::write(mount.join(format!("d/{at}")), "text").unwrap());
+        partner.stop_brickd();
+        fs::write(mount.join("d/after-the-eviction"), "").unwrap();
+        mount.unmount();
+        if emptied == Emptied::WhileDown {
+            sole.stop_brickd();
+        }
+        fs::remove_dir_all(cluster.brick(&sole.name).join("d")).unwrap();
+        if emptied == Emptied::WhileDown {
+            sole.start_brickd();
+        }
+        partner.start_brickd();
+
+        let force = format!(
+            "volume start {VOLUME} force {}:{}",
+            partner.name,
+            cluster.brick(&partner.name).display()
+        );
+        wait_until(
+            NOTICED_WITHIN,
+            "the status names the fault and the fix",
+            || {
+                let status = partner.mortar(&format!("volume status {VOLUME}")).stdout;
+                status.contains("has lost files") && status.contains(&force)
+            },
+        );
+        partner.mortar(&force).ok();
+        cluster.wait_in_sync(VOLUME);
+        let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+        for at in 0..FILES {
+            assert_eq!(fs::read(mount.join(format!("d/{at}"))).unwrap(), b"text");
+        }
+        mount.unmount();
+        cluster.assert_healed_and_equal();
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Emptied {
     Primary,

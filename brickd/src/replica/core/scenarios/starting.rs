@@ -268,15 +268,15 @@ fn old_primary_yields_to_a_responsive_replica_with_newer_changes() {
 }
 
 #[test]
-fn emptied_brick_takes_over_only_if_it_is_the_sole_member() {
-    for (in_sync, takes_over) in [(&[1, 2][..], false), (&[1], true)] {
+fn emptied_brick_takes_over_only_if_its_set_has_no_other_brick() {
+    let cases = [(&[1, 2][..], 2, false), (&[1], 2, false), (&[1], 1, true)];
+    for (in_sync, bricks, takes_over) in cases {
         let first = epoch(1, 1, in_sync, 1);
         let stored = StoredState {
             epoch: Some(first.clone()),
             emptied: true,
             ..StoredState::default()
         };
-        let bricks = in_sync.len() as u64;
         let mut a = Harness::restarted_with(1, bricks, VotingMode::Quorum, &stored);
         let mut commands = a.view(&first, &[], true);
         if bricks > 1 {

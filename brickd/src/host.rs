@@ -424,7 +424,7 @@ impl BrickHost {
         else {
             return;
         };
-        match self.reconcile_definition(volume, brick) {
+        match self.reconcile_definition(view, volume, brick) {
             Ok(DefinitionStatus::Current) => {}
             Ok(DefinitionStatus::Replaced) => return,
             Err(words) => return self.record_start_failure(volume, brick, &words),

@@ -1,5 +1,5 @@
 //! Stores a copy of the volume definition in each brick, and uses it to update a registry that was
-//! restored from an older backup.
+//! restored from an older backup or rolled back.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,7 +23,7 @@ const STORE_INTERVAL: Duration = Duration::from_millis(500);
 /// Result of comparing the registry's volume definition with the one stored in a brick.
 pub(super) enum DefinitionStatus {
     Current,
-    /// The brick's newer definition has just replaced the registry's. A new view will follow.
+    /// The registry now has the brick's newer definition. A new view will follow.
     Replaced,
 }
 
@@ -82,8 +82,9 @@ impl BrickHost {
         let volume = view.volumes.get(volume).ok_or(io::ErrorKind::NotFound)?;
         let current = definition::of(&view, volume);
         // Do not overwrite a newer definition: the registry may be older than the brick.
-        let needs_none =
-            |it: View| definition::is_same(&it, &current) || definition::is_later(&it, volume);
+        let needs_none = |it: View| {
+            definition::is_same(&it, &current) || definition::is_later(&it, &view, volume)
+        };
         if stored(brick).is_ok_and(needs_none) {
             return Ok(());
         }
@@ -95,18 +96,19 @@ impl BrickHost {
         open.store_definition(&serde_json::to_vec(&current)?)
     }
 
-    /// Updates the registry from the volume definition stored in `brick`, if the registry was
-    /// restored from a backup and the brick's copy is newer. Fails if that copy exists but is
-    /// unreadable, or if the update fails. Call this before the brick starts: an outdated
-    /// definition may lack replica sets and so hide their files.
+    /// Updates the registry from the volume definition stored in `brick`, if the brick's copy
+    /// is newer. Fails if the update fails, or if the registry was restored from a backup and that
+    /// copy is unreadable. Call this before the brick starts: an outdated definition may lack
+    /// replica sets and so hide their files.
     pub(super) fn reconcile_definition(
         &self,
+        view: &View,
         volume: &Volume,
         brick: &reg::Brick,
     ) -> Result<DefinitionStatus, String> {
-        let stored = match volume.restored.as_ref().map(|_| stored(brick)) {
-            Some(Ok(stored)) if definition::is_later(&stored, volume) => stored,
-            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
+        let stored = match stored(brick) {
+            Ok(stored) if definition::is_later(&stored, view, volume) => stored,
+            Err(error) if volume.restored.is_some() && error.kind() != io::ErrorKind::NotFound => {
                 return Err(format!(
                     "the registry was restored from a backup, and the brick's \
                      .mortar/definition.json cannot be read for comparison ({error}): remove that \
@@ -114,8 +116,15 @@ impl BrickHost {
                     volume.name
                 ));
             }
-            None | Some(Ok(_) | Err(_)) => return Ok(DefinitionStatus::Current),
+            Ok(_) | Err(_) => return Ok(DefinitionStatus::Current),
         };
+        // This peer's view may merely lag behind the registry.
+        if let Ok(current) = self.control.block_on(self.registry.barrier())
+            && let Some(volume) = current.volumes.get(&volume.name)
+            && !definition::is_later(&stored, &current, volume)
+        {
+            return Ok(DefinitionStatus::Replaced);
+        }
         let what = Some(What::AdoptDefinition(stored));
         let outcome = self
             .control
@@ -123,15 +132,13 @@ impl BrickHost {
         let refusal = outcome.map_or_else(|error| error.to_string(), |outcome| outcome.refusal);
         if !refusal.is_empty() {
             return Err(format!(
-                "the registry was restored from a backup that is older than this brick, and \
-                 updating it from the brick's volume definition failed: {refusal}"
+                "the registry is older than this brick, and updating it from the brick's volume \
+                 definition failed: {refusal}"
             ));
         }
         info!(
             volume = volume.name,
-            brick.path,
-            "registry restore: updated the volume from the brick's volume definition, which \
-                 is newer than the backup"
+            brick.path, "updated the registry from the brick's newer volume definition"
         );
         Ok(DefinitionStatus::Replaced)
     }

@@ -1,7 +1,7 @@
 //! Volume definitions as stored on bricks: a view that contains only that volume.
 //!
-//! A registry restored from an old backup may lack replica sets and bricks. The first brick that
-//! holds a later definition rolls it forward.
+//! A registry that was restored from an old backup, or whose data directories were all rolled back,
+//! may lack replica sets and bricks. The first brick that holds a later definition rolls it forward.
 
 use std::collections::HashMap;
 
@@ -54,13 +54,30 @@ pub fn mark_restored(backup: &mut View, id: u64) {
     backup.volumes = volumes;
 }
 
+/// Returns whether a brick's definition `stored` is newer than `volume` in the registry `view`.
+pub fn is_later(stored: &View, view: &View, volume: &Volume) -> bool {
+    is_later_than_backup(stored, volume) || has_later_layout(stored, view, volume)
+}
+
+/// Returns whether `stored` has a layout that the registry `view` has lost. This detects a rollback
+/// of all data directories, which leaves no mark in the registry. Its index is no evidence, because
+/// it counts on from the old value. Layout versions are comparable only within one generation.
+fn has_later_layout(stored: &View, view: &View, volume: &Volume) -> bool {
+    stored.volumes.get(&volume.name).is_some_and(|theirs| {
+        theirs.id == volume.id
+            && (theirs.sets.len() > volume.sets.len()
+                || stored.generation == view.generation
+                    && theirs.layout_version > volume.layout_version)
+    })
+}
+
 /// Returns whether a brick holds a newer definition of `volume` than the registry backup from which
 /// the volume was restored. The brick's definition, `stored`, is newer if it has a later version or
 /// records a rebalance that `volume` lacks.
 ///
 /// Returns `false` if `volume` was never restored. A definition that was written after the restore,
 /// or for another volume, is ignored.
-pub fn is_later(stored: &View, volume: &Volume) -> bool {
+fn is_later_than_backup(stored: &View, volume: &Volume) -> bool {
     let (Some(restored), Some(theirs)) = (&volume.restored, stored.volumes.get(&volume.name))
     else {
         return false;
@@ -87,7 +104,7 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
 /// Brings a volume that was restored from an outdated registry backup up to date in `view`. Takes
 /// the bricks, their peers and the options from `stored`, the newer volume definition found on a
 /// brick. If options were changed since the restore, the current options are kept. Does nothing
-/// unless `stored` is newer than the backup.
+/// unless `stored` is newer than the backup, or has a later layout.
 ///
 /// Fails on a conflict: `stored` and the current volume both list other bricks than the backup.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
@@ -99,9 +116,9 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     let Some(restored) = volume
         .restored
         .clone()
-        .filter(|_| is_later(stored, &volume))
+        .filter(|_| is_later_than_backup(stored, &volume))
     else {
-        return Ok(());
+        return adopt_after_rollback(view, stored, theirs, volume);
     };
     let version = version_of(stored, theirs);
     let is_newer = version > (restored.generation, restored.index);
@@ -127,6 +144,40 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     if is_newer {
         volume.restored = Some(origin(restored.id, version, theirs));
     }
+    view.level = view.level.max(stored.level);
+    view.volumes.insert(volume.name.clone(), volume);
+    Ok(())
+}
+
+/// Replaces `volume` in `view` with `theirs`, its definition in `stored`, if that has a later
+/// layout. Fails if `volume` has a brick that `theirs` never had, because both have then changed.
+fn adopt_after_rollback(
+    view: &mut View,
+    stored: &View,
+    theirs: &Volume,
+    mut volume: Volume,
+) -> Result<(), String> {
+    if !has_later_layout(stored, view, &volume) {
+        return Ok(());
+    }
+    let epochs = || theirs.sets.iter().flat_map(|set| &set.history);
+    let is_known = |id: &u64| brick_ids(theirs).contains(id) || epochs().any(|it| it.lists(*id));
+    if !brick_ids(&volume).iter().all(is_known) {
+        return Err(format!(
+            "the registry lists a brick of volume {} that this definition never had: give all \
+             hosts an empty data directory, and run 'mortar registry restore' with the brick's \
+             .mortar/definition.json",
+            volume.name
+        ));
+    }
+    super::check_sets(theirs)?;
+    let peers = peers_of(view, stored, theirs)?;
+    let layout_version = volume.layout_version.max(theirs.layout_version);
+    adopt_bricks(&mut volume, theirs, &peers);
+    volume.layout_version = layout_version;
+    volume.options.clone_from(&theirs.options);
+    volume.rebalance = volume.rebalance.or(theirs.rebalance);
+    view.peers.extend(peers.into_values().map(|it| (it.id, it)));
     view.level = view.level.max(stored.level);
     view.volumes.insert(volume.name.clone(), volume);
     Ok(())
@@ -279,12 +330,24 @@ mod tests {
             index: 99,
             ..now.clone()
         };
-        assert!(!is_later(&written_since, volume(&mut now)));
+        assert!(!is_later(&written_since, &now, &now.volumes["v"]));
         adopt(&mut now, &view(20, &[1])).unwrap();
         assert_eq!(brick_ids(volume(&mut now)), [9]);
         assert!(volume(&mut now).options.is_empty());
         let before = now.clone();
         assert!(adopt(&mut now, &view(30, &[1, 2])).is_err());
         assert_eq!(now, before);
+    }
+
+    #[test]
+    fn a_rolled_back_registry_adopts_a_later_layout_unless_both_have_changed() {
+        let mut now = view(50, &[1]);
+        for stored in [view(20, &[1, 2]), view(15, &[1])] {
+            adopt(&mut now, &stored).unwrap();
+            assert_eq!(brick_ids(volume(&mut now)), [1, 2]);
+        }
+        let mut replaced = view(50, &[9]);
+        assert!(adopt(&mut replaced, &view(20, &[1, 2])).is_err());
+        assert_eq!(replaced, view(50, &[9]));
     }
 }

@@ -1,7 +1,8 @@
-//! Restoring a pool that lost all data directories from a registry backup older than the volume.
+//! Restoring a pool from a registry backup, or from data directories, older than the volume.
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use tests::cluster::{Cluster, VOLUME, wait_until};
@@ -79,6 +80,54 @@ fn bricks_update_a_registry_restored_from_a_stale_backup() {
         &cluster,
         &cluster.host("gfs04").brick("b/.mortar/definition.json"),
     );
+}
+
+#[test]
+fn bricks_update_a_registry_whose_data_directories_were_all_rolled_back() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let spec = |host: &str, path: &str| cluster.host(host).brick_spec(path);
+    cluster.bootstrap_with_bricks(&PEERS[..3], &[spec("gfs01", "a"), spec("gfs02", "a")], 2);
+    let restart_all = |meanwhile: &dyn Fn(&Path, &Path)| {
+        let peers = PEERS[..3].iter().map(|host| cluster.host(host));
+        for host in peers.clone() {
+            host.stop_brickd();
+            meanwhile(&host.data_dir(), &host.data_dir().with_extension("old"));
+        }
+        peers.for_each(|host| host.start_brickd());
+    };
+    restart_all(&|data, old| {
+        let copied = Command::new("cp").arg("-a").args([data, old]).status();
+        assert!(copied.unwrap().success());
+    });
+    cluster.wait_in_sync(VOLUME);
+    let more = [spec("gfs02", "b"), spec("gfs03", "b")].join(" ");
+    let add = format!("volume add-brick {VOLUME} {more} force");
+    cluster.mortar("gfs01", &add).ok();
+    let names = || (0..FILES).map(|number| number.to_string());
+    let mount = cluster.mount("client", SOURCE, "");
+    names().for_each(|name| fs::write(mount.join(&name), &name).unwrap());
+    mount.unmount();
+
+    restart_all(&|data, old| {
+        fs::remove_dir_all(data).unwrap();
+        fs::rename(old, data).unwrap();
+    });
+    wait_until(WITHIN, "the registry has both sets again", || {
+        let view = cluster.host("gfs01").view();
+        view.is_ok_and(|view| {
+            view.volumes
+                .get(VOLUME)
+                .is_some_and(|it| it.sets.len() == 2)
+        })
+    });
+    cluster.wait_in_sync(VOLUME);
+    let mount = cluster.mount("client", SOURCE, "");
+    for name in names() {
+        assert_eq!(fs::read_to_string(mount.join(&name)).unwrap(), name);
+    }
+    mount.unmount();
+    cluster.wait_healed(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 /// The backup is taken either before or after the first epoch. In both cases it lacks the stale

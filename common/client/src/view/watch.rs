@@ -20,14 +20,23 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Maximum size of a registry view. A pool with hundreds of volumes stays far below it.
 const VIEW_BYTES_MAX: usize = 64 << 20;
 
+/// What to do if the first view lacks the volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnAbsent {
+    /// The host may have left the volume's pool. Used until each bootstrap host has been asked.
+    TryNextHost,
+    Accept,
+}
+
 /// Streams registry views (snapshots of the cluster configuration) into `shared` forever, moving to
 /// the next peer whenever a stream ends or fails.
 pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
     let mut backoff = BACKOFF_INITIAL;
+    let mut absent = OnAbsent::TryNextHost;
     loop {
         let mut received = false;
         for host in candidates(shared, bootstrap) {
-            match watch_host(shared, &host).await {
+            match watch_host(shared, &host, absent).await {
                 Ok(()) => received = true,
                 Err(problem) => {
                     tracing::debug!("cannot watch the cluster configuration on {host}: {problem}");
@@ -35,6 +44,7 @@ pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
                 }
             }
         }
+        absent = OnAbsent::Accept;
         if received {
             backoff = BACKOFF_INITIAL;
         }
@@ -57,7 +67,7 @@ fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
 
 /// Applies the cluster configuration updates streamed by `host` until the stream ends. Fails if the
 /// host is unreachable, runs an incompatible release, sends no update or belongs to another pool.
-async fn watch_host(shared: &Shared, host: &Host) -> Result<(), String> {
+async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<(), String> {
     let mut pool = connect(host).await?;
     let identity = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await {
         Ok(Ok(identity)) => identity.into_inner(),
@@ -89,6 +99,13 @@ async fn watch_host(shared: &Shared, host: &Host) -> Result<(), String> {
     let mut received = false;
     loop {
         match views.message().await {
+            Ok(Some(view))
+                if absent == OnAbsent::TryNextHost
+                    && !view.volumes.contains_key(&shared.name)
+                    && shared.lock().volume.is_none() =>
+            {
+                return Err(format!("{host} has no volume {}", shared.name));
+            }
             Ok(Some(view)) => {
                 shared
                     .apply_view(&view)

@@ -154,6 +154,18 @@ fn volume_can_be_mounted_from_the_surviving_host() {
     assert!(backup.join("d").exists());
 }
 
+#[test]
+fn mount_skips_a_host_that_is_not_in_the_pool() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    cluster.bootstrap(&["gfs02"], 1);
+    cluster.host("gfs01").start_brickd();
+    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
+    touch(&mount, &["d"], TIMEOUT_FAILOVER_WITHIN);
+    let missing = cluster.host("client").try_mount("gfs01,gfs02:/other", "");
+    let refusal = missing.err().expect("there is no such volume").stderr;
+    assert!(refusal.contains("Volume other does not exist"), "{refusal}");
+}
+
 #[test(also(Fuser))]
 fn two_mounts_append_to_one_file_and_no_key_is_lost() {
     const KEYS: usize = 200;

@@ -1,11 +1,10 @@
 //! A replica's part in resolving a split-brain: admitting the fenced replica's merge requests,
 //! tracking the files in conflict, and reporting its own standalone changes.
 
+mod conflicts;
 mod merge_wait;
 
-use std::collections::HashSet;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,16 +13,17 @@ use mortar_common::{BrickId, FsError, Gfid, Incarnation};
 use mortar_proto::control::HealEntry;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, AloneMarks, Change, MergeEnd, Op, Request, SplitWork, result};
+use mortar_proto::data::{self, AloneMarks, MergeEnd, Op, Request, SplitWork, result};
 use prost::Message;
 use tracing::info;
 
 use super::{Replica, lock, now_ms};
-use crate::brick::{BrickError, Store};
+use crate::brick::BrickError;
 use crate::heal::dirty::Link;
 use crate::replica::primary::plan::{Planned, Work};
-use crate::split::version::{self, PATH_XATTR, Version};
+use crate::split::version::PATH_XATTR;
 use crate::steps::{Effect, step_info};
+pub use conflicts::{Conflicts, versions};
 pub use merge_wait::MergeWait;
 
 /// Timeout for a partner's reply to the incarnation query. The query is repeated at the next merge
@@ -33,65 +33,6 @@ const INCARNATION_QUERY_TIMEOUT_MS: u64 = 5_000;
 const INCARNATION_QUERY_POLL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that one replica lists in a split-brain report.
 const REPORT_ENTRIES_MAX: usize = 1_000;
-
-/// A cache of the files in conflict: those for which the `.split-brain` directory holds the fenced
-/// replica's version. That directory is the only record of conflicts, and is replicated like any
-/// other.
-#[derive(Default)]
-pub struct Conflicts {
-    /// `None` if the directory has not been read since it last changed.
-    known: Mutex<Option<HashSet<Gfid>>>,
-}
-
-impl Conflicts {
-    /// Invalidates the cached set of files in conflict, so that the next query reloads it.
-    pub fn invalidate(&self) {
-        *self.lock() = None;
-    }
-
-    /// Invalidates the cached set of files in conflict if the applied `change` modifies entries of
-    /// the `.split-brain` directory.
-    pub fn on_change_applied(&self, change: &Change) {
-        let in_split_dir = |step: &Step| step_info(step).changes_entry_in(Gfid::SPLIT);
-        if change.step.as_ref().is_some_and(in_split_dir) {
-            self.invalidate();
-        }
-    }
-
-    /// Returns whether file `gfid` has an unresolved conflict because both replicas of a
-    /// split-brain changed it. Reloads the cache from `store` if needed.
-    ///
-    /// # Errors
-    /// Fails on a disk error.
-    pub fn contains(&self, store: &dyn Store, gfid: Gfid) -> Result<bool, BrickError> {
-        let mut known = self.lock();
-        let conflicts = match &mut *known {
-            Some(conflicts) => conflicts,
-            unknown => {
-                let versions = versions(store)?;
-                unknown.insert(versions.iter().map(|version| version.survivor).collect())
-            }
-        };
-        Ok(conflicts.contains(&gfid))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<HashSet<Gfid>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Lists the conflicting file versions in this brick's `.split-brain` directory; the list is empty
-/// if the directory does not exist.
-///
-/// # Errors
-/// Fails on a disk error.
-pub fn versions(store: &dyn Store) -> Result<Vec<Version>, BrickError> {
-    version::list(|page| match store.read_dir(page) {
-        Ok(listed) => Ok(Some(listed)),
-        Err(BrickError::Refused { .. }) => Ok(None),
-        Err(failure) => Err(failure),
-    })
-}
 
 impl Replica {
     /// Returns whether `request` must wait for a split-brain merge, because its client last used
@@ -213,9 +154,9 @@ impl Replica {
     }
 
     /// Returns the error with which an operation must be refused because of a split-brain, or
-    /// `None` if it may proceed. A client operation on a file in conflict gets EIO. A merge
-    /// operation is refused if it would overwrite a change that this replica made during the
-    /// split-brain.
+    /// `None` if it may proceed. A client operation on a file that is in conflict or staged gets
+    /// EIO. A merge operation is refused if it would overwrite a change that this replica made
+    /// during the split-brain.
     pub(super) fn split_brain_refusal(
         &self,
         work: SplitWork,
@@ -242,7 +183,10 @@ impl Replica {
             }
             SplitWork::SplitNone => {
                 for gfid in affected_objects(step) {
-                    if self.conflicts.contains(&*self.store, gfid)? {
+                    // An administrator may remove the leftover of a merge that never resumes.
+                    let is_staged = !matches!(step, Step::Unlink(_))
+                        && self.conflicts.is_staged(&*self.store, gfid)?;
+                    if is_staged || self.conflicts.contains(&*self.store, gfid)? {
                         return Ok(Some(FsError::Io));
                     }
                 }
@@ -257,6 +201,8 @@ impl Replica {
     /// preceding operation.
     ///
     /// Opens are included because the client's kernel could then serve reads from its page cache.
+    /// The same applies to a file that a merge has staged, whose size is refused too: the kernel
+    /// would take it for EOF.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -266,18 +212,17 @@ impl Replica {
         previous: Option<Gfid>,
         work: SplitWork,
     ) -> Result<bool, BrickError> {
-        let gfid = match &op.op {
-            Some(OpKind::Read(read)) => read.gfid.or(previous),
-            Some(OpKind::Seek(seek)) => seek.gfid.or(previous),
-            Some(OpKind::Getattr(get)) if get.for_open => get.gfid.or(previous),
-            _ => None,
+        let (gfid, reads_data) = match &op.op {
+            Some(OpKind::Read(read)) => (read.gfid, true),
+            Some(OpKind::Seek(seek)) => (seek.gfid, true),
+            Some(OpKind::Getattr(get)) => (get.gfid, get.for_open),
+            _ => return Ok(false),
         };
-        match gfid {
-            Some(gfid) if work == SplitWork::SplitNone => {
-                self.conflicts.contains(&*self.store, gfid)
-            }
-            _ => Ok(false),
-        }
+        let Some(gfid) = gfid.or(previous).filter(|_| work == SplitWork::SplitNone) else {
+            return Ok(false);
+        };
+        Ok(self.conflicts.is_staged(&*self.store, gfid)?
+            || reads_data && self.conflicts.contains(&*self.store, gfid)?)
     }
 
     /// Returns one page of the log of changes that this replica made during a split-brain, for the

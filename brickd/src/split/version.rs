@@ -1,13 +1,12 @@
 //! Entry names in the versions directory (`/.split-brain`), which holds the conflicting versions of
 //! files.
 
+use mortar_common::name::SPLIT_TEMP_SUFFIX;
 use mortar_common::{BrickId, Gfid};
-use mortar_proto::data::{ReadDir, ReadDirPage};
+use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
 
 /// Size of one readdir page.
 pub(super) const PAGE_BYTES: u32 = 64 << 10;
-/// Suffix of a temporary file, which is incomplete or not a conflict.
-pub(super) const TEMP_SUFFIX: &[u8] = b".part";
 /// Suffix of a directory that is parked until its rename destination is free.
 pub(super) const PARKED_SUFFIX: &[u8] = b".aside";
 /// Xattr on a conflict version that stores the file's path for administrators.
@@ -36,7 +35,7 @@ impl Version {
     /// Returns the temporary name (suffix `.part`) that this conflict version has while it is being
     /// copied.
     pub fn temp_name(&self) -> Vec<u8> {
-        [&self.name()[..], TEMP_SUFFIX].concat()
+        [&self.name()[..], SPLIT_TEMP_SUFFIX].concat()
     }
 
     /// Parses the name of an entry in `/.split-brain`. Returns `None` if it does not name a
@@ -61,8 +60,29 @@ impl Version {
 /// # Errors
 /// Propagates errors from `read_dir`.
 pub fn list<Error>(
-    mut read_dir: impl FnMut(&ReadDir) -> Result<Option<ReadDirPage>, Error>,
+    read_dir: impl FnMut(&ReadDir) -> Result<Option<ReadDirPage>, Error>,
 ) -> Result<Vec<Version>, Error> {
+    select(read_dir, |entry| Version::parse(&entry.name))
+}
+
+/// Lists the gfids of the temporary files in `/.split-brain`. `read_dir` is as for [`list`].
+///
+/// # Errors
+/// Propagates errors from `read_dir`.
+pub fn list_temporary<Error>(
+    read_dir: impl FnMut(&ReadDir) -> Result<Option<ReadDirPage>, Error>,
+) -> Result<Vec<Gfid>, Error> {
+    select(read_dir, |entry| {
+        entry
+            .gfid
+            .filter(|_| entry.name.ends_with(SPLIT_TEMP_SUFFIX))
+    })
+}
+
+fn select<Item, Error>(
+    mut read_dir: impl FnMut(&ReadDir) -> Result<Option<ReadDirPage>, Error>,
+    item_of: impl Fn(&DirEntry) -> Option<Item>,
+) -> Result<Vec<Item>, Error> {
     let mut page = ReadDir {
         gfid: Some(Gfid::SPLIT),
         max_bytes: PAGE_BYTES,
@@ -70,8 +90,7 @@ pub fn list<Error>(
     };
     let mut found = Vec::new();
     while let Some(listed) = read_dir(&page)? {
-        let names = listed.entries.iter().map(|entry| &entry.name);
-        found.extend(names.filter_map(|name| Version::parse(name)));
+        found.extend(listed.entries.iter().filter_map(&item_of));
         let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
             break;
         };
@@ -86,7 +105,6 @@ mod tests {
 
     #[test]
     fn list_reads_all_pages_and_tolerates_a_missing_directory() {
-        use mortar_proto::data::DirEntry;
         let version = |lo| Version {
             survivor: Gfid { hi: 1, lo },
             brick: BrickId(7),

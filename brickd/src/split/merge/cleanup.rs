@@ -1,10 +1,11 @@
 //! Handles leftovers of earlier merge attempts, and replays the fenced replica's deletions.
 
 use mortar_common::Gfid;
+use mortar_common::name::SPLIT_TEMP_SUFFIX;
 use mortar_proto::data::{DirEntry, ReadDir};
 
 use super::super::survivor::Dentry;
-use super::super::version::{PARKED_SUFFIX, TEMP_SUFFIX};
+use super::super::version::PARKED_SUFFIX;
 use super::{MergeError, Merger, PAGE_BYTES, is_directory, was_applied};
 
 impl Merger<'_> {
@@ -19,7 +20,7 @@ impl Merger<'_> {
         loop {
             let listed = self.survivor.read_dir(&page)?;
             for entry in &listed.entries {
-                let is_temporary = entry.name.ends_with(TEMP_SUFFIX);
+                let is_temporary = entry.name.ends_with(SPLIT_TEMP_SUFFIX);
                 if let Some(gfid) = entry.gfid.filter(|_| is_temporary) {
                     let dentry = Dentry::in_versions_dir(entry.name.to_vec());
                     self.survivor.for_resolution().unlink(&dentry, gfid)?;

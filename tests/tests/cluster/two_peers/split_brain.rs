@@ -2,6 +2,7 @@
 
 mod conflicts;
 mod merges;
+mod open_files;
 
 use std::fs;
 use std::path::{Path, PathBuf};

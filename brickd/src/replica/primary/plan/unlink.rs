@@ -1,6 +1,7 @@
 //! Plans `unlink` and `rmdir`, of local and of remote objects.
 
 use bytes::Bytes;
+use mortar_common::name::SPLIT_TEMP_SUFFIX;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
@@ -40,7 +41,8 @@ fn check_removable(parent: Gfid, dentry: &Dentry, context: &Context<'_>) -> Resu
 }
 
 /// Plans unlinking one entry of a local object. With its last link the object is freed, or orphaned
-/// if it is still open.
+/// if it is still open. A copy that a merge has staged is always freed: applications must not keep
+/// writing to a file that nobody sees, and a later merge must not take it for complete.
 pub(super) fn unlink_local(
     parent: Gfid,
     name: &Bytes,
@@ -49,7 +51,8 @@ pub(super) fn unlink_local(
     context: &Context<'_>,
 ) -> Planned {
     let is_last = object.nlink <= 1;
-    let orphan = is_last && context.is_open(gfid);
+    let is_staged = parent == Gfid::SPLIT && name.ends_with(SPLIT_TEMP_SUFFIX);
+    let orphan = is_last && !is_staged && context.is_open(gfid);
     let step = UnlinkStep {
         parent: Some(parent),
         name: name.clone(),

@@ -476,31 +476,3 @@ fn an_xattr_removed_from_a_directory_stays_removed() {
     assert!(SIDES.map(log).concat().contains(discarded.text));
     split.finish_allowing(&[FENCED_LOG, discarded]);
 }
-
-#[test]
-fn an_open_file_that_replaced_an_identical_one_stays_usable() {
-    let split = SplitBrain::new(|root| {
-        for side in SIDES {
-            fs::write(root.join(side), "").unwrap();
-        }
-    });
-    let (opened, files) = std::sync::mpsc::channel();
-    let replace = |side: &str, root: &Path| {
-        fs::remove_file(root.join(side)).unwrap();
-        opened.send(File::create(root.join(side)).unwrap()).unwrap();
-    };
-    split.diverge(
-        |root| replace(SIDES[0], root),
-        |root| replace(SIDES[1], root),
-    );
-    split.wait_merged();
-    for mut file in files.try_iter() {
-        file.write_all(b"after").unwrap();
-    }
-    split.wait_on_both_mounts("both writes are visible", |root| {
-        SIDES
-            .iter()
-            .all(|side| read(root.join(side)).as_deref() == Some("after"))
-    });
-    split.finish();
-}

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mortar_common::name::SPLIT_DIR;
 
@@ -43,9 +43,10 @@ fn a_write_to_a_file_that_both_sides_created_is_visible_or_fails() {
     let split = SplitBrain::new(|_| {});
     let (opened, files) = std::sync::mpsc::channel();
     let create = |root: &Path| {
-        opened
-            .send(File::create(root.join("log")).unwrap())
-            .unwrap()
+        let mut file = File::create(root.join("log")).unwrap();
+        file.write_all(b"old").unwrap();
+        file.sync_all().unwrap();
+        opened.send(file).unwrap();
     };
     split.diverge(create, create);
     split.wait_merged();
@@ -66,10 +67,10 @@ fn a_write_to_a_file_that_both_sides_created_is_visible_or_fails() {
     split.finish();
 }
 
-/// A merge that stalls leaves a partial copy under a temporary name, with the gfid of the original.
-/// The test creates that state by a rename.
-#[test]
-fn a_staged_file_returns_eio_until_it_is_moved_into_place() {
+/// Opens `file` and renames it to a temporary name in the versions directory. That is the state of a
+/// copy that a merge has staged, which has the gfid of its original. Returns the descriptor and the
+/// temporary path.
+fn stage_open_file() -> (SplitBrain, File, PathBuf) {
     let split = SplitBrain::new(|root| fs::write(root.join("file"), "text").unwrap());
     // The versions directory exists only while there is a conflict.
     let create = |text: &str, root: &Path| fs::write(root.join("conflict"), text).unwrap();
@@ -79,17 +80,36 @@ fn a_staged_file_returns_eio_until_it_is_moved_into_place() {
     let staged = split.mounts[0].join(SPLIT_DIR).join("copy.part");
     let file = File::options().append(true).read(true).open(&path).unwrap();
     fs::rename(&path, &staged).unwrap();
-    let errors = [
-        file.read_at(&mut [0; 4], 0).err(),
-        (&file).write(b"lost").err(),
-    ];
+    (split, file, staged)
+}
+
+#[track_caller]
+fn assert_io_fails(mut file: &File) {
+    let errors = [file.read_at(&mut [0; 4], 0), file.write(b"lost")].map(Result::err);
     assert_eq!(
         errors.map(|error| error.and_then(|it| it.raw_os_error())),
         [Some(libc::EIO); 2]
     );
+}
+
+#[test]
+fn a_staged_file_returns_eio_until_it_is_moved_into_place() {
+    let (split, mut file, staged) = stage_open_file();
+    assert_io_fails(&file);
+    let path = split.mounts[0].join("file");
     fs::rename(&staged, &path).unwrap();
-    (&file).write_all(b" more").unwrap();
+    file.write_all(b" more").unwrap();
     assert_eq!(read(path).as_deref(), Some("text more"));
+    drop(file);
+    split.heal("split-brain latest-mtime /conflict");
+    split.finish();
+}
+
+#[test]
+fn a_discarded_staged_file_accepts_no_writes() {
+    let (split, file, staged) = stage_open_file();
+    fs::remove_file(staged).unwrap();
+    assert_io_fails(&file);
     drop(file);
     split.heal("split-brain latest-mtime /conflict");
     split.finish();

@@ -532,7 +532,14 @@ fn set_in_sync(set: &ReplicaSet, states: &[BrickState]) -> Result<(), String> {
             ));
         }
     }
-    Ok(())
+    // In a split-brain both sides serve, and the registry still has the epoch from before it.
+    let is_primary = |state: &&BrickState| {
+        set.bricks.contains(&state.id) && state.role() == CopyRole::CopyPrimary
+    };
+    match states.iter().filter(is_primary).count() {
+        1 => Ok(()),
+        count => Err(format!("set {} has {count} primaries", set.index)),
+    }
 }
 
 async fn connect(to: String) -> Result<Channel, String> {

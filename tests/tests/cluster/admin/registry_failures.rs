@@ -237,6 +237,8 @@ fn a_pool_of_four_survives_the_loss_of_two_voters_one_after_the_other() {
     wait_until(WITHIN, "the learner is promoted to voter", || {
         !voters().contains(&first_voters[0])
     });
+    // The leader reports the new voters before it has replicated them. A later commit covers them.
+    assert_volume_set_succeeds(cluster.any_peer(), 6);
     cluster.host(&first_voters[1]).kill_brickd();
     assert_volume_set_succeeds(cluster.any_peer(), 7);
     // The former voter rejoins.

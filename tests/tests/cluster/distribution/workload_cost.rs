@@ -44,6 +44,11 @@ const REMOVALS: [&str; 2] = ["Unlink", "Rename"];
 /// lookup, depending on the machine's speed. `operation_cost.rs` counts lookups exactly.
 const REVALIDATING: [&str; 5] = ["Getattr", "Setattr", "Setxattr", "Removexattr", "Link"];
 
+/// Operations that refill the kernel's caches, from which it may evict at any time. The count of
+/// each may differ by the number of requests divided by [`REFILL_TOLERANCE_DIVISOR`].
+const REFILLS: [&str; 5] = ["Lookup", "Getattr", "Getxattr", "Read", "Readdir"];
+const REFILL_TOLERANCE_DIVISOR: u64 = 10;
+
 /// Runs `work` in a directory on a one-set and on a five-set volume, and asserts that both cost the
 /// same. `workload` names the workload in reports.
 #[track_caller]
@@ -60,10 +65,17 @@ fn assert_same_cost(workload: &str, dir_renames: DirRenames, work: impl Fn(&Coun
         ));
         tally
     });
-    let one = with_lookups_of(&five, one);
+    let refills_changed = REFILLS.map(|op| one.of(op).abs_diff(five.of(op)));
+    let refills_changed: u64 = refills_changed.iter().sum();
+    let one = with_refills_of(&five, one);
     let expected = expected_multi_set_cost(&one, &five, dir_renames);
     assert_eq!(five.ops, expected.ops, "{workload}: operations");
-    assert_eq!(five.requests, expected.requests, "{workload}: requests");
+    // A refill may share a request with another operation.
+    let requests = [expected.requests, five.requests];
+    assert!(
+        requests[0].abs_diff(requests[1]) <= refills_changed,
+        "{workload}: {requests:?} requests"
+    );
     let pages = [one.first_pages, five.first_pages];
     assert!(
         pages[1] <= 2 * pages[0],
@@ -80,13 +92,19 @@ fn total(tally: &Tally, ops: &[&str]) -> u64 {
     ops.iter().map(|op| tally.of(op)).sum()
 }
 
-/// Returns `one` with the lookup count of `five`, if dentry revalidation can explain the
-/// difference.
-fn with_lookups_of(five: &Tally, mut one: Tally) -> Tally {
-    let (lookups, wanted) = (one.of("Lookup"), five.of("Lookup"));
-    if lookups != wanted && lookups.abs_diff(wanted) <= total(&one, &REVALIDATING) {
-        one.ops.insert("Lookup".to_owned(), wanted);
-        one.requests = one.requests + wanted - lookups;
+/// Returns `one` with the counts of cache refills of `five`, as far as eviction and dentry
+/// revalidation can explain the differences.
+fn with_refills_of(five: &Tally, mut one: Tally) -> Tally {
+    let evictions = one.requests / REFILL_TOLERANCE_DIVISOR;
+    let revalidations = total(&one, &REVALIDATING);
+    for op in REFILLS {
+        let tolerance = evictions + if op == "Lookup" { revalidations } else { 0 };
+        let (counted, wanted) = (one.of(op), five.of(op));
+        if counted.abs_diff(wanted) <= tolerance {
+            one.ops.remove(op);
+            one.add(op, wanted);
+            one.requests = one.requests + wanted - counted;
+        }
     }
     one
 }

@@ -293,20 +293,18 @@ fn check_has_no_false_positives_under_concurrent_writes() {
                 }
             });
         }
+        let _stopping = StopWhenDropped(&stop);
         wait_until(WITHIN, "the writers make progress", || {
             rounds.load(Ordering::Relaxed) > 3
         });
-        let checks: Vec<_> = (0..CHECKS)
-            .map(|_| {
+        // Every check must be clean, but one that is quicker than a round of writes does not count.
+        for _ in 0..CHECKS {
+            wait_until(WITHIN, "a check overlaps a round of writes", || {
                 let before = rounds.load(Ordering::Relaxed);
-                let checked = check(&cluster);
-                (checked, rounds.load(Ordering::Relaxed) - before)
-            })
-            .collect();
-        stop.store(true, Ordering::Relaxed);
-        for ((report, is_clean), written) in checks {
-            assert!(is_clean, "{report:#}");
-            assert!(written > 0, "no write overlapped the check");
+                let (report, is_clean) = check(&cluster);
+                assert!(is_clean, "{report:#}");
+                rounds.load(Ordering::Relaxed) > before
+            });
         }
     });
     settle(&cluster);

@@ -407,6 +407,7 @@ fn free_racing_with_a_heal_does_not_leak_the_file() {
     }
 }
 
+#[test_macros::needs_root]
 #[test]
 fn the_mtime_read_for_a_heal_survives_a_crash_of_the_source() {
     let mut source = Fixture::new();

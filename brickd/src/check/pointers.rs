@@ -16,10 +16,12 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::brick::{Brick, BrickError, HealSource, Store};
 
 const CELLS: usize = 1 << 16;
-/// Maximum number of pointers matched individually. The rest are found once these are repaired.
+/// Maximum number of pointers matched individually. A later check finds the remaining mismatches
+/// once these are repaired.
 const UNMATCHED_MAX: usize = 100_000;
 
-/// The key that a pointer and its remote target have in common.
+/// The key that pairs a pointer (a directory entry whose object is in another replica set) with
+/// that object.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PointerKey {
     /// The gfid of the target object.
@@ -31,9 +33,8 @@ pub struct PointerKey {
 }
 
 impl PointerKey {
-    /// Builds the key by which `volume check` pairs a directory entry (`reported`) with its object
-    /// in another replica set. If the entry does not name that set, the volume's `layout`
-    /// determines it.
+    /// Returns the key that identifies the object to which the directory entry `reported` points.
+    /// The object is in another replica set. If the entry does not say which, `layout` decides.
     pub fn of_pointer(reported: &CheckedPointer, layout: &Layout) -> Self {
         let object = reported.object.unwrap_or_default();
         PointerKey {
@@ -51,6 +52,8 @@ impl PointerKey {
         }
     }
 
+    /// Hashes this key. Returns its hash bucket and the nonzero value to add to or subtract from
+    /// that bucket's sum.
     fn cell(&self) -> (usize, u64) {
         let seed = xxh3_64(&self.object.to_bytes()) ^ u64::from(self.home.0);
         let hash = xxh3_64_with_seed(&self.away, seed);
@@ -58,7 +61,8 @@ impl PointerKey {
     }
 }
 
-/// Per-cell balance of a replica set's pointers against the objects that it stores for other sets.
+/// Checksums that detect directory entries whose object in another replica set is missing, and vice
+/// versa. Each entry adds a hash and each object subtracts it, so intact pairs sum to zero.
 #[derive(Clone, Debug)]
 pub struct PointerSums {
     cells: Vec<u64>,
@@ -76,10 +80,9 @@ impl Default for PointerSums {
 }
 
 impl PointerSums {
-    /// Feeds one page of results from replica set `set` into the check that every cross-set
-    /// directory entry has its object, and vice versa. To bound memory, only one sum per hash
-    /// bucket is kept. Entries add and objects subtract, so intact pairs cancel out once all sets
-    /// are merged.
+    /// Updates the checksums with one `page` of the scan of replica set `set`. Each directory entry
+    /// that points to another set adds a hash, and each object stored for another set subtracts
+    /// one. Once all sets are merged, a nonzero sum means that an entry or its object is missing.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         self.all_report_pointers &= page.tells_pointers;
         for reported in &page.pointers {
@@ -92,9 +95,10 @@ impl PointerSums {
         }
     }
 
-    /// Merges another replica set's totals (`other`) into the check for dangling cross-set
-    /// directory entries. An entry in one set cancels out its object in another, so only broken
-    /// pairs remain after all sets are merged.
+    /// Adds the checksums in `other` to those in `self`, bucket by bucket.
+    ///
+    /// `volume check` uses this to combine the results of all replica sets. A directory entry in
+    /// one set and its object in another cancel out, so a nonzero total means that one is missing.
     pub fn join(&mut self, other: &PointerSums) {
         self.all_report_pointers &= other.all_report_pointers;
         for (cell, other) in self.cells.iter_mut().zip(&other.cells) {
@@ -102,13 +106,11 @@ impl PointerSums {
         }
     }
 
-    /// Prepares the second pass of the check for cross-set directory entries that lack their
-    /// object, or vice versa. The first pass only compared totals per hash bucket; the returned
-    /// matcher examines each item in the buckets that disagreed. Call this after merging the totals
-    /// of all replica sets.
+    /// Returns a matcher that finds which directory entries lack their object in another replica
+    /// set, and vice versa. It examines only the hash buckets whose checksum is nonzero. Call this
+    /// after merging the checksums of all sets.
     ///
-    /// Returns `None` if all totals agree, or if a brick of an older release does not report such
-    /// entries.
+    /// Returns `None` if all checksums are zero, or if a brick is too old to report such entries.
     pub fn suspects(&self) -> Option<PointerMatcher> {
         let cells = self.cells.iter().enumerate();
         let cells: HashSet<usize> = cells.filter(|it| *it.1 != 0).map(|it| it.0).collect();
@@ -119,7 +121,7 @@ impl PointerSums {
     }
 }
 
-/// Records which ends of a pointer were found.
+/// Records whether the scan found a pointer (a cross-set directory entry) and its object.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct Ends {
     /// The replica set that stores the pointer, and the pointer's own gfid.
@@ -133,7 +135,8 @@ enum Filter {
     Names(HashSet<PointerKey>),
 }
 
-/// Matches suspect pointers with their target objects individually.
+/// Pairs directory entries with their objects in other replica sets, one by one, to find those
+/// without a counterpart.
 #[derive(Debug)]
 pub struct PointerMatcher {
     only: Filter,
@@ -141,9 +144,9 @@ pub struct PointerMatcher {
 }
 
 impl PointerMatcher {
-    /// Pairs cross-set directory entries with their objects, to find those that lack a counterpart.
-    /// `page` is a batch of `volume check` results from replica set `set`. Tracks only the pairs
-    /// that the previous pass found suspect, and at most 100,000.
+    /// Records the cross-set directory entries and their objects listed in `page`, a part of the
+    /// scan of replica set `set`. Tracks only the pairs that the previous pass could not verify,
+    /// and at most `UNMATCHED_MAX` of them.
     pub fn add(&mut self, page: &CheckPage, set: SetIndex, layout: &Layout) {
         for reported in &page.pointers {
             if let Some(ends) = self.ends(PointerKey::of_pointer(reported, layout)) {
@@ -166,9 +169,9 @@ impl PointerMatcher {
         (wanted && has_capacity).then(|| self.ends.entry(name).or_default())
     }
 
-    /// Returns a new matcher that rechecks only this pass's unmatched items: cross-set directory
-    /// entries without an object, and objects without an entry. The recheck rules out mismatches
-    /// caused by operations in flight. Returns `None` if everything matched.
+    /// Returns a matcher for a rescan of the mismatches found so far, or `None` if there are none.
+    /// A mismatch is a directory entry without its object in another replica set, or vice versa.
+    /// The rescan rules out false alarms caused by operations in flight.
     pub fn next_pass(&self) -> Option<PointerMatcher> {
         let names = self
             .dangling_pointers()
@@ -181,25 +184,24 @@ impl PointerMatcher {
         })
     }
 
-    /// Returns the keys of the objects whose directory entry was not found. Each object exists in
-    /// the replica set that its key names; the entry should be in another set.
+    /// Returns the objects that should have a directory entry in another replica set, but for which
+    /// the scan found none.
     pub fn unreferenced_objects(&self) -> impl Iterator<Item = &PointerKey> {
         let alone = self.ends.iter().filter(|(_, ends)| ends.pointer.is_none());
         alone.map(|(name, _)| name)
     }
 
-    /// Returns the dangling pointers: directory entries that exist in one replica set, but whose
-    /// object was not found in the set that they point to. Each item is (key, replica set of the
-    /// entry, gfid of the entry).
+    /// Returns the directory entries that point to an object in another replica set that the scan
+    /// did not find. Each item is (key of the object, replica set of the entry, gfid of the entry).
     pub fn dangling_pointers(&self) -> impl Iterator<Item = (&PointerKey, SetIndex, Gfid)> {
         let alone = self.ends.iter().filter(|(_, ends)| !ends.object);
         alone.filter_map(|(name, ends)| ends.pointer.map(|(set, id)| (name, set, id)))
     }
 }
 
-/// Describes a pointer (a directory entry whose object is in another replica set), so that `volume
-/// check` can verify that the object exists. The pointer is stored as the symlink `gfid`, and
-/// `step` holds its metadata. Returns `None` if `gfid` is not a valid pointer.
+/// Parses the symlink `gfid` as a pointer: a directory entry whose object is in another replica
+/// set. `step` holds the symlink's target and metadata. Returns the record that `volume check`
+/// needs to find the object, or `None` if `gfid` is not a valid pointer.
 pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<CheckedPointer> {
     if !gfid.is_pointer() || step.target.is_empty() {
         return None;
@@ -220,9 +222,9 @@ pub(super) fn pointer_record(gfid: Gfid, step: &HealObjectStep) -> Option<Checke
     })
 }
 
-/// Looks up the pointers `ids` on the brick, to tell `volume check` which exist and whether clients
-/// can see them. A pointer is a directory entry whose object is in another replica set. Missing
-/// pointers are omitted; those that are unlinked or part of a migration are flagged as invisible.
+/// Returns a `volume check` record for each pointer in `ids` that exists on `brick`. A pointer is a
+/// directory entry whose object is in another replica set. A record is flagged `is_unseen` if
+/// clients cannot see the pointer: it is unlinked, or belongs to an unfinished migration or rename.
 pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, BrickError> {
     let mut page = CheckPage {
         tells_pointers: true,
@@ -249,8 +251,8 @@ fn is_name_of(brick: &Brick, dir: Gfid, name: &str, id: Gfid) -> Result<bool, Br
     Ok(found.is_some_and(|found| found.gfid == Some(id)))
 }
 
-/// Maps an errno-style rejection by the brick, such as "not found", to `Ok(None)`. Other errors are
-/// passed on.
+/// Converts an errno error from the brick, such as ENOENT, to `Ok(None)`. Passes on other errors,
+/// such as disk failures.
 fn present<T>(found: Result<T, BrickError>) -> Result<Option<T>, BrickError> {
     match found {
         Err(BrickError::Refused { .. }) => Ok(None),

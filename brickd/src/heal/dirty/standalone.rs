@@ -1,6 +1,6 @@
-//! Dirty records as the log of the changes that a replica made without quorum (standalone). A
-//! split-brain merge must not overwrite those changes, and the replica hands the log to the one
-//! that heals it.
+//! Queries and exports the heal log of the changes that a replica made without quorum (standalone).
+//! A split-brain merge must not overwrite those changes. The replica also sends this log to the
+//! replica that heals it.
 
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -24,30 +24,29 @@ pub enum Link {
 }
 
 impl DirtyRecords {
-    /// Returns whether the caller should call [`DirtyRecords::set_dirty_spans`] to tell this
-    /// incomplete change log which objects may have been modified without being logged. Returns
-    /// `false` if the log is complete, has already been told, or must treat every object as
-    /// modified.
+    /// Returns whether [`DirtyRecords::set_dirty_spans`] still has to be called.
+    ///
+    /// A heal log can lose records, for example in a crash. Dirty spans (ranges of file creation
+    /// times) then narrow down which files may have unlogged changes. They are not needed if the
+    /// log is complete, already has them, or requires a comparison of all files.
     pub fn needs_dirty_spans(&self) -> bool {
         self.comparison_generation.is_some()
             && self.scope == CompareScope::DirtySpans
             && self.within.is_none()
     }
 
-    /// Tells an incomplete change log which objects may have been modified without being logged.
-    /// Until this call, the log assumes that of every object.
+    /// Narrows down which objects may have changes that are missing from this incomplete heal log.
+    /// Without this call, all objects are assumed to have some.
     ///
-    /// Each span is a range of creation times, and selects all objects created in that range.
-    /// Together, `spans` must select every object that this replica has modified since the replicas
-    /// were last identical.
+    /// Each span is a range of object creation times. `spans` must cover every object that this
+    /// replica has modified since the replicas were last identical.
     pub fn set_dirty_spans(&mut self, spans: Vec<Span>) {
         self.within = Some(spans);
     }
 
-    /// Returns whether the object `gfid`, or a directory entry in it, may have a change that is
-    /// missing from this log. Always `false` for a complete log. For an incomplete log, `true` if
-    /// the object was created within a time range given to [`DirtyRecords::set_dirty_spans`], or if
-    /// that function was never called.
+    /// Returns whether the file or directory `gfid` may have a change that is missing from this
+    /// heal log. Always `false` if the log is complete. Otherwise `true`, unless
+    /// [`DirtyRecords::set_dirty_spans`] has ruled the object out.
     fn may_have_changed(&self, gfid: Gfid) -> bool {
         let holds = |spans: &Vec<Span>| {
             let bucket = handle_bucket(gfid);
@@ -56,8 +55,9 @@ impl DirtyRecords {
         self.comparison_generation.is_some() && self.within.as_ref().is_none_or(holds)
     }
 
-    /// Returns whether the object's content, owner, mode or xattrs are dirty, or may be because the
-    /// records are incomplete. Timestamp-only changes do not count.
+    /// Returns whether this heal log records a change to the data, owner, mode or xattrs of `gfid`.
+    /// Also `true` if the log is incomplete and may have missed one. Logged changes to timestamps
+    /// alone do not count.
     pub fn has_changed(&self, gfid: Gfid) -> bool {
         self.may_have_changed(gfid)
             || self.objects.get(&gfid).is_some_and(|object| {
@@ -66,8 +66,8 @@ impl DirtyRecords {
             })
     }
 
-    /// Returns whether the entry `name` in directory `parent` is dirty, or may be because the whole
-    /// directory is dirty or the records are incomplete.
+    /// Returns whether this heal log records a change to the entry `name` in directory `parent`, or
+    /// to that directory as a whole. Also `true` if the log is incomplete and may have missed one.
     pub fn is_entry_dirty(&self, parent: Gfid, name: &[u8]) -> bool {
         self.may_have_changed(parent)
             || self
@@ -76,7 +76,7 @@ impl DirtyRecords {
                 .is_some_and(|object| object.listing.is_some() || object.names.contains_key(name))
     }
 
-    /// Returns every individually recorded dirty directory entry as (parent, name).
+    /// Returns the changed directory entries that this heal log lists by name, as (parent, name).
     pub fn dirty_entries(&self) -> Vec<(Gfid, Vec<u8>)> {
         let of_object = |(parent, object): (&Gfid, &super::ObjectRecords)| {
             let parent = *parent;
@@ -88,9 +88,9 @@ impl DirtyRecords {
         self.objects.iter().flat_map(of_object).collect()
     }
 
-    /// Returns whether a split-brain merge would destroy a change of this replica by applying the
-    /// operation `step`. That is so if `step` overwrites or removes an entry or object that changed
-    /// locally. `link` says whether an unlink in `step` removes the object's last link.
+    /// Returns whether applying the operation `step` would overwrite or remove an entry or object
+    /// that this replica has changed, or may have. Protects local changes during a split-brain
+    /// merge. If `step` is an unlink, `link` says whether it removes the object's last hard link.
     pub fn would_lose(&self, step: &Step, link: Link) -> bool {
         let facts = step_info(step);
         // The merge itself put the entries in the split-brain versions directory. Moving one into
@@ -126,10 +126,12 @@ impl DirtyRecords {
         })
     }
 
-    /// Exports one page of the dirty records, for transfer to the replica that will heal this one.
-    /// Returns the records of the gfids above `after` and the cursor for the next page, or `None`
-    /// at the end. A directory with very many dirty entries is exported as wholly dirty. Only the
-    /// first page says whether the records are incomplete.
+    /// Returns the next page of this heal log and the cursor to pass as `after` next time, or
+    /// `None` at the end. Pass `None` for the first page. The pages go to the replica that will
+    /// heal this one.
+    ///
+    /// Only the first page says whether the log is incomplete. A directory with very many changed
+    /// entries is exported as one record for the whole directory.
     pub fn batch_after(&self, after: Option<Gfid>) -> Option<(DirtyBatch, Gfid)> {
         use std::ops::Bound::{Excluded, Unbounded};
         let everything = after.is_none() && self.comparison_generation.is_some();
@@ -168,9 +170,9 @@ impl DirtyRecords {
         }
     }
 
-    /// Merges the dirty records of the batch `from` into this set, and adds the new ones to `new`,
-    /// the batch for the on-disk heal log. If `from` is flagged as incomplete, also schedules a
-    /// scan of both replicas for differences.
+    /// Adds the records in `from` to this in-memory heal log. Appends those that were not yet
+    /// present to `new`, for the caller to write to disk. If `from` comes from an incomplete log,
+    /// also schedules a scan of both replicas for differences.
     pub fn merge_batch(&mut self, from: &DirtyBatch, new: &mut DirtyBatch) {
         if from.everything {
             let scope = if from.touched_only {

@@ -43,10 +43,10 @@ const SUMS_PER_REQUEST: usize = 16;
 /// Once a directory has this many pending entries, they are healed before the comparison continues.
 const NAMES_PENDING_MAX: usize = 1_024;
 
-/// The state of a comparison walk over the source's objects.
+/// The progress of a scan for differences between the heal source and the target replica.
 pub(super) struct Walk {
     generation: u64,
-    /// The dirty time spans to compare; `None` means all objects.
+    /// Only objects created in these time ranges are compared; `None` means all objects.
     spans: Option<Vec<Span>>,
     /// The next objects to compare, in walk order.
     queue: VecDeque<Gfid>,
@@ -56,16 +56,18 @@ pub(super) struct Walk {
     since_checkpoint: usize,
 }
 
-/// Returns the sort key that makes a scan of the brick visit objects newest first, by the creation
-/// time in `gfid`. The root, whose time is 0, comes last.
+/// Returns a sort key that orders objects newest first, by the creation time embedded in `gfid`.
+/// The root directory has time 0, so it sorts last.
 fn walk_order(gfid: Gfid) -> (u64, Gfid) {
     (u64::MAX - gfid.clock_us(), gfid)
 }
 
-/// Lists the next `CHUNK_OBJECTS` objects at most that the heal should compare with the target
-/// replica, newest first and continuing after `after`. The brick groups objects into numbered
-/// directories by creation time, and `wanted` selects the directories to read. Once `stopped`
-/// returns true, the listing ends and is incomplete.
+/// Returns the next page of object ids (gfids) on the brick `source`, newest object first. A page
+/// has at most `CHUNK_OBJECTS` ids; an empty page marks the end.
+///
+/// `after` is the last id of the previous page. `wanted` filters by creation time: it receives the
+/// number of a time window (see `handle_bucket`) and returns whether to list its objects. `stopped`
+/// cancels the listing, which leaves the page incomplete.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -100,10 +102,12 @@ pub fn next_chunk(
 }
 
 impl Healer<'_> {
-    /// Advances the scan for differences between heal source and target by one batch of objects,
-    /// and marks the differences dirty. `generation` is the scan's sequence number; a new scan
-    /// starts from the saved checkpoint, if any. Saves checkpoints periodically, and finishes the
-    /// scan when no objects remain.
+    /// Compares the next batch of objects on the heal source and target, and adds the differences
+    /// to the heal log. Saves the scan position periodically, and ends the scan when no objects
+    /// remain.
+    ///
+    /// `generation` identifies the scan. If it is not the scan in progress, the comparison restarts
+    /// from the saved position, or from the beginning if there is none.
     pub(super) fn compare_next_batch(&mut self, generation: u64) -> Result<(), HealError> {
         let mut walk = match self.walk.take() {
             Some(walk) if walk.generation == generation => walk,
@@ -165,9 +169,9 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Checkpoints the scan for differences between heal source and target: syncs the target, then
-    /// saves the scan position in the heal log. The sync comes first because data found identical
-    /// may be only in the target's page cache.
+    /// Saves the position of the replica comparison `walk` in the heal log, so that it can resume
+    /// after an interruption. Flushes the target replica to disk first, because data found
+    /// identical may be only in its page cache.
     fn checkpoint(&mut self, walk: &mut Walk) -> Result<(), HealError> {
         self.sync()?;
         if let Some(gfid) = walk.compared {
@@ -191,12 +195,11 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Returns the groups of objects that the heal must compare: those that the source or the
-    /// target has flagged as containing recently modified objects. Each group (`Span`) consists of
-    /// the objects created in one time range.
+    /// Returns which objects the heal must compare, as ranges of their creation times. The ranges
+    /// cover all objects that the source or the target has modified recently.
     ///
-    /// Returns `None` if all objects must be compared, because a full scan was requested or a
-    /// replica has no record of flagged groups.
+    /// Returns `None` if all objects must be compared: a full scan was requested, or a replica has
+    /// no record of its ranges.
     fn spans_to_compare(&self) -> Result<Option<Vec<Span>>, HealError> {
         if self.heal_log().with_records(|dirty| dirty.scope()) == CompareScope::All {
             return Ok(None);
@@ -265,6 +268,8 @@ impl Healer<'_> {
         Ok(())
     }
 
+    /// Returns the offset in `range` at which to continue comparing the file, skipping holes that
+    /// both replicas have. Returns `None` if the rest of `range` is such a hole.
     fn data_of_either(&self, gfid: Gfid, range: Range<u64>) -> Result<Option<u64>, HealError> {
         next_data_on_any_replica(self.port.source(), gfid, range, SUM_BYTES, |query| {
             self.check_stopped()?;
@@ -321,8 +326,9 @@ impl Healer<'_> {
         Ok(differing)
     }
 
-    /// Compares a directory's entries on the heal source and target, and marks the differing
-    /// entries dirty. Whenever many have accumulated, heals them before it continues.
+    /// Compares the listings of directory `gfid` on the heal source and target, and adds the
+    /// entries that differ to the heal log. Heals them along the way whenever many have
+    /// accumulated.
     pub(super) fn compare_entries(&mut self, gfid: Gfid) -> Result<(), HealError> {
         let (mut source, mut target) = (DirCursor::of(gfid), DirCursor::of(gfid));
         loop {
@@ -372,8 +378,8 @@ impl Healer<'_> {
         Ok(())
     }
 
-    /// Marks dirty the orphans (unlinked objects) that exist on the heal target but not on the
-    /// source, so that they are freed.
+    /// Finds the orphans (unlinked objects not yet freed) that exist on the heal target but not on
+    /// the source. Adds them to the heal log, so that the heal frees them.
     fn mark_target_only_orphans(&mut self) -> Result<(), HealError> {
         let mut after = Gfid::default();
         loop {

@@ -37,7 +37,8 @@ const PAGE_BYTES: u32 = 64 << 10;
 /// Number of remote unlinks batched under one fsync.
 const UNLINK_BATCH: usize = 64;
 
-/// State of the background task that runs deferred unlinks and completes cross-set renames.
+/// State of the background task that unlinks files in other replica sets and finishes interrupted
+/// renames between sets.
 #[derive(Default)]
 pub struct DeferredUnlinks {
     is_busy: AtomicBool,
@@ -53,12 +54,12 @@ enum Replied {
 }
 
 impl Replica {
-    /// Spawns the background cleanup of operations that span two replica sets, if there is work and
-    /// the task is not already running. The task completes interrupted renames and file migrations,
-    /// and unlinks files in other sets whose directory entry here was deleted.
+    /// Starts the background task that finishes operations spanning two replica sets, unless it is
+    /// running or has no work. The task completes interrupted renames and file migrations. It also
+    /// unlinks files in other sets whose directory entry in this set was deleted.
     ///
     /// `reclaim` says whether clients are still reclaiming their open files after a failover. Until
-    /// they have finished, the task only completes renames, because those block other renames.
+    /// they finish, the task only completes renames, because those block other renames.
     pub(in crate::replica) fn spawn_deferred_unlinks(self: &Arc<Self>, reclaim: Reclaim) {
         if self.layout().is_none() {
             return;
@@ -89,6 +90,8 @@ impl Replica {
         });
     }
 
+    /// Unlinks the files in other replica sets whose directory entry in this set was deleted. Makes
+    /// the deletion of the entries durable first. A later run retries whatever fails.
     fn run_deferred_unlinks(self: &Arc<Self>) {
         let deleted = self.lock_session_state().deferred_unlinks();
         let Some(any) = deleted.first().copied() else {
@@ -151,9 +154,9 @@ impl Replica {
         }
     }
 
-    /// Unlinks files in the replica set `home` whose directory entries in this set are already
-    /// deleted. `pointers` holds the gfid and content of each deleted entry. The local record of an
-    /// entry is freed once the unlink is durable. Returns whether `home` replied for every file.
+    /// Unlinks files stored in replica set `home` whose directory entries in this set were deleted.
+    /// `pointers` lists those entries as (gfid of the entry, location of its file). Each entry is
+    /// freed once its unlink is durable. Returns whether `home` replied for every file.
     ///
     /// An aborted migration can leave a file in both sets. The copy in `home` is then kept if it is
     /// complete and newer than the local copy.
@@ -216,12 +219,12 @@ impl Replica {
         Ok(replied)
     }
 
-    /// Runs `ops` on replica set `set`, continuing after failures, then makes the successful
-    /// operations durable with a single fsync. `fsync_target` chooses the object to fsync, given
-    /// the index of the last successful operation.
+    /// Runs `ops` on replica set `set`, then makes the successful ones durable with a single fsync.
+    /// A failed operation does not stop the rest. `fsync_target` maps the index of the last
+    /// successful operation to the object to fsync.
     ///
-    /// Returns the results in order. The list is short if the set stopped replying, and empty if
-    /// the fsync failed. The caller must retry the operations that have no result.
+    /// Returns the results in order. The list is shorter than `ops` if the set stopped replying,
+    /// and empty if the fsync failed. The caller must retry the operations that have no result.
     pub(super) fn run_remote_ops_durably(
         &self,
         set: SetIndex,
@@ -269,12 +272,12 @@ impl Replica {
         read_pointer(&*self.store, pointer_id).ok()?
     }
 
-    /// Cleans up after a crash that interrupted renames or file migrations between replica sets.
-    /// Runs when this replica becomes primary, in a volume of several sets.
+    /// Removes the duplicate directory entries that a crash left behind during renames or file
+    /// migrations between replica sets. If a name exists both as a local object and as a pointer to
+    /// an object in another set, the pointer is removed.
     ///
-    /// Such a crash can leave two entries with the same name: a local object, and a pointer to an
-    /// object in another set. This function removes those pointers, and schedules the completion of
-    /// the interrupted operations. It also restricts the brick's internal directories to mode 0700.
+    /// Also schedules the completion of those operations, and sets the internal directories to mode
+    /// 0700. Runs when this replica becomes primary. Does nothing in a volume of one set.
     pub(in crate::replica) fn remove_hidden_pointers(self: &Arc<Self>) {
         if self.layout().is_none() {
             return;
@@ -297,9 +300,8 @@ impl Replica {
         }
     }
 
-    /// Sets the brick's two internal directories for cross-set entries to mode 0700, as a
-    /// replicated change. Releases up to 0.2.0 created them readable by every user of the host. A
-    /// failure is only logged.
+    /// Sets the internal directories `Gfid::REMOTE` and `Gfid::POINTERS` to mode 0700 on all
+    /// replicas. Releases up to 0.2.0 created them world-readable. A failure is only logged.
     fn restrict_internal_dirs(self: &Arc<Self>) {
         for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
             let found = self.store.object(gfid);
@@ -320,12 +322,11 @@ impl Replica {
         }
     }
 
-    /// Removes the leftover directory entry of an interrupted rename or file migration between
-    /// replica sets. If `name` exists in `directory` both as a local object and as a pointer to an
-    /// object in another set, the pointer is removed. After a failure, the next primary retries.
+    /// Removes a duplicate directory entry left by an interrupted rename or file migration. If
+    /// `name` exists in `directory` both as a local object and as a pointer to an object in another
+    /// replica set, the pointer is removed. After a failure, the next primary retries.
     ///
-    /// Locks the name throughout, because a running rename or migration also has both entries
-    /// briefly.
+    /// Locks the name first, because a running rename or migration also has both entries briefly.
     pub(super) fn remove_hidden_pointer(self: &Arc<Self>, directory: Gfid, name: &Bytes) {
         let mut held = Keys::for_entry(directory, name);
         loop {
@@ -363,9 +364,8 @@ impl Replica {
         })
     }
 
-    /// Finds the leftover directory entries of interrupted renames and file migrations between
-    /// replica sets. Returns the directory and name wherever one name exists both as a local object
-    /// and as a pointer to an object in another set.
+    /// Returns every (directory, name) that exists twice: as a local object, and as a pointer to an
+    /// object in another replica set. Interrupted renames and migrations leave such duplicates.
     fn hidden_pointers(&self) -> Result<Vec<(Gfid, Bytes)>, BrickError> {
         let mut names = Vec::new();
         for dir in self.list_all_entries(Gfid::POINTERS)? {
@@ -391,12 +391,11 @@ impl Replica {
         self.list_all_entries_as(directory, directory)
     }
 
-    /// Lists all entries of `directory`. If the brick rejects the listing, for example because the
-    /// directory is missing, returns the entries read so far.
+    /// Lists all entries of `directory`, in the hash order of the directory `order_of`. Each
+    /// directory has its own order; this lets an internal directory use that of the user directory
+    /// it belongs to.
     ///
-    /// The entries are sorted as if they were in the directory `order_of`, since each directory has
-    /// its own hash order. This lets an internal directory be listed in the same order as the user
-    /// directory to which it belongs.
+    /// If the brick returns an errno such as ENOENT, returns the entries read so far.
     fn list_all_entries_as(
         &self,
         directory: Gfid,

@@ -44,18 +44,19 @@ const WINDOW_CHANGES: usize = 512;
 const SYNC_TIMEOUT_MS: u64 = 120_000;
 /// A throttled heal works for at least this long before it pauses.
 const WORK_MIN: Duration = Duration::from_millis(10);
-/// Cap on the work time from which one throttling pause is computed.
+/// Maximum work time that counts towards the length of one throttling pause.
 const WORK_MAX: Duration = Duration::from_millis(100);
 /// Poll interval while waiting for the send window or a confirmed sync.
 const POLL: Duration = Duration::from_millis(20);
 
-/// The running heals of one primary.
+/// Tracks the heals that this primary is running, one per out-of-sync replica.
 #[derive(Default)]
 pub struct HealDriver {
     runs: Mutex<HashMap<BrickId, Arc<HealRun>>>,
     control: HealControl,
     /// Signalled when an ack or a sync confirmation arrives.
     progressed: Signal,
+    /// Per brick, the sequence number of the last change that it has flushed to disk.
     record_sync: Mutex<HashMap<BrickId, u64>>,
     brick_move: Mutex<Option<BrickMove>>,
 }
@@ -79,9 +80,8 @@ impl HealDriver {
         self.progressed.notify_all();
     }
 
-    /// Flags the running heal of brick `target` as failed, because the brick could not apply a heal
-    /// change. The heal thread then aborts, and the heal is retried later. Does nothing if no heal
-    /// is running.
+    /// Aborts the running heal of brick `target`, if any, after the brick failed to apply a change.
+    /// Does not wait for the heal thread to exit. The heal is retried later.
     pub fn fail(&self, target: BrickId) {
         if let Some(run) = self.runs().get(&target) {
             run.failed.store(true, Ordering::Relaxed);
@@ -94,8 +94,9 @@ impl HealDriver {
         self.progressed.notify_all();
     }
 
-    /// Records that brick `target` has made the changes up to `number` durable, and wakes the heal
-    /// threads.
+    /// Records that the replica `target` has flushed all replicated writes to disk, up to and
+    /// including sequence number `number`. Wakes the heal threads, which may be waiting for that
+    /// flush. A number lower than the recorded one has no effect.
     pub fn record_sync(&self, target: BrickId, number: u64) {
         let mut synced = self
             .record_sync
@@ -117,7 +118,7 @@ impl HealDriver {
     }
 }
 
-/// A planned move of the replica set to new bricks, which are filled by throttled heals.
+/// A migration of a replica set to new bricks. Throttled heals copy the data to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrickMove {
     /// The new bricks.
@@ -214,9 +215,9 @@ impl Replica {
         }
     }
 
-    /// Ends the heal of brick `target`, whether it succeeded or not. If the brick is now in sync,
-    /// deletes its heal log and flushes the local disk in the background. Otherwise the changes
-    /// that the brick has not made durable go back into its heal log, for the next attempt.
+    /// Stops the heal of brick `target` and cleans up. If the brick is now in sync, deletes its
+    /// heal log and flushes the local disk in the background. Otherwise puts the changes that the
+    /// brick has not flushed to disk back into its heal log, for the next attempt.
     pub(in crate::replica) fn stop_heal(self: &Arc<Self>, target: BrickId) {
         self.heal_driver.stop(target);
         if self.is_in_sync(target) {
@@ -229,9 +230,9 @@ impl Replica {
         }
     }
 
-    /// Requests a full heal (`volume heal V full`), which compares every object instead of only
-    /// those in the heal log. Applies to each replica for which a heal log is loaded. Does nothing
-    /// if `full` is false, because ordinary heals start automatically.
+    /// If `full` is true, schedules a comparison of every object (`volume heal V full`) with each
+    /// replica for which this brick has a heal log loaded. Otherwise does nothing, because ordinary
+    /// heals start automatically.
     pub fn launch_heal(self: &Arc<Self>, full: bool) {
         for marks in self.heal_tracker.heal_logs() {
             if full && let Err(failure) = marks.require_comparison(CompareScope::All) {
@@ -351,10 +352,9 @@ impl DriverPort {
         }
     }
 
-    /// Waits for the replica being healed to catch up, until the predicate `done` returns true.
-    /// `done` receives the number of the last change that is durable on that replica, and the
-    /// changes that it has not acknowledged. Fails after `SYNC_TIMEOUT_MS`, if the heal stops, or
-    /// if the replication stream is gone.
+    /// Blocks until `done` returns true. `done` receives the heal target's progress: the sequence
+    /// number of the last change that it has flushed to disk, and its unacknowledged changes. Fails
+    /// after `SYNC_TIMEOUT_MS`, if the heal stops, or if the replication stream is gone.
     fn wait_for(
         &self,
         done: impl Fn(u64, &BTreeMap<u64, Arc<OrderedChange>>) -> bool,
@@ -376,9 +376,9 @@ impl DriverPort {
         Err(TargetLost)
     }
 
-    /// Throttles a heal that is only moving data to a new brick, so that client I/O takes priority.
-    /// Sleeps if the heal has worked for at least `WORK_MIN` since its last pause. Heals that
-    /// restore redundancy are not throttled. Fails if the heal has stopped.
+    /// Sleeps to give client I/O priority if this heal is migrating data to a new brick. Sleeps
+    /// only after at least `WORK_MIN` of work since the last pause. Heals that restore redundancy
+    /// are not throttled. Fails if the heal has stopped.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
         let brick_move = lock(&replica.heal_driver.brick_move).clone();

@@ -36,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Cancellation callback, polled every [`POLL_INTERVAL`] during a wait. An error ends the wait.
 pub type CheckCancel<'a> = &'a dyn Fn() -> Result<(), FsError>;
 
-/// One session's view of the mount's table of open files and locks.
+/// A handle through which the session with one replica set accesses the mount-wide table of open
+/// files and locks.
 #[derive(Debug, Default)]
 pub struct OpenState {
     set: SetIndex,
@@ -57,9 +58,10 @@ pub struct OpenTable {
 #[derive(Debug, Default)]
 struct State {
     held: HashMap<Gfid, OpenObject>,
-    /// Target set of each file that may have migrated, together with its opens and locks.
+    /// The destination replica set of each open file whose migration is announced but not
+    /// confirmed.
     migrating: HashMap<Gfid, SetIndex>,
-    /// Per replica set, the last session incarnation whose locks were lost.
+    /// Per replica set, the number of the last session that expired and so lost its locks.
     lost: HashMap<SetIndex, IncarnationNumber>,
 }
 
@@ -77,7 +79,7 @@ struct OpenObject {
     /// Another open is expected until this time, so the object is not released before.
     open_expected_until: Option<Instant>,
     locks: Vec<HeldLock>,
-    /// The last fenced incarnation at the time when the release began.
+    /// The number of the last expired session when the release began. Detects a later expiry.
     fenced_before_release: Option<IncarnationNumber>,
 }
 
@@ -91,7 +93,7 @@ enum Stage {
     Releasing,
 }
 
-/// An owner that holds at least one lock on the object.
+/// A record that a lock owner holds at least one lock on a file.
 #[derive(Clone, Debug)]
 pub struct HeldLock {
     /// The kernel's lock owner.
@@ -106,11 +108,11 @@ pub struct HeldLock {
     /// POSIX lock or flock. An open file description lock and a flock on the same open file have
     /// the same owner.
     pub kind: LockKind,
-    /// Set when the lock is lost because the session was fenced.
+    /// Set when the lock is lost because its session expired or was evicted.
     pub lost: Arc<AtomicBool>,
 }
 
-/// The locks lost when a session was fenced.
+/// The file locks that were lost when a session expired or was evicted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LostLockSummary {
     /// The number of lock owners affected.
@@ -135,11 +137,11 @@ impl OpenState {
         OpenState { set, table }
     }
 
-    /// Handles the primary's notice that the open file `gfid` may migrate from this session's
-    /// replica set to the set `to`. Returns whether the migration was recorded as pending.
+    /// Records the primary's notice that the open file `gfid` may migrate from this session's
+    /// replica set to the set `to`. Returns `true` if the migration is now pending.
     ///
-    /// A notice whose `to` is this session's own set cancels the pending migration. So does a
-    /// notice that arrives while too many files are migrating. Both return `false`.
+    /// Returns `false` and forgets any pending migration of the file if `to` is this session's own
+    /// set (a cancellation), or if too many files are migrating.
     pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
         let mut state = self.lock();
         if let Some(held) = state.held.get_mut(&gfid) {
@@ -156,8 +158,8 @@ impl OpenState {
         true
     }
 
-    /// Counts a new handle for `gfid` and returns whether the open must be registered at the
-    /// primary. Blocks while a release of the object is in flight.
+    /// Increments the handle count of `gfid`, and returns whether the caller must send an `Open` to
+    /// the primary. First waits for any release (final close) of the file that is in flight.
     ///
     /// # Errors
     /// Returns the error with which `check_cancel` cancels the wait.
@@ -192,7 +194,7 @@ impl OpenState {
         Ok(state)
     }
 
-    /// Records that the primary has registered an open of `gfid`, by an `Open` or as part of a
+    /// Records that the primary now considers `gfid` open by this mount, after an `Open` or a
     /// create.
     pub fn mark_registered(&self, gfid: Gfid) {
         let mut state = self.lock();
@@ -203,9 +205,9 @@ impl OpenState {
         held.stage = Stage::Registered;
     }
 
-    /// Closes a temporary handle of `gfid` that was opened ahead of an application's expected open.
-    /// The open stays registered at the primary at least until `until`, so an unlink by another
-    /// client cannot free the file in the meantime.
+    /// Closes a handle of `gfid`, but keeps the file open at the primary at least until `until`.
+    /// Used when an application is about to open the file, so that an unlink by another client
+    /// cannot free it first.
     pub fn close_expecting_open(&self, gfid: Gfid, until: Instant) {
         if let Some(held) = self.lock().held.get_mut(&gfid) {
             held.open_expected_until = Some(until);
@@ -213,9 +215,9 @@ impl OpenState {
         self.close(gfid);
     }
 
-    /// Decrements the handle count of `gfid` after a close or a failed open. At zero, a file whose
-    /// open is registered at the primary becomes idle, and its release is sent later. An
-    /// unregistered file is removed from the table at once.
+    /// Decrements the handle count of `gfid` after a close or a failed open. At zero, a file that
+    /// is open at the primary becomes idle, and is closed there later. Any other file is removed
+    /// from the table at once.
     pub fn close(&self, gfid: Gfid) {
         let mut state = self.lock();
         let Some(held) = state.held.get_mut(&gfid) else {
@@ -232,10 +234,9 @@ impl OpenState {
         }
     }
 
-    /// Selects up to `max` files of this replica set that are still registered as open at the
-    /// primary but have had no handle for at least `age`. Skips files for which another open is
-    /// expected. Marks the selected files as being released and returns them; the caller sends the
-    /// releases.
+    /// Returns up to `max` files that the caller must now close at this replica set's primary, and
+    /// marks them as being released. Selects files that are still open there but have had no local
+    /// handle for at least `age`. Skips files that are expected to be opened again.
     pub fn take_idle(&self, max: usize, age: Duration) -> Vec<Gfid> {
         let mut taken = Vec::new();
         let mut state = self.lock();
@@ -254,9 +255,9 @@ impl OpenState {
         taken
     }
 
-    /// Claims `gfid` for release (the message that tells the primary that this mount has closed the
-    /// file). Returns `true` if the caller must now send the release: the primary still lists the
-    /// file as open, but no handle remains and no new open is expected.
+    /// Marks `gfid` as being released if it is open at the primary, has no local handle, and is not
+    /// expected to be opened again. Returns `true` if so; the caller must then send the release
+    /// (final close) to the primary.
     ///
     /// First waits for any release of `gfid` that is in flight. Otherwise an unlink could overtake
     /// that release, and the primary would keep the file and its space as an open orphan.
@@ -281,9 +282,9 @@ impl OpenState {
         }
     }
 
-    /// Removes `gfids` from the table of open files after their release at the primary has
-    /// completed or been abandoned, and wakes waiting threads. Skips files that are not marked as
-    /// being released.
+    /// Removes `gfids` from the table of open files, and wakes waiting threads. Call this when
+    /// their release (final close at the primary) has completed or been abandoned. Skips files that
+    /// are not marked as being released.
     pub fn finish_release(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         for gfid in gfids {
@@ -299,8 +300,9 @@ impl OpenState {
         self.table.changed.notify_all();
     }
 
-    /// Marks objects as open at the primary again after their release failed. If the session was
-    /// lost in the meantime, removes them instead, because the reopened session does not hold them.
+    /// Marks `gfids` as still open at the primary, after the request to close them there failed. If
+    /// the session has expired since the request began, removes them from the table instead,
+    /// because the new session has not reopened them.
     pub fn abort_release(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         let lost = state.last_fenced(self.set);
@@ -314,9 +316,8 @@ impl OpenState {
         self.table.changed.notify_all();
     }
 
-    /// Waits for a file of this replica set to be idle: all its handles are closed, but the primary
-    /// has not been told yet. Returns whether such a file exists. The wait also ends after
-    /// `timeout` or on any wakeup from the table of open files.
+    /// Waits until a file of this replica set is idle: closed locally, but still open at the
+    /// primary. Returns whether there is such a file. Waits at most `timeout`, and may wake early.
     pub fn wait_idle(&self, timeout: Duration) -> bool {
         let is_idle = |held: &OpenObject| held.set == self.set && held.idle_since.is_some();
         let any = |state: &State| state.held.values().any(is_idle);
@@ -335,13 +336,12 @@ impl OpenState {
             .is_some_and(|held| held.handles > 0)
     }
 
-    /// Records a lock on `gfid` that the primary has granted, unless the same owner already has one
-    /// of that kind through the same handle. `incarnation` identifies the instance of the session
-    /// in which it was granted.
+    /// Records a `lock` on `gfid` that the primary granted to the session numbered `incarnation`.
+    /// Keeps one record per owner, lock kind and file handle.
     ///
     /// # Errors
-    /// [`FsError::Io`] if that instance has been lost since. The lock is then flagged as lost, and
-    /// its holder is recorded as a [`Suspect`].
+    /// [`FsError::Io`] if that session has expired since. The lock is then flagged as lost, and its
+    /// holder is recorded as a [`Suspect`] (a process that may have lost a lock).
     pub fn lock_granted(
         &self,
         gfid: Gfid,
@@ -384,8 +384,8 @@ impl OpenState {
         self.take_locks(gfid, |lock| lock.handle == handle)
     }
 
-    /// Restores lock records that were removed for an unlock that then failed. If the session
-    /// instance that held them (`incarnation`) has been lost since, marks the locks as lost
+    /// Puts the records of `locks` on `gfid` back after a failed unlock. `incarnation` is the
+    /// number of the session that held them. If that session has expired since, flags them as lost
     /// instead.
     pub fn restore_locks(&self, gfid: Gfid, locks: Vec<HeldLock>, incarnation: IncarnationNumber) {
         for lock in locks {
@@ -394,10 +394,9 @@ impl OpenState {
         }
     }
 
-    /// Marks the file locks of an expired session as lost and removes them. `incarnation`
-    /// identifies that session; a lock that it grants late is lost too. Covers the files that are
-    /// in this replica set or may have migrated to it. Returns the number of lost locks and the
-    /// affected files.
+    /// Flags the file locks of the expired session numbered `incarnation` as lost, removes them,
+    /// and returns a summary. Covers the files that are in this replica set or may have migrated to
+    /// it. A lock whose grant arrives later for that session is lost too.
     ///
     /// Sessions with other replica sets may have expired too, so every lock holder on this mount is
     /// recorded as a [`Suspect`] (a process that may have lost a lock).
@@ -426,8 +425,10 @@ impl OpenState {
         lost
     }
 
-    /// Returns batches of `Open` operations that re-register this mount's open files in a new
-    /// session. Covers the files that are in this replica set or may have migrated to it.
+    /// Builds the `Open` operations that reopen this client's files on the server after its session
+    /// was lost. Each inner vector fills one request, with at most `REOPEN_OPS_MAX` operations.
+    ///
+    /// Includes only the files that are in this session's replica set or may have migrated to it.
     pub fn reopen_batches(&self) -> Vec<Vec<Op>> {
         let state = self.lock();
         let may_be_here = |gfid: &Gfid, held: &OpenObject| {
@@ -464,7 +465,7 @@ impl OpenState {
 }
 
 impl OpenTable {
-    /// Returns the holders of locks that are lost or may be lost.
+    /// Returns the list of processes that have lost a file lock, or may have.
     pub fn suspects(&self) -> &Suspects {
         &self.suspects
     }
@@ -490,8 +491,8 @@ impl OpenTable {
         held.migrated.then_some(held.set)
     }
 
-    /// Forgets that `gfid` is stored in the replica set `set`, along with any pending migration of
-    /// the file. Does nothing if the file is recorded in another set.
+    /// Clears the cached location of `gfid`, and any pending migration, if that location is the
+    /// replica set `set`.
     ///
     /// Call this when the file has migrated out of `set` unannounced. A primary announces a
     /// migration only to mounts that have the file open or locked.

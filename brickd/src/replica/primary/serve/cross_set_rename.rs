@@ -21,15 +21,15 @@ use crate::replica::primary::plan::{Planned, PlannedReply};
 /// Maximum number of pending renames that one operation completes before its client is told to
 /// retry.
 pub(super) const RENAMES_COMPLETED_MAX: u32 = 4;
-/// Backoff step. Two sets that wait for each other retry at least this far apart.
+/// Unit of the retry delay. A replica set waits this long times its index modulo `BACKOFF_LEVELS`.
 const BACKOFF_STEP: Duration = Duration::from_millis(10);
 /// Number of distinct backoff delays.
 const BACKOFF_LEVELS: u32 = 8;
 
 impl Replica {
-    /// Completes the unfinished rename of `object` into a directory of another replica set,
-    /// whichever client started it. If that set rejects the rename, the old entry stays and this
-    /// still succeeds. Fails only if the attempt must be repeated.
+    /// Finishes an interrupted rename of `object` into a directory of another replica set,
+    /// whichever client started it. If that set rejects the rename, the old name stays and the
+    /// result is still `Ok`. An error means that the caller must retry.
     pub(super) fn complete_cross_set_rename(
         self: &Arc<Self>,
         object: Gfid,
@@ -60,20 +60,20 @@ impl Replica {
         rename.from_parent.filter(|_| leaves)
     }
 
-    /// Returns whether the layout places `object` in this replica set. Always true in a volume of
-    /// one set.
+    /// Returns whether the volume's layout assigns the gfid of `object` to this replica set. Always
+    /// true if the volume has only one set.
     pub(super) fn is_home_of(&self, object: &Object) -> bool {
         let gfid = object.gfid.unwrap_or_default();
         let home = self.layout().map(|layout| layout.home_of(gfid));
         home.is_none_or(|home| home == SetIndex(self.setting().set))
     }
 
-    /// Looks up the client operation `origin` in the reply cache, to detect that a rename between
-    /// replica sets has already completed. Returns `None` if the operation has not been executed,
-    /// or if a later request has replaced its cache entry.
+    /// Returns the cached reply to the client operation identified by `origin`. Returns `None` if
+    /// the operation has not run, or if a later request has replaced its reply.
     ///
-    /// The rename caches its reply and removes the old name in one atomic step. A retried rename
-    /// therefore finds either the cached reply or the old name.
+    /// This tells a retried rename between replica sets whether it has already completed. The
+    /// rename caches its reply and removes the old name atomically, so a retry finds one of the
+    /// two.
     pub(super) fn cached_outcome(&self, origin: Origin) -> Option<Recorded> {
         let Origin {
             session,
@@ -88,9 +88,9 @@ impl Replica {
         }
     }
 
-    /// Sleeps briefly, then returns the status that tells a client to retry an operation blocked by
-    /// a rename between replica sets. The delay depends on the set's index (none for set 0), so
-    /// that sets that wait for each other retry at different times.
+    /// Sleeps briefly, then returns a "not ready" error that makes the client retry. Used when a
+    /// rename or file migration between replica sets blocks an operation. The delay depends on the
+    /// set's index (none for set 0), so that sets that block each other retry at different times.
     pub(super) fn back_off_for_rename(&self) -> NotServed {
         std::thread::sleep(BACKOFF_STEP * (self.setting().set % BACKOFF_LEVELS));
         let reason = "the operation must wait: a rename or file migration between replica sets is in \
@@ -98,17 +98,17 @@ impl Replica {
         NotServed::new(ReplyStatus::ReplyNotReady, reason)
     }
 
-    /// Sets the flag that makes a background task complete all unfinished renames from this replica
-    /// set into another.
+    /// Asks the background task to finish all interrupted renames from this replica set into
+    /// another. Only sets a flag, and does not wait.
     pub(super) fn schedule_rename_completion(&self) {
         self.deferred_unlinks
             .has_pending_renames
             .store(true, Ordering::Release);
     }
 
-    /// Completes all unfinished renames from this replica set into another, since the clients that
-    /// started them may be gone. Does nothing unless `schedule_rename_completion` or a failover has
-    /// requested it. Reschedules itself if an attempt fails.
+    /// Finishes all interrupted renames from this replica set into another, since their clients may
+    /// be gone. Does nothing unless `schedule_rename_completion` or a failover has requested a run.
+    /// After a failure, requests another run.
     pub(in crate::replica::primary) fn complete_pending_renames(self: &Arc<Self>) {
         if !self
             .deferred_unlinks
@@ -142,15 +142,18 @@ impl Replica {
     }
 }
 
-/// Returns whether an unfinished rename between replica sets can make `op` fail with EAGAIN. This
-/// applies to an rmdir, and to another set's request to create the destination entry of a rename.
+/// Returns whether `op` is an rmdir or an `Arrive` (a request to create the new name of a file that
+/// is being renamed from another replica set).
+///
+/// These two fail with EAGAIN if they conflict with an unfinished rename out of this set. The
+/// caller then schedules the completion of that rename.
 pub(super) fn can_block_on_rename(op: &Op) -> bool {
     matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_)))
 }
 
-/// Returns whether a rename into another replica set must be retried later, because that set has
-/// rejected it for now. True if `op` starts or completes a rename and the reply prepared in
-/// `planned` is EAGAIN.
+/// Returns whether `op` starts or finishes a rename and the reply prepared for it in `planned` is
+/// EAGAIN. This means that the destination replica set cannot accept the rename yet, so it must be
+/// retried.
 pub(super) fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
     let moves = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
     moves && planned.reply == PlannedReply::Refused(FsError::Again)

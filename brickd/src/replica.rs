@@ -391,8 +391,9 @@ impl Replica {
         // Leave this replica's own sync point unchanged; persist only the partners' progress
         // received since the last store.
         if let Err(error) = self.store_synced(0) {
-            warn!(%error, "shutdown: cannot store the change numbers up to which the other replicas have \
-                 synced their disks");
+            warn!(%error, "shutdown: cannot store the change numbers up to which the other \
+                replicas have synced (their replication positions). This brick's data is \
+                flushed, but a rollback of another replica may go undetected");
         }
     }
 

@@ -141,7 +141,9 @@ impl AdminService {
             .iter()
             .map(|it| it.spec.to_string())
             .collect();
-        tracing::info!(volume = name, set = index, to = ?new, "remove-brick started: moving the replica set to new bricks");
+        tracing::info!(volume = name, set = index, to = ?new, "remove-brick started: self-heal \
+            copies the replica set to replacement bricks; the old bricks stay in use until \
+            'commit'");
         let mut message = format!(
             "replica set {index} is being moved to {}. 'status' shows the progress; when the \
              move is complete, 'commit' releases the old bricks.",

@@ -325,8 +325,8 @@ impl Spans {
         }
         info!(
             spans = from.len(),
-            "heal: the brick's on-disk list of recently modified objects was full and has been \
-             made coarser; a heal may have to compare more objects"
+            "heal: the brick's write-intent log was full, so its records were merged into wider \
+             ranges; nothing is lost, but a heal may compare more objects"
         );
         self.replace(store, &from)
     }

@@ -71,7 +71,9 @@ impl BrickHost {
         if replica.layout_version() + fence < volume.layout_version
             && let Err(error) = self.store_definition(&volume.name, brick)
         {
-            debug!(brick.path, %error, "cannot store the volume definition in the brick before a layout change");
+            debug!(brick.path, %error, "cannot back up the volume configuration on the brick. \
+                The layout change proceeds, but a registry restored from an older backup may \
+                lack the new replica set");
         }
     }
 

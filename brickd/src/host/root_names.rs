@@ -181,7 +181,8 @@ impl BrickHost {
             );
         };
         if let Err(error) = self.roots.update(id, names, began.elapsed()) {
-            warn!(volume = volume.name, %error, "cannot write the cached listing of the root directory to disk");
+            warn!(volume = volume.name, %error, "cannot save the cached listing of the root \
+                directory to disk; clients need it only while the root's replica set is down");
         }
     }
 }

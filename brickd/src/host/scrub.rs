@@ -105,8 +105,9 @@ impl KeepVersions for BrickHost {
             warn!(
                 volume,
                 error,
-                "scrub: cannot record a data mismatch as a conflict: opening a client \
-                     session to the volume failed"
+                "scrub: cannot open a client session to the volume, so a file whose replicas \
+                 differ is not marked as a conflict (both versions saved for the administrator \
+                 to choose from)"
             );
             ScrubError::Changed
         })?;

@@ -37,7 +37,8 @@ enum MergeFailure {
     #[error("{0}")]
     VolumeUnavailable(String),
     #[error(
-        "brick {0}, the target of the split-brain merge, did not confirm in time that it is ready"
+        "brick {0}, the surviving replica and target of the split-brain merge, did not confirm \
+         in time that it is ready"
     )]
     NoReply(BrickId),
     #[error(transparent)]

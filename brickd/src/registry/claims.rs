@@ -99,8 +99,8 @@ impl Inner {
                     name = claim.name,
                     holder = claim.holder,
                     ?ended,
-                    "the lease on a lock or group membership expired: its holder did not renew \
-                     it in time"
+                    "the holder of a service lock or group membership did not renew its lease in \
+                     time; releasing it in the registry"
                 );
             }
         }

@@ -254,8 +254,9 @@ impl Inner {
             let puts = vec![Put::Meta(Key::LeftBehind, written)];
             if let Err(error) = instance.disk.write_durable(puts).await {
                 tracing::info!(
-                    "cannot write this peer's recovery status (whether the pool was recovered \
-                     without this peer) to the registry database: {error}"
+                    "cannot save this peer's recovery status in the registry database: {error}. \
+                     After a restart, it may need another peer to learn whether the pool was \
+                     recovered without it"
                 );
             }
         }

@@ -532,8 +532,8 @@ impl Inner {
         };
         self.bootstrap(meta, State::from_view(view)).await?;
         tracing::info!(
-            "started generation {generation} of pool {pool:016x}: the registry was re-created \
-             with this peer as its only member"
+            "recovery re-created the registry with this peer as its only member; this is \
+             generation {generation} of pool {pool:016x} (each recovery starts a new generation)"
         );
         Ok(())
     }

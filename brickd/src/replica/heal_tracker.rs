@@ -102,8 +102,9 @@ impl HealTracker {
     /// be read, heal logs will count as incomplete after a restart.
     pub fn new(store: Arc<dyn HealSource>, me: BrickId, brick_dir: &Path) -> Self {
         let writer = PageCacheId::current(brick_dir).unwrap_or_else(|error| {
-            warn!(%error, "cannot determine the boot id or the brick's mount id: after a restart, heal \
-                 logs will count as incomplete and heals will scan for differences");
+            warn!(%error, "cannot read the kernel's boot id or the mount id of the brick's file \
+                system, so a loss of unsynced writes cannot be ruled out after a restart: heals \
+                will then scan for differences instead of trusting the heal logs");
             PageCacheId {
                 boot: mortar_common::ids::random_id().to_string(),
                 mount: 0,
@@ -354,7 +355,8 @@ impl HealTracker {
         info!(
             copy = (self.name_of)(brick_id),
             everything = !fully_tracked,
-            "heal: recorded the changes that an evicted replica may be missing in its heal log"
+            "heal: updated the heal log of an evicted replica: it now lists the changes that the \
+             replica may lack"
         );
         Ok(())
     }
@@ -457,7 +459,8 @@ impl HealTracker {
         if let Some(log) = &partner.heal_log
             && let Err(failure) = log.on_target_lost(&recent)
         {
-            warn!(%failure, "cannot write dirty records to the heal log after an aborted heal");
+            warn!(%failure, "cannot write heal log records to disk after an aborted heal; they \
+                are kept in memory, and the next write to the log saves them");
         }
     }
 

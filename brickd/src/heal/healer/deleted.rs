@@ -113,8 +113,9 @@ impl Healer<'_> {
             self.heal_log()
                 .edit(|dirty, record| dirty.require_comparison(CompareScope::All, record))?;
         } else {
-            tracing::info!(%gfid, "heal: the target replica still has a directory entry for an object that does \
-                 not exist on the source; leaving it in place");
+            tracing::info!(%gfid, "heal: the target replica still has a directory entry for an \
+                object that does not exist on the source. This heal already requested a full \
+                comparison, so the entry is kept; the replicas may still differ");
         }
         Ok(())
     }

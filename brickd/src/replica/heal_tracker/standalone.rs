@@ -193,9 +193,9 @@ impl HealTracker {
         )?;
         Ok(loaded.map(|(dirty, trust)| {
             if let LogTrust::MaybeIncomplete(why) = trust {
-                tracing::info!(%journal, why, "a log of the changes that another replica missed may be incomplete: a \
-                     split-brain merge will treat all recently modified objects on this brick as \
-                     changed");
+                tracing::info!(%journal, why, "the on-disk log of changes that another replica \
+                    missed may be incomplete. To be safe, a split-brain merge will assume that \
+                    this replica changed every recently modified object");
             }
             dirty
         }))

@@ -106,8 +106,8 @@ impl Replica {
         if let Err(reason) = self.run_internal_step(&fsync) {
             return debug!(
                 ?reason,
-                "cannot fsync the removal of directory entries that pointed to other replica \
-                 sets; their files will be unlinked there later"
+                "cannot fsync the deletion of directory entries that link to files in other \
+                 replica sets: those files are not unlinked yet and still use space; will retry"
             );
         }
         let layout = self.layout();
@@ -119,8 +119,8 @@ impl Replica {
                 if let Err(reason) = self.run_internal_step(&Step::Free(FreeStep { gfid })) {
                     return debug!(
                         ?reason,
-                        "cannot cancel the pending remote unlink of a file whose directory entry \
-                         still exists; will retry"
+                        "cannot drop an obsolete deletion record of a cross-set link. Its \
+                         directory entry still exists, and the file is not deleted; will retry"
                     );
                 }
                 continue;
@@ -145,8 +145,8 @@ impl Replica {
                     Err(reason) => {
                         return debug!(
                             ?reason,
-                            "cannot remove the local record of a pending unlink in another \
-                             replica set; will retry"
+                            "cannot drop the local record of a deleted cross-set link after \
+                             handling its file in the other replica set; will retry"
                         );
                     }
                 }
@@ -211,8 +211,9 @@ impl Replica {
                 libc::EAGAIN => {}
                 errno => {
                     let name = String::from_utf8_lossy(&pointer.remote_name);
-                    warn!(errno, %name, "another replica set failed to unlink a file whose directory entry was \
-                         deleted; it still uses space there, and the unlink will be retried");
+                    warn!(errno, %name, "a deleted directory entry linked to a file in another \
+                        replica set, and that set failed to unlink the file: its space stays in \
+                        use; will retry");
                 }
             }
         }
@@ -260,8 +261,8 @@ impl Replica {
                 debug!(
                     ?fsync_reply,
                     set = set.0,
-                    "fsync on another replica set failed or got no reply; the unlinks or \
-                     directory entry updates just sent to it will be retried"
+                    "fsync on another replica set failed or timed out: the unlinks or directory \
+                     entry updates just sent there may not be durable; will send them again"
                 );
                 Vec::new()
             }
@@ -294,8 +295,9 @@ impl Replica {
                 }
             }
             Err(failure) => {
-                debug!(%failure, "cannot scan for entries that point to another replica set and were left behind \
-                 by an interrupted rename or migration; the next primary will retry")
+                debug!(%failure, "cannot scan for stale cross-set links left by an interrupted \
+                    rename or migration. Local entries of the same name hide them; will retry \
+                    when a replica next takes the primary role")
             }
         }
     }
@@ -314,8 +316,8 @@ impl Replica {
                 if let Err(reason) = self.run_internal_step(&Step::Setattr(chmod)) {
                     debug!(
                         ?reason,
-                        "cannot restrict an internal directory of the brick to mode 0700; the \
-                         next primary will retry"
+                        "cannot restrict an internal directory of the brick to mode 0700; will \
+                         retry when a replica next takes the primary role"
                     );
                 }
             }
@@ -345,8 +347,9 @@ impl Replica {
                 // The next primary retries.
                 debug!(
                     ?reason,
-                    "cannot remove an entry that points to another replica set and was left \
-                     behind by an interrupted rename or migration; the next primary will retry"
+                    "cannot remove a stale cross-set link left by an interrupted rename or \
+                     migration. A local entry of the same name hides it; will retry when a \
+                     replica next takes the primary role"
                 );
             }
             return;

@@ -71,7 +71,10 @@ pub enum PlanError {
     #[error(transparent)]
     Brick(BrickError),
     /// Not a failure: planning can only finish after this prerequisite has been carried out.
-    #[error("the operation needs a preparatory change or a reply from another replica set first")]
+    #[error(
+        "the operation must wait for an internal step: a local metadata update, a request to \
+        another replica set, or an unfinished rename"
+    )]
     Prerequisite(Box<Prerequisite>),
 }
 

@@ -171,7 +171,8 @@ impl Replica {
                     if existence == Existence::Exists
                         && self.move_pointer_target(&remote, directory, Gfid::REMOTE)
                     {
-                        info!(gfid = %remote.object, "object restored from quarantine: its directory entry has reappeared");
+                        info!(gfid = %remote.object, "object moved back from \
+                            /.mortar-quarantine-SET: its directory entry has reappeared");
                     }
                 }
             }
@@ -233,15 +234,18 @@ impl Replica {
                         return Ok(());
                     };
                     if self.move_pointer_target(&remote, Gfid::REMOTE, directory) {
-                        warn!(%name, %gfid, "object quarantined: its directory entry in another replica set is \
-                             missing");
+                        warn!(%name, %gfid, "object quarantined (moved to \
+                            /.mortar-quarantine-SET, like lost+found): its directory entry in \
+                            another replica set is missing. It is moved back if the entry \
+                            reappears");
                     }
                 }
                 Some(false) => {
                     let path = self.store.path_of(gfid).unwrap_or_default();
-                    warn!(path, %gfid, "quarantine: an object has lost its directory entry, but could not be \
-                         quarantined because clients would look for it in another replica set; it \
-                         stays on the brick at the logged path");
+                    warn!(path, %gfid, "an object has lost its directory entry and could not be \
+                        quarantined (moved to /.mortar-quarantine-SET): clients would look for \
+                        it in another replica set. Its data is kept on the brick, at the logged \
+                        path");
                     lock(&self.quarantine.stranded).insert(remote.name);
                 }
                 None => {}
@@ -400,8 +404,8 @@ impl Replica {
         if errno != 0 {
             warn!(
                 errno,
-                "cannot create the quarantine directory for objects that have lost their \
-                 directory entry"
+                "cannot create the quarantine directory (like lost+found): objects that have \
+                 lost their directory entry stay in place on the brick"
             );
         }
         self.find_quarantine_dir()?.ok()

@@ -426,8 +426,9 @@ impl Replica {
                     .start_standalone_log(brick, eviction, ordered, changes())
             };
             if let Err(failure) = self.retry_while_disk_full(note) {
-                error!(%failure, "cannot write the log of changes made without the evicted replica, which a \
-                     split-brain merge would need; taking this brick offline");
+                error!(%failure, "cannot start logging the changes made without the evicted \
+                    replica. With two voters, both replicas may accept writes, and a split-brain \
+                    merge needs this log; taking this brick offline");
                 return self.disk_failed(&failure);
             }
         }

@@ -325,9 +325,9 @@ impl Session {
                         if reply.merging && attempts.may_be_merged() {
                             tracing::warn!(
                                 "split-brain merge: a non-idempotent request was in flight to \
-                                 the replica whose changes are now being merged; its outcome is \
-                                 unknown and a retry could apply it twice, so the application \
-                                 gets EIO"
+                                 the replica that is now fenced and having its changes merged. \
+                                 Returning EIO: its outcome is unknown, and a retry could apply \
+                                 it twice"
                             );
                             return Err(FsError::Io);
                         }

@@ -34,7 +34,8 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
         if let Some(fs) = fs.upgrade()
             && let Err(error) = fs.retry_unlocks(Caller::default(), &session)
         {
-            tracing::debug!(%error, "cannot release the lock of a closed file or a finished rename yet");
+            tracing::debug!(%error, "cannot release a lock left by a closed file or a finished \
+                rename; it may block other clients until a retry succeeds");
         }
         let opens = session.open_state().clone();
         if !opens.wait_idle(SHUTDOWN_POLL_INTERVAL) {

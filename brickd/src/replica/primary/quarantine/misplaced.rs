@@ -42,9 +42,11 @@ impl Replica {
                 misplaced.pop();
                 warn!(
                     set = self.setting().set,
-                    "clock skew during add-brick left more objects in the wrong replica set than \
-                     the registry can record: copy the files that the mount cannot open from a \
-                     brick of this replica set into a new directory of the volume"
+                    "clock skew during add-brick left objects in a replica set where clients do \
+                     not look (placement depends on creation time), and the registry cannot \
+                     record them all. To recover, copy the files that the mount cannot open: \
+                     read them directly from a brick of this set, and write them to a new \
+                     directory through a mount"
                 );
                 break;
             }
@@ -53,15 +55,16 @@ impl Replica {
             match self.ports.record_misplaced(version, &misplaced) {
                 Ok(()) => warn!(
                     count = misplaced.len(),
-                    "objects that clock skew during add-brick left in the wrong replica set are \
-                     reachable again: their location is now in the registry"
+                    "clock skew during add-brick left objects in a replica set where clients did \
+                     not look (placement depends on creation time). They are reachable again: \
+                     the registry now records their location"
                 ),
                 Err(refusal) => {
                     debug!(
                         refusal,
-                        "cannot record the location of misplaced objects in the registry: clock \
-                         skew during add-brick left them in the wrong replica set, and they stay \
-                         unreachable until a retry succeeds"
+                        "clock skew during add-brick left objects in a replica set where clients \
+                         do not look (placement depends on creation time). Cannot record their \
+                         location in the registry: they stay unreachable until a retry succeeds"
                     );
                     coverage = Coverage::Partial;
                 }

@@ -24,13 +24,16 @@ pub enum ScrubError {
     Unreadable,
     /// The two versions of the file cannot be kept as a conflict.
     #[error(
-        "cannot save both versions of a file whose replicas differ: this is supported only \
-         during a scrub of the volume's first replica set, and only if that set has two in-sync \
+        "cannot save both versions of a mismatched file for the administrator to choose from (in \
+         /.split-brain): this works only in a scrub of replica set 0 with exactly two in-sync \
          replicas"
     )]
     NoVersions,
     /// Saving both versions of a file failed with this error.
-    #[error("scrub could not save both versions of a mismatched file: {0}")]
+    #[error(
+        "scrub could not save both versions of a mismatched file for the administrator to \
+        choose from (in /.split-brain): {0}"
+    )]
     Volume(#[from] FsError),
 }
 

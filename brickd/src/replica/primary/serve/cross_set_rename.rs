@@ -121,8 +121,8 @@ impl Replica {
             Ok(intents) => intents,
             Err(failure) => {
                 self.schedule_rename_completion();
-                return debug!(%failure, "cannot list the unfinished renames into other replica sets; they stay \
-                     unfinished for now");
+                return debug!(%failure, "cannot list the unfinished renames into other replica \
+                    sets; will retry");
             }
         };
         for intent in intents {

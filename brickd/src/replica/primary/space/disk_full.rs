@@ -119,8 +119,9 @@ impl Drop for SpaceWaitGuard<'_> {
     fn drop(&mut self) {
         info!(
             number = self.number,
-            "a change that was blocked on a full disk is no longer waiting: it was applied or \
-             abandoned"
+            "a change no longer waits on a full disk. It was applied, unless this replica \
+             stopped, failed or lost the primary role: then it was abandoned here, but another \
+             replica may still apply it"
         );
         self.disks.lock().waiting.remove(&self.number);
     }

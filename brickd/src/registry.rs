@@ -27,6 +27,7 @@ mod membership;
 mod network;
 mod node;
 mod pool;
+mod preallocated_file;
 mod propose;
 mod rollback_detection;
 mod rollback_gate;

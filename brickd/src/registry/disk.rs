@@ -17,6 +17,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableErro
 use tokio::sync::oneshot;
 
 use super::generations::NewerGeneration;
+use super::preallocated_file::PreallocatedFile;
 use super::rollback_detection::Position;
 use super::types::{Entry, IoFlushed, LogId, PoolMeta, SnapshotMeta, Vote};
 
@@ -29,10 +30,6 @@ const QUEUE_MAX: usize = 1024;
 const BATCH_MAX: usize = 512;
 /// How long a lazy write may stay in memory, in milliseconds.
 const LAZY_MS: u64 = 50;
-/// Disk space preallocated at startup. Compaction keeps the file far smaller.
-const PREALLOCATED_BYTES: u64 = 32 << 20;
-/// Number of preallocation attempts.
-const PREALLOCATE_ATTEMPTS: u32 = 3;
 /// Size of redb's page cache. Small, because the file is only read at startup.
 const CACHE_BYTES: usize = 1 << 20;
 
@@ -147,11 +144,11 @@ impl Disk {
     /// loaded contents.
     pub fn open(path: &Path) -> Result<(Self, Stored), String> {
         let file = mortar_common::private::file().read(true).open(path);
+        let file = PreallocatedFile::new(file.map_err(|error| error.to_string())?);
         let database = Database::builder()
             .set_cache_size(CACHE_BYTES)
-            .create_file(file.map_err(|error| error.to_string())?)
+            .create_with_backend(file.map_err(|error| error.to_string())?)
             .map_err(|error| error.to_string())?;
-        preallocate(path);
         let stored = read(&database)?;
         let (queue, writes) = sync_channel(QUEUE_MAX);
         let instance = Arc::new(AtomicU64::new(1));
@@ -227,32 +224,6 @@ impl Disk {
             // A panic in the thread has already been reported.
             drop(thread.join());
         }
-    }
-}
-
-/// Preallocates disk space for the database file, because a write that fails on a full disk stops
-/// this peer's Raft node. A failure is only logged.
-///
-/// On `ENOSPC`, calls `syncfs` and retries: the space that the previous brickd process freed on
-/// exit may be reusable only after a sync.
-fn preallocate(path: &Path) {
-    let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
-    let allocated = std::fs::OpenOptions::new()
-        .write(true)
-        .open(path)
-        .and_then(|file| {
-            let mut allocated = rustix::fs::fallocate(&file, flags, 0, PREALLOCATED_BYTES);
-            for _ in 1..PREALLOCATE_ATTEMPTS {
-                if allocated != Err(rustix::io::Errno::NOSPC) {
-                    break;
-                }
-                rustix::fs::syncfs(&file)?;
-                allocated = rustix::fs::fallocate(&file, flags, 0, PREALLOCATED_BYTES);
-            }
-            Ok(allocated?)
-        });
-    if let Err(error) = allocated {
-        tracing::info!("cannot preallocate space for the registry database: {error}");
     }
 }
 

@@ -1,14 +1,17 @@
 //! Storage tests: openraft's conformance suite, restarts and size bounds.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
+use redb::StorageBackend;
 use tempfile::TempDir;
 
 use super::{Cluster, create_pool, put, slow, wait};
 use crate::registry::disk::{Completion, Disk, Key, Put, to_json};
 use crate::registry::log::Log;
+use crate::registry::preallocated_file::{PREALLOCATED_BYTES, PreallocatedFile};
 use crate::registry::state_machine::{AppliedState, StateMachine};
 use crate::registry::types::{Change, PoolMeta, Types};
 
@@ -86,6 +89,43 @@ async fn a_corrupt_database_gives_a_descriptive_error() {
     );
     std::fs::write(&path, [7; 9000]).unwrap();
     assert!(Disk::open(&path).is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_database_keeps_its_preallocated_space_when_it_shrinks_or_closes() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("registry.redb");
+    let allocated = || std::fs::metadata(&path).unwrap().blocks() * 512;
+    for round in 0..4 {
+        let (disk, stored) = Disk::open(&path).unwrap();
+        assert_eq!(stored.levels.get(&1).copied().unwrap_or(0), round);
+        assert!(Disk::open(&path).is_err(), "the database is not locked");
+        let entries = (0..64).map(|index| Put::Entry(index, vec![7; 50_000]));
+        disk.write_durable(entries.collect()).await.unwrap();
+        // redb frees pages a few commits after their deletion.
+        for _ in 0..10 {
+            let levels = to_json(&std::collections::BTreeMap::from([(1, round + 1)])).unwrap();
+            let puts = vec![Put::DropFrom(0), Put::Meta(Key::Levels, levels)];
+            disk.write_durable(puts).await.unwrap();
+            assert!(allocated() >= PREALLOCATED_BYTES, "after a deletion");
+        }
+        disk.close();
+        assert!(allocated() >= PREALLOCATED_BYTES, "after close");
+    }
+}
+
+#[test]
+fn a_range_that_is_cut_off_and_added_again_reads_as_zeros() {
+    let file = PreallocatedFile::new(tempfile::tempfile().unwrap()).unwrap();
+    file.set_len(200_000).unwrap();
+    file.write(0, &[7; 200_000]).unwrap();
+    file.set_len(100).unwrap();
+    assert!(file.read(100, &mut [0]).is_err());
+    file.set_len(300_000).unwrap();
+    let mut contents = vec![1; 300_000];
+    file.read(0, &mut contents).unwrap();
+    assert_eq!(contents[..100], [7; 100]);
+    assert!(contents[100..].iter().all(|byte| *byte == 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

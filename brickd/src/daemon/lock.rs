@@ -1,7 +1,7 @@
 //! Lock file that allows only one brickd per data directory.
 
 use std::fs::{File, TryLockError};
-use std::io::{Read, Seek, Write};
+use std::io::{Read, Write};
 use std::path::Path;
 
 use mortar_common::private;
@@ -43,9 +43,13 @@ pub fn acquire(data_dir: &Path) -> Result<DataDirLock, DaemonError> {
         }
         Err(TryLockError::Error(error)) => return Err(failed(error)),
     }
-    file.set_len(0).map_err(failed)?;
-    file.rewind().map_err(failed)?;
-    writeln!(file, "{}", std::process::id()).map_err(failed)?;
+    // The PID is only informational, so a full disk must not prevent the start. Overwriting before
+    // truncating reuses the file's block.
+    let pid = format!("{}\n", std::process::id());
+    let written = file.write_all(pid.as_bytes());
+    if let Err(error) = written.and_then(|()| file.set_len(pid.len() as u64)) {
+        tracing::info!("cannot write the PID to {LOCK}; starting without it: {error}");
+    }
     Ok(DataDirLock { _file: file })
 }
 

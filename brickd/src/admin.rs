@@ -141,6 +141,9 @@ pub trait Registry: Send + Sync + 'static {
     fn test_connectivity(&self) -> BoxFuture<'_, Examined>;
     /// Returns the Raft status of the registry: the leader, the followers and their lag.
     fn status(&self) -> BoxFuture<'_, RegistryStatusReply>;
+    /// Returns the host name and the error of each peer whose Raft node has stopped after a fatal
+    /// error.
+    fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>>;
     /// Adds the brickd at `host` (HOST or HOST:PORT) to the pool.
     fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>>;
     /// Removes a peer from the pool. With `force`, also removes an unreachable peer.

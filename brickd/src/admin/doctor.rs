@@ -34,11 +34,12 @@ impl AdminService {
             };
         }
         let examined = self.diagnose_peers(view.peers.values());
-        let (hosts, overview) = tokio::join!(examined, self.pool_overview());
+        let (hosts, overview, failed_peers) =
+            tokio::join!(examined, self.pool_overview(), self.registry.failed_peers());
         let (dead, network_faults) = network::findings(&hosts);
         let has_network_fault = !network_faults.is_empty();
         let mut findings = [dead, network_faults, network::clock_skew_findings(&hosts)].concat();
-        findings.extend(pool_findings(&overview));
+        findings.extend(pool_findings(&overview, &failed_peers));
         findings.extend(unresolvable_auth_entries(&view).await);
         let unreachable: Vec<&str> = unreachable_hosts(&overview);
         for volume in &overview.volumes {
@@ -91,13 +92,28 @@ fn clock_offset_ms(examined: &Examined, now: Duration, round_trip: Duration) -> 
     }
 }
 
-/// Returns the pool-wide faults: a lost registry quorum, and peers that recently refused
-/// connections because they reached a resource limit.
-fn pool_findings(overview: &PoolOverview) -> Vec<Finding> {
+/// Returns the pool-wide faults: peers whose Raft node has failed (`failed_peers`, as host name and
+/// error), a lost registry quorum, and peers that recently refused connections because they reached
+/// a resource limit.
+fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> Vec<Finding> {
+    let failed = failed_peers.iter().map(|(host, error)| {
+        let cure = format!(
+            "free space on the disk of the data directory on {host}, or repair that disk, and then \
+             restart brickd there"
+        );
+        fault(
+            &format!("the registry has stopped on {host}: {error}"),
+            &cure,
+        )
+    });
     let no_quorum = overview.no_quorum.iter().map(|why| {
-        let cure = "bring the offline peers back ('mortar registry status' lists the voters); if they \
+        let cure = if failed_peers.is_empty() {
+            "bring the offline peers back ('mortar registry status' lists the voters); if they \
              are permanently lost, run 'mortar registry recover --force' on this host and probe \
-             the remaining peers";
+             the remaining peers"
+        } else {
+            "fix the stopped registry above first"
+        };
         fault(&format!("the registry has no quorum ({why})"), cure)
     });
     let overloaded = overview.peers.iter().filter(|peer| peer.connected);
@@ -106,7 +122,7 @@ fn pool_findings(overview: &PoolOverview) -> Vec<Finding> {
              that host shows which clients hold the connections";
         fault(&words, cure)
     });
-    no_quorum.chain(overloaded).collect()
+    failed.chain(no_quorum).chain(overloaded).collect()
 }
 
 fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {

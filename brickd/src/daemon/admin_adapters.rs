@@ -64,6 +64,10 @@ impl admin::Registry for AdminRegistry {
         Box::pin(self.0.examine())
     }
 
+    fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>> {
+        Box::pin(self.0.failed_peers())
+    }
+
     fn status(&self) -> BoxFuture<'_, RegistryStatusReply> {
         Box::pin(async move {
             self.0

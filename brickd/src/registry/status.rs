@@ -10,6 +10,9 @@ use super::{Inner, Registry};
 const AWAITING_ROLLBACK_CHECK: &str =
     "waiting for a majority of the voters to reply before rejoining the registry";
 
+/// Start of the status text of a peer whose Raft node has stopped after a fatal error.
+const FAILED: &str = "failed: ";
+
 /// Returns the status text of a peer whose data directory was rolled back to an older state. Such a
 /// peer must reset itself to a new identity. `why` is the error of a failed reset, or empty.
 fn rolled_back_status(why: &str) -> String {
@@ -31,9 +34,30 @@ impl Registry {
         self.run(|inner| async move { Ok(inner.status().await) })
             .await
     }
+
+    /// Returns the host name and the error of each reachable peer whose Raft node has stopped after
+    /// a fatal error, such as a full disk.
+    pub async fn failed_peers(&self) -> Vec<(String, String)> {
+        let failed = self.run(|inner| async move { Ok(inner.failed_peers().await) });
+        failed.await.unwrap_or_default()
+    }
 }
 
 impl Inner {
+    async fn failed_peers(&self) -> Vec<(String, String)> {
+        let local = &self.local_status();
+        let failures = local.members.iter().map(|member| async move {
+            let state = if member.id == local.local {
+                local.state.clone()
+            } else {
+                self.query_status(member.id).await?.state
+            };
+            Some((member.host.clone(), state.strip_prefix(FAILED)?.to_owned()))
+        });
+        let failures = futures::future::join_all(failures).await;
+        failures.into_iter().flatten().collect()
+    }
+
     async fn status(&self) -> RegistryStatusReply {
         let mut status = self.local_status();
         let local = status.local;
@@ -95,7 +119,7 @@ impl Inner {
                     rolled_back_status(&node.rollback_gate.failure())
                 }
                 (Ok(()), _) if !node.rollback_gate.is_open() => AWAITING_ROLLBACK_CHECK.to_owned(),
-                (Err(error), _) => format!("failed: {error}"),
+                (Err(error), _) => format!("{FAILED}{error}"),
                 (Ok(()), ServerState::Learner) => "learner".to_owned(),
                 (Ok(()), ServerState::Follower) => "follower".to_owned(),
                 (Ok(()), ServerState::Candidate) => "candidate".to_owned(),

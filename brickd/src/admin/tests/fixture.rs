@@ -380,6 +380,10 @@ impl Registry for FakeRegistry {
         Box::pin(async { Examined::default() })
     }
 
+    fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     fn status(&self) -> BoxFuture<'_, RegistryStatusReply> {
         Box::pin(std::future::ready(RegistryStatusReply::default()))
     }

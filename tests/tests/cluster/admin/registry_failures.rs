@@ -8,8 +8,8 @@ use tests::cluster::{CLI_TIMEOUT, Cluster, Host, VOLUME, wait_until};
 use tests::stall::StallMeter;
 
 const WITHIN: Duration = Duration::from_secs(60);
-/// Enough for the registry's 32 MiB plus a small margin.
-const DISK_MIB: u32 = 64;
+/// Smaller than the registry's usual reserve.
+const DISK_MIB: u32 = 24;
 const CHANGES_ON_A_FULL_DISK: usize = 20;
 
 /// Asserts that `volume set` eventually succeeds on `host`, allowing time for a leader election.
@@ -73,40 +73,103 @@ fn host_that_lost_its_data_directory_regains_its_brick_after_a_probe() {
     cluster.assert_logs_clean(&[]);
 }
 
+/// Creates a pool of two hosts. The data directory of gfs01 is on a small disk of its own.
+fn pool_with_a_small_data_disk() -> Cluster {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let host = cluster.host("gfs01");
+    host.small_disk(DISK_MIB, "rw");
+    fs::create_dir(host.dir.join("disk/data")).unwrap();
+    std::os::unix::fs::symlink(host.dir.join("disk/data"), host.data_dir()).unwrap();
+    cluster.bootstrap(&["gfs01", "gfs02"], 2);
+    cluster
+}
+
+/// Appends to the file `disk/filler` of `host` until its disk is full.
+#[track_caller]
+fn fill_disk(host: &Host) {
+    let disk = host.dir.join("disk");
+    // The sync makes freed blocks reusable.
+    rustix::fs::syncfs(File::open(&disk).unwrap()).unwrap();
+    let dd = "dd if=/dev/zero bs=1k oflag=append conv=notrunc";
+    let ran = host.run(&format!("{dd} of={}/filler", disk.display()), CLI_TIMEOUT);
+    assert!(ran.to_string().contains("No space left"), "{ran}");
+}
+
+/// Tries a change that is large enough to make the database grow. Returns whether it succeeded.
+fn large_change(host: &Host, round: usize) -> bool {
+    let address = |at: usize| format!("198.18.{}.{}", round % 250 + at / 250, at % 250);
+    let rejected: Vec<String> = (0..1000).map(address).collect();
+    let set = format!("volume set {VOLUME} auth.reject {}", rejected.join(","));
+    host.mortar(&set).status.success()
+}
+
 /// Another process fills the data directory's disk. The registry keeps working on its reserved
 /// space.
 #[test]
 fn registry_works_when_the_disk_of_the_data_directory_is_full() {
-    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let cluster = pool_with_a_small_data_disk();
     let full = cluster.host("gfs01");
-    full.small_disk(DISK_MIB, "rw");
-    fs::create_dir(full.dir.join("disk/data")).unwrap();
-    std::os::unix::fs::symlink(full.dir.join("disk/data"), full.data_dir()).unwrap();
-    cluster.bootstrap(&["gfs01", "gfs02"], 2);
+    let disk = rustix::fs::statvfs(full.dir.join("disk")).unwrap();
+    assert!(
+        disk.f_bavail * disk.f_frsize > 4 << 20,
+        "the reserve has filled the disk"
+    );
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let meter = StallMeter::start(mount.path());
-    let filler = full.dir.join("disk/filler");
-    let dd = format!("dd if=/dev/zero of={} bs=64k", filler.display());
-    let ran = full.run(&dd, CLI_TIMEOUT);
-    assert!(
-        !ran.status.success() && ran.to_string().contains("No space left"),
-        "{ran}"
-    );
+    fill_disk(full);
     for round in 0..CHANGES_ON_A_FULL_DISK {
         assert_volume_set_succeeds(cluster.host(["gfs01", "gfs02"][round % 2]), 5 + round % 2);
     }
     meter.wait_for_progress();
-    // The same must hold after a restart, which reopens the registry file.
+    // The space must stay reserved while brickd is stopped.
     full.stop_brickd();
+    fill_disk(full);
     full.start_brickd();
-    assert_volume_set_succeeds(full, 7);
-    fs::remove_file(&filler).unwrap();
+    for round in 0..CHANGES_ON_A_FULL_DISK {
+        wait_until(WITHIN, "a large change succeeds", || {
+            large_change(full, round)
+        });
+    }
+    fs::remove_file(full.dir.join("disk/filler")).unwrap();
     assert_volume_set_succeeds(full, 6);
     let stalls = meter.stop();
     assert!(stalls.errors.is_empty(), "{stalls:?}");
     cluster.assert_healed_and_equal();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
+}
+
+/// A data directory that was copied onto a full disk has no reserve. brickd still starts. When its
+/// registry runs out of space, `doctor` names the host and a fix that works.
+#[test]
+fn doctor_reports_a_registry_that_ran_out_of_space() {
+    let cluster = pool_with_a_small_data_disk();
+    let full = cluster.host("gfs01");
+    full.stop_brickd();
+    let database = full.data_dir().join("registry.redb");
+    fs::write(&database, fs::read(&database).unwrap()).unwrap();
+    fs::write(full.data_dir().join("brickd.lock"), "").unwrap();
+    fill_disk(full);
+    full.start_brickd();
+    let mut rounds = 0..;
+    wait_until(WITHIN, "the registry runs out of space", || {
+        large_change(full, rounds.next().unwrap());
+        let status = full.registry_status();
+        status.is_ok_and(|status| status.state.starts_with("failed"))
+    });
+    for host in ["gfs01", "gfs02"] {
+        wait_until(WITHIN, "doctor names the host and the fix", || {
+            let report = cluster.mortar(host, "doctor").combined_output();
+            report.contains("the registry has stopped on gfs01")
+                && report.contains("No space left")
+                && report.contains("restart brickd")
+                && !report.contains("recover --force")
+        });
+    }
+    fs::remove_file(full.dir.join("disk/filler")).unwrap();
+    full.stop_brickd();
+    full.start_brickd();
+    assert_volume_set_succeeds(full, 6);
 }
 
 /// A healthy replica set needs no epoch change, so it keeps serving whichever peer leads the

@@ -55,8 +55,8 @@ impl AdminService {
     }
 }
 
-/// Returns whether a brick has shut itself down after a disk failure: brickd still has it open, but
-/// it is offline.
+/// Returns whether a brick has stopped, for example after a disk failure: brickd still has it open,
+/// but it is offline.
 fn has_failed(state: &BrickState) -> bool {
     !state.online && state.incarnation != 0
 }

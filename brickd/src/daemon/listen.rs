@@ -86,7 +86,7 @@ fn accept(
                 .map_or_else(|_| "?".to_owned(), |a| a.to_string());
             if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &limits) {
                 match error {
-                    FrameError::Closed => debug!(from, "incoming connection closed, normally by the remote end"),
+                    FrameError::Closed => debug!(from, "incoming connection closed: EOF between frames"),
                     FrameError::Io(error) => {
                         debug!(from, %error, "incoming connection ended with an I/O error")
                     }

@@ -94,7 +94,7 @@ pub struct UnsyncedChanges {
 }
 
 impl UnsyncedChanges {
-    /// Creates an empty list that tracks no partner replicas.
+    /// Creates an empty record of the changes that other replicas have not yet synced to disk.
     pub fn new() -> Self {
         UnsyncedChanges::default()
     }

@@ -90,8 +90,8 @@ pub struct SurvivorOps<'a> {
 }
 
 impl<'a> SurvivorOps<'a> {
-    /// Creates a handle for file operations on the surviving replica. `work` tags each request as
-    /// part of a merge or of a conflict resolution.
+    /// Creates a handle for file operations on the replica that survives a split-brain. `work` tags
+    /// each request as part of the split-brain merge or of a conflict resolution.
     pub fn new(survivor: &'a dyn Survivor, work: SplitWork) -> Self {
         SurvivorOps { survivor, work }
     }

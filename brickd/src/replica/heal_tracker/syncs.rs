@@ -71,22 +71,23 @@ impl HealTracker {
         }
     }
 
-    /// Remembers `change` if it is an fsync, so that the writes it covers count as durable on each
-    /// replica that applies it. Called when the primary sends, or a backup receives, the change.
+    /// Remembers `change` if it is an fsync, so that the writes it covers count as durable once all
+    /// other replicas have applied it. Called when the primary sends, or a backup receives, the
+    /// change.
     pub fn fsync_ordered(&self, change: &Change) {
         if let Some(Step::Fsync(step)) = &change.step {
             self.lock().unsynced.fsync_ordered(change.number, step);
         }
     }
 
-    /// Records that replica `brick` has applied change `number`. If that change is an fsync, the
-    /// writes it covers now count as durable on `brick`; otherwise nothing happens.
+    /// Records that replica `brick` has applied change `number`. If that change is an fsync that
+    /// all other replicas have now applied, the writes it covers count as durable.
     pub fn applied_by(&self, brick: BrickId, number: u64) {
         self.lock().unsynced.fsync_done(brick, number);
     }
 
-    /// Records that replica `brick` has applied every change up to `number`. The writes covered by
-    /// fsyncs among those changes now count as durable on `brick`.
+    /// Records that replica `brick` has applied every change up to `number`. Writes count as
+    /// durable once all other replicas have applied an fsync that covers them.
     pub fn applied_by_up_to(&self, brick: BrickId, number: u64) {
         self.lock().unsynced.fsyncs_done(brick, number);
     }

@@ -128,7 +128,8 @@ impl Scrubber<'_> {
     }
 
     /// Stores checksum `records` in checksum file number `bucket`, appending or replacing according
-    /// to `mode`. Writes to every replica that supports it, so that the records survive a failover.
+    /// to `mode`. If every peer in the pool supports checksums, the other replicas store them too,
+    /// so that they survive a failover.
     fn store_sums(
         &self,
         bucket: u32,

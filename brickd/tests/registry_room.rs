@@ -15,7 +15,7 @@ use fixture::{create, kill_all, option, pool, slow, wait, wait_for_convergence};
 
 const CHANGES: usize = 10_000;
 /// Number of concurrent changes, as from several admin scripts.
-const CONCURRENCY: usize = 32;
+const CONCURRENCY: usize = 128;
 /// Upper bound on the database size with compaction working.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 const MEMORY_BYTES_MAX: u64 = 64 << 20;

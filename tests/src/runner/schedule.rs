@@ -6,7 +6,7 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// Capacity of one core, in load units.
-const UNITS_PER_CORE: usize = 4;
+const UNITS_PER_CORE: usize = 5;
 /// Cores beyond this number add no concurrency: loop devices, neighbour tables and memory become
 /// the limit.
 const CORES_MAX: usize = 6;

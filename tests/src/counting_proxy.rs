@@ -110,7 +110,9 @@ impl ProxyState {
         // sets get a new one.
         let opens_session = |op: &data::Op| matches!(op.op, Some(Op::SessionOpen(_)));
         let is_new = request.for_set || request.ops.iter().any(opens_session);
-        let is_change = request.seq != 0 && !is_new && !is_background(request);
+        let closes_session = |op: &data::Op| matches!(op.op, Some(Op::SessionClose(_)));
+        let is_change = request.ops.iter().any(closes_session)
+            || (request.seq != 0 && !is_new && !is_background(request));
         is_change && self.drop_replies.load(Ordering::Relaxed) && lock(&self.dropped).insert(number)
     }
 }

@@ -76,6 +76,8 @@ pub struct Session {
     idle: Mutex<Vec<IdleConnection>>,
     open_state: Arc<OpenState>,
     caches: PageCaches,
+    /// Set before the close is sent. From then on, a lost session is not reopened.
+    close_started: AtomicBool,
     closing: AtomicBool,
     /// Whether the close was sent to the primary. The mutex is held while it is sent.
     closed: Mutex<bool>,
@@ -194,6 +196,7 @@ impl Session {
             idle: Mutex::default(),
             open_state,
             caches: PageCaches::default(),
+            close_started: AtomicBool::new(false),
             closing: AtomicBool::new(false),
             closed: Mutex::new(false),
             opened: AtomicBool::new(false),
@@ -291,6 +294,7 @@ impl Session {
         if std::mem::replace(&mut *closed, true) {
             return;
         }
+        self.close_started.store(true, Ordering::Release);
         let call = Call::new(
             Caller::default(),
             vec![session_close()],

@@ -1,6 +1,7 @@
 //! Establishes a session: at mount time, and again after fencing, when the new incarnation
 //! re-registers the files that the old one had open.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
@@ -112,7 +113,8 @@ impl Session {
     /// lost-locks callback. For an unknown id, also checks whether unsynced writes may have been
     /// lost.
     ///
-    /// Concurrent callers wait their turn, and do nothing if `old` has already been replaced.
+    /// Concurrent callers wait their turn, and do nothing if `old` has already been replaced. Fails
+    /// with ENOTCONN once the session is being closed.
     pub(super) fn renew(
         &self,
         old: &Arc<SessionIncarnation>,
@@ -131,6 +133,11 @@ impl Session {
         };
         if self.incarnation().id() != old.id() {
             return Ok(());
+        }
+        // A keepalive can arrive just after the close. A session reopened for it would stay on the
+        // bricks until it expires.
+        if self.close_started.load(Ordering::Acquire) {
+            return Err(FsError::NotConnected);
         }
         let lost = self.open_state.lose_locks(old.number());
         if let Some(callback) = self.on_lost_locks.get() {

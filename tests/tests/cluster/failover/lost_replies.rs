@@ -163,3 +163,16 @@ fn lost_replies_are_invisible_after_a_rebalance_has_started() {
         counted.server().mortar(&start).ok();
     });
 }
+
+/// After a close, the primary reports the session as ended to the retry and to any keepalive.
+#[test]
+fn unmount_does_not_reopen_the_closed_session() {
+    let counted = CountedVolume::new(1);
+    counted.counter.drop_first_replies();
+    let requests = counted.counter.during(|| counted.mount.unmount());
+    assert_eq!(counted.counter.dropped_replies(), 1, "{requests:?}");
+    assert!(
+        !requests.contains(&"SessionOpen".to_owned()),
+        "{requests:?}"
+    );
+}

@@ -6,7 +6,7 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 
 /// Capacity of one core, in load units.
-const UNITS_PER_CORE: usize = 5;
+const UNITS_PER_CORE: usize = 4;
 /// Cores beyond this number add no concurrency: loop devices, neighbour tables and memory become
 /// the limit.
 const CORES_MAX: usize = 6;
@@ -18,7 +18,7 @@ pub(super) enum Load {
     Light,
     /// The test keeps about one core busy.
     Busy,
-    /// The test asserts a time limit, and gets a whole core.
+    /// The test asserts a time limit. It runs last, when no busy test competes with it.
     Timed,
 }
 
@@ -26,8 +26,7 @@ impl Load {
     fn units(self) -> usize {
         match self {
             Load::Light => 1,
-            Load::Busy => 2,
-            Load::Timed => UNITS_PER_CORE,
+            Load::Busy | Load::Timed => 2,
         }
     }
 }

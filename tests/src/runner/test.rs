@@ -68,7 +68,7 @@ impl Test {
         Test { load, ..self }
     }
 
-    /// Declares that the test asserts a time limit, so that it is scheduled with a whole core.
+    /// Declares that the test asserts a time limit, so that it runs after the busy tests.
     pub const fn timed(self) -> Self {
         let load = Load::Timed;
         Test { load, ..self }

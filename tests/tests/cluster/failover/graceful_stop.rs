@@ -49,6 +49,7 @@ fn restart_under_load(cluster: &Cluster, hosts: &[&str], restarts: usize, ready:
             }
             round(&dir, number)?;
             rounds.fetch_add(1, Ordering::Relaxed);
+            tests::scale::pace();
         }
         Ok(())
     };

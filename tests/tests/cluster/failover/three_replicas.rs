@@ -80,6 +80,7 @@ fn write_until(stop: &AtomicBool, dir: &Path) -> u64 {
         write!(file, "{records}").unwrap();
         file.sync_all().unwrap();
         records += 1;
+        tests::scale::pace();
     }
     records
 }

@@ -20,6 +20,9 @@ pub struct HostMount {
 struct State {
     power: Power,
     mount: Option<Mount>,
+    /// Mounts whose client was killed. They stay attached: a step in flight would otherwise reach
+    /// the directory under the mount point, and succeed there.
+    dead: Vec<Mount>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,6 +40,7 @@ impl HostMount {
             state: Mutex::new(State {
                 power: Power::On,
                 mount: Some(mount),
+                dead: Vec::new(),
             }),
         }
     }
@@ -81,7 +85,8 @@ impl HostMount {
             state.mount.take()
         };
         if let Some(mount) = mount {
-            mount.kill();
+            mount.kill_client();
+            self.lock().dead.push(mount);
         }
     }
 
@@ -91,12 +96,12 @@ impl HostMount {
 
     /// Removes the mount even if it is still in use, and prevents further mounts.
     pub fn shut_down(&self) {
-        let mount = {
+        let mounts = {
             let mut state = self.lock();
             state.power = Power::Off;
-            state.mount.take()
+            (state.mount.take(), std::mem::take(&mut state.dead))
         };
-        drop(mount);
+        drop(mounts);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

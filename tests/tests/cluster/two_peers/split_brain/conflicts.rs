@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::sync::mpsc;
 
+use mortar_proto::control::CopyRole;
 use tests::cluster::{VOLUME, wait_until};
 
 use super::{FENCED_LOG, MERGE_TIMEOUT, SIDES, SplitBrain, UNSYNCED_LOSS_LOG, read};
@@ -231,6 +232,11 @@ fn split_unit_volume_waits_for_the_administrator() {
     );
     assert!(refusal.contains("source-brick"), "{refusal}");
     other.start_brickd();
+    // The choice discards only the epochs that exist when it is made.
+    wait_until(MERGE_TIMEOUT, "the restarted brick is primary", || {
+        let mut bricks = other.brick_states(VOLUME).into_iter().flatten();
+        bricks.any(|brick| brick.host == serving.host && brick.role() == CopyRole::CopyPrimary)
+    });
     wait_until_changes_listed(&split, &fenced);
     let output = split.heal(&format!("split-brain source-brick {spec}"));
     assert!(

@@ -307,6 +307,11 @@ impl SessionTable {
         self.opens.count(session) < OPENS_PER_SESSION_MAX
     }
 
+    /// Returns whether the grace period of a new primary is running.
+    pub fn reclaim(&self) -> Reclaim {
+        self.reclaim
+    }
+
     /// Starts or ends the grace period in which sessions reclaim their opens on a new primary.
     pub fn set_reclaim(&mut self, reclaim: Reclaim) {
         self.reclaim = reclaim;

@@ -8,39 +8,34 @@ mod dirty_ranges;
 mod forwarding;
 mod migration;
 mod queue;
+mod scan;
+mod share;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use bytes::Bytes;
+use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid};
 use mortar_proto::control;
-use mortar_proto::data::{DirEntry, ReadDir, StatFs};
-use mortar_proto::wire::LEVEL_OPEN_FILES;
+use mortar_proto::data::StatFs;
 use tracing::{debug, info};
 
-use super::plan::is_internal;
 use super::scrub::Verifier;
 use crate::brick::BrickError;
 use crate::options::RebalanceThrottle;
+use crate::replica::clients::session_state::Reclaim;
 use crate::replica::core::Role;
 use crate::replica::{Replica, lock, now_ms};
 use dirty_ranges::DirtyTracker;
 use queue::{FileOutcome, MigrationQueue};
+use scan::Candidate;
+use share::{Share, share_of};
 
-/// A set migrates nothing unless it exceeds its fair share by this fraction of its capacity.
-const TOLERANCE: f64 = 0.02;
-/// Maximum number of candidates collected by one tree walk.
-const CANDIDATES_MAX: usize = 1 << 16;
-/// Page size for directory listings.
-const PAGE_BYTES: u32 = 64 << 10;
 /// Minimum pause after a round that could not migrate anything.
 const PAUSE_MIN_MS: u64 = 2_000;
-/// The pause after such a round is this multiple of the round's duration.
+/// The pause after such a round is this multiple of the time that the round worked in vain.
 const PAUSE_FACTOR: u64 = 20;
 /// Maximum pause after such a round.
 const PAUSE_MAX_MS: u64 = 60_000;
@@ -66,17 +61,8 @@ pub struct Rebalancer {
     logged_target: Mutex<Option<SetIndex>>,
     /// The ranges written in files that are being migrated.
     pub(super) dirty: DirtyTracker,
-    /// Set when [`Gfid::FORWARDING`] may contain forwarding records.
+    /// Set when `Gfid::FORWARDING` may contain forwarding records.
     has_forwarding_records: AtomicBool,
-}
-
-/// A set's disk usage compared to its fair share of the volume's.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Share {
-    /// The set has no surplus to migrate.
-    Fair,
-    /// The set should migrate `bytes` to set `to`.
-    Surplus { bytes: u64, to: SetIndex },
 }
 
 /// The combined result of the migrations of one round.
@@ -94,17 +80,23 @@ struct Outcome {
 enum Round {
     /// Files were migrated, and more may follow.
     Moved,
-    /// Nothing can be migrated at present.
+    /// No file needs to migrate, or the attempts failed.
     Idle,
+    /// The round ended early because a replica set is not ready.
+    Blocked,
 }
 
-/// A candidate for migration, ordered by size.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
-    bytes: u64,
-    gfid: Gfid,
-    parent: Gfid,
-    name: Bytes,
+impl Round {
+    /// Returns the pause after a round that took `total_ms`, of which `scan_ms` was its tree walk.
+    fn pause_ms(self, scan_ms: u64, total_ms: u64) -> u64 {
+        let wasted_ms = match self {
+            Round::Moved => return 0,
+            Round::Idle => total_ms,
+            // The rest of the round migrated files or waited for another set.
+            Round::Blocked => scan_ms,
+        };
+        (wasted_ms * PAUSE_FACTOR).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS)
+    }
 }
 
 /// Why a file was not migrated.
@@ -157,15 +149,14 @@ impl Replica {
         }
         self.in_background("rebalance", |replica| {
             let state = &replica.relocations;
-            let began_ms = now_ms();
-            let round = replica.run_rebalance_round();
-            let took_ms = now_ms().saturating_sub(began_ms);
-            let rest_ms = match round {
-                Round::Moved => 0,
-                Round::Idle => (took_ms * PAUSE_FACTOR).clamp(PAUSE_MIN_MS, PAUSE_MAX_MS),
-            };
-            let until_ms = now_ms() + rest_ms;
-            state.paused_until_ms.store(until_ms, Ordering::Relaxed);
+            let settings = *lock(&state.settings);
+            let pause_ms = replica.run_rebalance_round();
+            let current = lock(&state.settings);
+            if *current == settings {
+                let until_ms = now_ms() + pause_ms;
+                state.paused_until_ms.store(until_ms, Ordering::Relaxed);
+            }
+            drop(current);
             state.is_busy.store(false, Ordering::Release);
         });
     }
@@ -175,35 +166,67 @@ impl Replica {
         is_wanted && !self.is_stopped() && self.role().0 == Role::Primary
     }
 
-    /// Returns whether all replicas of both this set and set `other` are in sync. Migrating
-    /// otherwise could reduce a file's redundancy.
-    fn both_sets_in_sync(&self, other: SetIndex) -> bool {
+    /// Returns what a migration to set `to` must wait for, if anything.
+    fn migration_obstacle(&self, to: SetIndex) -> Option<&'static str> {
         // The local epoch may be newer than the registry's.
         let in_sync = self.role().1.in_sync.len() >= self.ports.bricks().len();
-        in_sync && self.ports.is_set_in_sync(other)
+        if !in_sync || !self.ports.is_set_in_sync(to) {
+            // Migrating now could reduce a file's redundancy.
+            return Some(
+                "waiting until all replicas of the source and target replica sets are in sync",
+            );
+        }
+        // Every file would be skipped until the grace period ends. Smaller files would then migrate
+        // in place of the largest.
+        let is_reclaiming = self.lock_session_state().reclaim() == Reclaim::Running;
+        is_reclaiming.then_some("waiting for clients to reclaim their open files after a failover")
     }
 
-    fn run_rebalance_round(self: &Arc<Self>) -> Round {
+    /// Runs one round and returns the pause before the next, in milliseconds.
+    fn run_rebalance_round(self: &Arc<Self>) -> u64 {
         let (bytes, to) = match self.rebalance_share() {
             None => {
-                return self.report_rebalance_waiting(
+                self.set_rebalance_detail(
                     "waiting for the other replica sets to report their free space",
                 );
+                return PAUSE_MIN_MS;
             }
             Some(Share::Fair) => {
                 *lock(&self.relocations.logged_target) = None;
-                return self.report_rebalance_done("");
+                self.report_rebalance_done("");
+                return PAUSE_MIN_MS;
             }
             Some(Share::Surplus { bytes, to }) => (bytes, to),
         };
         let mut progress = lock(&self.relocations.progress);
         (progress.is_done, progress.bytes_left) = (false, bytes);
         drop(progress);
+        if let Some(obstacle) = self.migration_obstacle(to) {
+            self.set_rebalance_detail(obstacle);
+            return PAUSE_MIN_MS;
+        }
         self.set_rebalance_detail("scanning for files to migrate");
-        let candidates = match self.largest_files(bytes) {
-            Ok(candidates) => candidates,
-            Err(failure) => return self.report_rebalance_waiting(&failure.to_string()),
-        };
+        let began_ms = now_ms();
+        let elapsed_ms = || now_ms().saturating_sub(began_ms);
+        let round = self.largest_files(bytes).map(|candidates| {
+            let scan_ms = elapsed_ms();
+            (self.migrate_candidates(candidates, bytes, to), scan_ms)
+        });
+        match round {
+            Ok((round, scan_ms)) => round.pause_ms(scan_ms, elapsed_ms()),
+            Err(failure) => {
+                self.set_rebalance_detail(&failure.to_string());
+                Round::Idle.pause_ms(0, elapsed_ms())
+            }
+        }
+    }
+
+    fn migrate_candidates(
+        self: &Arc<Self>,
+        candidates: Vec<Candidate>,
+        bytes: u64,
+        to: SetIndex,
+    ) -> Round {
         if !candidates.is_empty() && lock(&self.relocations.logged_target).replace(to) != Some(to) {
             let (volume, set) = (&self.setting().volume_name, self.setting().set);
             info!(
@@ -215,15 +238,6 @@ impl Replica {
             );
         }
         self.set_rebalance_detail(&format!("migrating files to replica set {}", to.0));
-        self.migrate_candidates(candidates, bytes, to)
-    }
-
-    fn migrate_candidates(
-        self: &Arc<Self>,
-        candidates: Vec<Candidate>,
-        bytes: u64,
-        to: SetIndex,
-    ) -> Round {
         lock(&self.relocations.progress).skipped = 0;
         let pace = lock(&self.relocations.settings)
             .map_or(RebalanceThrottle::Lazy, |settings| settings.pace);
@@ -289,13 +303,10 @@ impl Replica {
     ) -> Result<(), Round> {
         let mut verifier = Verifier::default();
         while let Some(file) = queue.next() {
-            let migrated = match (self.may_rebalance(), self.both_sets_in_sync(to)) {
-                (false, _) => Err(Round::Idle),
-                (true, false) => Err(self.report_rebalance_waiting(
-                    "waiting until all replicas of the source and target replica sets are in \
-                         sync",
-                )),
-                (true, true) => Ok(self.migrate_file_throttled(&file, to, &mut verifier)),
+            let migrated = match (self.may_rebalance(), self.migration_obstacle(to)) {
+                (false, _) => Err(Round::Blocked),
+                (true, Some(obstacle)) => Err(self.report_rebalance_blocked(obstacle)),
+                (true, None) => Ok(self.migrate_file_throttled(&file, to, &mut verifier)),
             };
             let end = match migrated {
                 Ok(Ok(())) => FileOutcome::Migrated,
@@ -316,6 +327,9 @@ impl Replica {
             match stays {
                 SkipReason::Transient(_) | SkipReason::OpenedMeanwhile => {
                     lock(outcome).last_skip = Some(stays)
+                }
+                SkipReason::TargetUnavailable(FsError::SetDown) => {
+                    return Err(self.report_rebalance_blocked(&stays.to_string()));
                 }
                 SkipReason::TargetUnavailable(_) | SkipReason::Brick(_) => {
                     return Err(self.report_rebalance_waiting(&stays.to_string()));
@@ -344,6 +358,11 @@ impl Replica {
         Round::Idle
     }
 
+    fn report_rebalance_blocked(&self, what: &str) -> Round {
+        self.set_rebalance_detail(what);
+        Round::Blocked
+    }
+
     /// Queries the disk usage of all replica sets and returns how many bytes this set should
     /// migrate, and to which set. Returns `None` if a set does not reply or the volume has only one
     /// set.
@@ -356,119 +375,6 @@ impl Replica {
         let sizes = sizes.collect::<Option<Vec<(SetIndex, StatFs)>>>()?;
         Some(share_of(SetIndex(self.setting().set), &sizes))
     }
-
-    /// Walks the brick and returns up to `CANDIDATES_MAX` files to migrate, largest first. Selects
-    /// regular files with a single link whose allocated size is between the configured minimum and
-    /// `bytes_max`. Returns no files if rebalancing stops meanwhile.
-    fn largest_files(&self, bytes_max: u64) -> Result<Vec<Candidate>, BrickError> {
-        let mut largest: BinaryHeap<Reverse<Candidate>> = BinaryHeap::new();
-        let settings = *lock(&self.relocations.settings);
-        let bytes_min = settings.map_or(u64::MAX, |settings| settings.file_bytes_min);
-        let can_migrate_again = self.ports.min_peer_level() >= LEVEL_OPEN_FILES;
-        // Objects in `REMOTE` have their directory entry in another set.
-        let mut directories = vec![Gfid::ROOT, Gfid::REMOTE];
-        while let Some(directory) = directories.pop() {
-            let mut page = ReadDir {
-                gfid: Some(directory),
-                max_bytes: PAGE_BYTES,
-                plus: true,
-                ..ReadDir::default()
-            };
-            loop {
-                if !self.may_rebalance() {
-                    return Ok(Vec::new());
-                }
-                let listed = match self.store.read_dir(&page) {
-                    // The directory was removed meanwhile.
-                    Err(BrickError::Refused { .. }) => break,
-                    other => other?,
-                };
-                if let Some(last) = listed.entries.last() {
-                    (page.after_hash, page.after_name) = (last.hash, last.name.clone());
-                }
-                for entry in listed.entries {
-                    match classify_entry(directory, entry) {
-                        EntryKind::Directory(gfid) => directories.push(gfid),
-                        EntryKind::File(file)
-                            if file.parent == Gfid::REMOTE && !can_migrate_again => {}
-                        EntryKind::File(file) if (bytes_min..=bytes_max).contains(&file.bytes) => {
-                            largest.push(Reverse(file));
-                            if largest.len() > CANDIDATES_MAX {
-                                largest.pop();
-                            }
-                        }
-                        EntryKind::File(_) | EntryKind::Ignored => {}
-                    }
-                }
-                if listed.end {
-                    break;
-                }
-            }
-        }
-        let sorted = largest.into_sorted_vec().into_iter();
-        Ok(sorted.map(|Reverse(file)| file).collect())
-    }
-}
-
-enum EntryKind {
-    Directory(Gfid),
-    File(Candidate),
-    Ignored,
-}
-
-fn classify_entry(parent: Gfid, entry: DirEntry) -> EntryKind {
-    let (Some(gfid), Some(object)) = (entry.gfid, entry.object) else {
-        return EntryKind::Ignored;
-    };
-    // Internal objects and split-brain conflicts are never migrated.
-    if is_internal(gfid) || gfid == Gfid::SPLIT {
-        return EntryKind::Ignored;
-    }
-    let bytes = object.blocks.saturating_mul(512);
-    match object.mode & libc::S_IFMT {
-        libc::S_IFDIR => EntryKind::Directory(gfid),
-        libc::S_IFREG if object.nlink == 1 => EntryKind::File(Candidate {
-            bytes,
-            gfid,
-            parent,
-            name: entry.name,
-        }),
-        _ => EntryKind::Ignored,
-    }
-}
-
-/// Computes how many bytes replica set `this` should migrate, given the disk usage of all sets in
-/// `sizes`. The target is the set furthest below its fair share, which is proportional to capacity.
-/// Returns `Fair` unless `this` exceeds its share by more than `TOLERANCE`.
-fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
-    let used = |disk: &StatFs| {
-        let blocks = disk.blocks.saturating_sub(disk.blocks_free);
-        blocks.saturating_mul(disk.block_size) as f64
-    };
-    let total =
-        |disk: &StatFs| used(disk) + disk.blocks_available.saturating_mul(disk.block_size) as f64;
-    let all_used: f64 = sizes.iter().map(|(_, disk)| used(disk)).sum();
-    let all: f64 = sizes.iter().map(|(_, disk)| total(disk)).sum();
-    // Bytes that a set holds beyond its fair share.
-    let surplus = |disk: &StatFs| used(disk) - total(disk) * all_used / all.max(1.0);
-    let own = sizes.iter().find(|(set, _)| *set == this);
-    let own = own.map_or(0.0, |(_, disk)| {
-        match surplus(disk) > total(disk) * TOLERANCE {
-            true => surplus(disk),
-            false => 0.0,
-        }
-    });
-    let others = sizes.iter().filter(|(set, _)| *set != this);
-    let emptiest = others.min_by(|one, other| surplus(&one.1).total_cmp(&surplus(&other.1)));
-    let all_surplus: f64 = sizes.iter().map(|(_, disk)| surplus(disk).max(0.0)).sum();
-    match emptiest {
-        // Other sets may migrate to the same target.
-        Some((to, disk)) if own > 0.0 && surplus(disk) < 0.0 => Share::Surplus {
-            bytes: (own * (-surplus(disk) / all_surplus).min(1.0)) as u64,
-            to: *to,
-        },
-        _ => Share::Fair,
-    }
 }
 
 #[cfg(test)]
@@ -476,34 +382,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn surplus_migrates_to_the_emptiest_set() {
-        let disk = |set, used: u64, total: u64| {
-            let free = total - used;
-            let disk = StatFs {
-                block_size: 1,
-                blocks: total,
-                blocks_free: free,
-                blocks_available: free,
-                ..StatFs::default()
-            };
-            (SetIndex(set), disk)
-        };
-        let shares = |sizes: &[(SetIndex, StatFs)]| {
-            let of = |(set, _): &(SetIndex, StatFs)| share_of(*set, sizes);
-            sizes.iter().map(of).collect::<Vec<Share>>()
-        };
-        let gives = |bytes, to| Share::Surplus {
-            bytes,
-            to: SetIndex(to),
-        };
-        let new = [disk(0, 600, 1000), disk(1, 600, 1000), disk(2, 0, 1000)];
-        assert_eq!(shares(&new), [gives(200, 2), gives(200, 2), Share::Fair]);
-        let two_new = [disk(0, 900, 1000), disk(1, 0, 1000), disk(2, 0, 1000)];
-        assert_eq!(shares(&two_new)[0], gives(300, 1));
-        let larger = [disk(0, 300, 1000), disk(1, 900, 3000)];
-        assert_eq!(shares(&larger), [Share::Fair; 2]);
-        let nearly = [disk(0, 310, 1000), disk(1, 290, 1000)];
-        assert_eq!(shares(&nearly), [Share::Fair; 2]);
-        assert_eq!(shares(&[disk(0, 5, 10)]), [Share::Fair]);
+    fn waiting_for_another_set_does_not_lengthen_the_pause() {
+        assert_eq!(Round::Blocked.pause_ms(10, 30_000), PAUSE_MIN_MS);
+        assert_eq!(Round::Blocked.pause_ms(1_000, 30_000), 20_000);
+        assert_eq!(Round::Idle.pause_ms(10, 30_000), PAUSE_MAX_MS);
+        assert_eq!(Round::Moved.pause_ms(1_000, 30_000), 0);
     }
 }

@@ -26,7 +26,8 @@ const NAMES: [&str; 9] = [
 ];
 const DATABASE: &str = "rows.db";
 const BYTES: usize = 16 << 20;
-/// Number of smaller files that are not held open; they migrate after the open ones.
+/// Number of files that only fill the disk. They are too small to migrate, so they cannot take the
+/// place of an open file that has to be retried.
 const OTHERS: usize = 60;
 const OTHER_BYTES: usize = 4 << 20;
 const BLOCK: usize = 4096;
@@ -75,7 +76,7 @@ fn truncate_and_verify(file: &File, stop: &AtomicBool) {
     let mut random = Random::of_this_run();
     let mut expected = content(NAMES.len() - 1, BYTES);
     while !stop.load(Ordering::Relaxed) {
-        // Keep it among the largest files, which migrate first.
+        // Keep it large enough to migrate.
         let end = BYTES / 2 + random.below(BYTES / 2);
         let at = random.below(BYTES - BLOCK);
         file.set_len(end as u64).unwrap();
@@ -220,6 +221,7 @@ fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) 
             writer.is_finished() || truncator.is_finished() || inserts || appends
         };
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+        mortar(&format!("set {VOLUME} cluster.rebal-min-file-size 5MB")).ok();
         mortar(&format!("rebalance {VOLUME} start")).ok();
         inject_faults(&cluster, &migrated_count);
         let mut stored = 0;

@@ -170,6 +170,39 @@ fn files_migrate_to_a_new_set_while_in_use() {
     cluster.assert_logs_clean(&[]);
 }
 
+/// No file can migrate during the grace period of a new primary. If files were skipped meanwhile,
+/// smaller ones would migrate in their place.
+#[test]
+fn a_rebalance_skips_no_file_after_a_failover() {
+    let hosts = ["gfs01", "gfs02"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let bricks = hosts.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
+    cluster.bootstrap_with_bricks(&hosts, &bricks[..1], 1);
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    for number in 0..FILES / 3 {
+        fs::write(mount.join(format!("f{number}")), content(number)).unwrap();
+    }
+    mount.unmount();
+    let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}"));
+    mortar(&format!("add-brick {VOLUME} {} force", bricks[1])).ok();
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+    cluster.host("gfs01").kill_brickd();
+    cluster.host("gfs01").start_brickd();
+    wait_until(TIMEOUT, "the rebalance starts", || {
+        mortar(&format!("rebalance {VOLUME} start"))
+            .status
+            .success()
+    });
+    wait_until(TIMEOUT, "files migrate", || {
+        let status = mortar(&format!("rebalance {VOLUME} status --json")).ok();
+        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+        let sets = status["sets"].as_array().unwrap();
+        assert!(sets.iter().all(|set| set["skipped"] == 0), "{status}");
+        count_migrated(&bricks[1]) > 0
+    });
+    cluster.assert_logs_clean(&[]);
+}
+
 /// The source set is also full, which is the usual reason for adding a set.
 #[test]
 fn files_also_migrate_from_a_full_set_without_the_root_directory() {

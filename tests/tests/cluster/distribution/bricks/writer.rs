@@ -14,8 +14,7 @@ use tests::cluster::wait_until;
 /// Size of the single large file.
 const BIG_BYTES: usize = 24 << 20;
 /// Timeout for every wait in the brick tests.
-/// Covers two pauses of a minute, which a rebalance may take after rounds that migrate nothing.
-pub const TIMEOUT: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of records after which the writer also creates a new file.
 const RECORDS_PER_FILE: u64 = 16;
 /// Delay between records. Without it, the writer would starve the heal on a small machine.

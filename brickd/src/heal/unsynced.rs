@@ -1,10 +1,14 @@
 //! Tracks the changes since each partner replica's last confirmed sync, which a partner may be
 //! missing if it is evicted now. No disk, clock or network access.
+//!
+//! An fsync does not remove a change from this list. A partner that is restored from a snapshot is
+//! detected only if the snapshot predates its last sync. With a later snapshot it lacks every change
+//! since then, fsynced or not.
 
 use std::collections::{BTreeMap, HashMap};
 
 use mortar_common::{BrickId, Gfid};
-use mortar_proto::data::{Change, FsyncStep};
+use mortar_proto::data::Change;
 
 use super::dirty::{CompareScope, DirtyRecords};
 use super::footprint::{Footprint, StaleMetadata, for_each_footprint};
@@ -19,8 +23,6 @@ pub const UNSYNCED_MAX: usize = 200_000;
 pub const SYNC_THRESHOLD: usize = 100_000;
 /// When coarsening, a directory with more entries than this is tracked as a whole.
 const NAMES_KEPT: usize = 16;
-/// Maximum number of fsyncs tracked until all partners have completed them.
-const FSYNCS_MAX: usize = 1_024;
 
 impl RangeValue for u64 {
     fn joined(self, other: Self) -> Self {
@@ -72,14 +74,6 @@ impl UnsyncedObject {
     }
 }
 
-/// An fsync in flight to the partners.
-#[derive(Debug)]
-struct Fsync {
-    gfid: Gfid,
-    data_only: bool,
-    done_by: Vec<BrickId>,
-}
-
 /// Everything that changed on this replica since the oldest confirmed sync of any tracked partner,
 /// each item with the number of its last change.
 #[derive(Debug, Default)]
@@ -87,8 +81,6 @@ pub struct UnsyncedChanges {
     partners: BTreeMap<BrickId, u64>,
     objects: HashMap<Gfid, UnsyncedObject>,
     count: usize,
-    /// The fsyncs that not all partners have confirmed, by change number.
-    fsyncs: BTreeMap<u64, Fsync>,
     /// Changes up to this number are no longer tracked in detail.
     untracked_up_to: u64,
 }
@@ -136,49 +128,6 @@ impl UnsyncedChanges {
         {
             *confirmed = number;
             self.trim();
-        }
-    }
-
-    /// Registers an fsync, so that the file's earlier writes stop counting as unsynced once all
-    /// partner replicas have completed it. `number` is the fsync's change number. Does nothing if
-    /// no partner is tracked. At `FSYNCS_MAX` registered fsyncs, forgets the oldest.
-    pub fn fsync_ordered(&mut self, number: u64, step: &FsyncStep) {
-        if self.partners.is_empty() {
-            return;
-        }
-        let Some(gfid) = step.gfid else { return };
-        if self.fsyncs.len() >= FSYNCS_MAX {
-            self.fsyncs.pop_first(); // Its changes stay listed until the next sync.
-        }
-        let fsync = Fsync {
-            gfid,
-            data_only: step.data_only,
-            done_by: Vec::new(),
-        };
-        self.fsyncs.insert(number, fsync);
-    }
-
-    /// Records that the replica `partner` has completed the fsync with change number `number`. When
-    /// all tracked replicas have completed it, removes the changes that the fsync made durable from
-    /// the list of unsynced changes. Does nothing if the fsync is not registered.
-    pub fn fsync_done(&mut self, partner: BrickId, number: u64) {
-        let Some(fsync) = self.fsyncs.get_mut(&number) else {
-            return;
-        };
-        if !fsync.done_by.contains(&partner) {
-            fsync.done_by.push(partner);
-        }
-        let by_all = self.partners.keys().all(|one| fsync.done_by.contains(one));
-        if by_all && let Some(fsync) = self.fsyncs.remove(&number) {
-            self.trim_object(&fsync, number);
-        }
-    }
-
-    /// Records that a partner replica has completed every fsync up to change number `up_to`.
-    pub fn fsyncs_done(&mut self, partner: BrickId, up_to: u64) {
-        let numbers: Vec<u64> = self.fsyncs.range(..=up_to).map(|(at, _)| *at).collect();
-        for number in numbers {
-            self.fsync_done(partner, number);
         }
     }
 
@@ -273,7 +222,6 @@ impl UnsyncedChanges {
     fn trim(&mut self) {
         let Some(floor) = self.partners.values().min().copied() else {
             self.objects = HashMap::new();
-            self.fsyncs = BTreeMap::new();
             self.count = 0;
             return;
         };
@@ -282,23 +230,6 @@ impl UnsyncedChanges {
             self.objects.shrink_to_fit();
         }
         self.count = self.objects.values().map(UnsyncedObject::len).sum();
-    }
-
-    fn trim_object(&mut self, fsync: &Fsync, number: u64) {
-        let Some(object) = self.objects.get_mut(&fsync.gfid) else {
-            return;
-        };
-        let before = object.len();
-        object.ranges.retain(|last| last > number);
-        if object.attributes <= number && !fsync.data_only {
-            object.stale = None;
-        }
-        if object.has_unsynced() {
-            self.count = self.count + object.len() - before;
-        } else {
-            self.objects.remove(&fsync.gfid);
-            self.count -= before;
-        }
     }
 
     fn coarsen(&mut self) {
@@ -410,62 +341,6 @@ mod tests {
                 .comparison_generation()
                 .is_some(),
             "an untracked partner needs a comparison"
-        );
-    }
-
-    #[test]
-    fn changes_fsynced_by_all_partners_are_dropped() {
-        let fsync = |id: u64, data_only| FsyncStep {
-            gfid: Some(gfid(id)),
-            data_only,
-        };
-        let mut recent = UnsyncedChanges::new();
-        recent.track_partner(PARTNER, 0);
-        recent.track_partner(OTHER, 0);
-        recent.record_change(&create(1, 1, "a", 10));
-        recent.record_change(&write(2, 10, 0));
-        recent.record_change(&write(3, 11, 0));
-        recent.fsync_ordered(4, &fsync(10, false));
-        recent.record_change(&write(5, 10, 500));
-        recent.fsync_done(PARTNER, 4);
-        let dirty = recent.dirty_records_for(PARTNER);
-        assert!(
-            dirty.blocks_change(&write(9, 10, 0)),
-            "the list is shared, so the range stays until all partners have fsynced"
-        );
-        recent.fsync_done(OTHER, 4);
-        let dirty = recent.dirty_records_for(PARTNER);
-        assert!(dirty.pending_parts(gfid(10)).bytes && dirty.pending_parts(gfid(11)).bytes);
-        assert_eq!(dirty.pending_range(gfid(10), 0), Some(500..510));
-        assert!(
-            dirty.pending_parts(gfid(1)).names,
-            "a file's fsync does not cover directory entries"
-        );
-
-        recent.fsync_ordered(6, &fsync(10, true));
-        recent.fsync_ordered(7, &fsync(11, false));
-        recent.fsyncs_done(PARTNER, 6);
-        recent.fsyncs_done(OTHER, 7);
-        let dirty = recent.dirty_records_for(OTHER);
-        assert!(!dirty.pending_parts(gfid(10)).bytes && dirty.pending_parts(gfid(10)).attributes);
-        assert!(
-            dirty.pending_parts(gfid(11)).bytes,
-            "the other partner has not completed the fsync"
-        );
-        recent.fsyncs_done(PARTNER, 7);
-        assert!(
-            !recent
-                .dirty_records_for(OTHER)
-                .pending_parts(gfid(11))
-                .any()
-        );
-        let counted = recent.len();
-        recent.confirm_sync(PARTNER, 0);
-        recent.trim();
-        assert_eq!(
-            recent.len(),
-            counted,
-            "the incremental count matches a recount"
         );
     }
 

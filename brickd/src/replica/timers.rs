@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Replica;
+use super::core::Role;
 
 /// Interval between ticks of the core state machine.
 const TICK: Duration = Duration::from_millis(50);
@@ -26,12 +27,15 @@ pub(super) fn start(replica: &Arc<Replica>) {
     spawn(replica, "sessions", SESSIONS_EVERY, |replica| {
         replica.maintain_sessions()
     });
-    let mut due = SyncSchedule::new();
+    let (mut due, mut is_backup) = (SyncSchedule::new(), false);
     spawn(replica, "syncer", Duration::from_secs(1), move |replica| {
         replica.check_brick_health();
         let number = replica.newest_change_number();
         let written = replica.written_bytes();
-        if due.is_due(number, written) || replica.heal_tracker.wants_sync() {
+        // A sync after a heal lets the primary detect a later restore of the unhealed brick.
+        let was_backup = std::mem::replace(&mut is_backup, replica.role().0 == Role::Backup);
+        let has_joined = is_backup && !was_backup;
+        if has_joined || due.is_due(number, written) || replica.heal_tracker.wants_sync() {
             replica.sync_and_confirm();
             due.synced(number, written);
         }

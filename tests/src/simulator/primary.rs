@@ -210,7 +210,6 @@ impl World {
         } else if let Step::Set { value, .. } = step {
             memory.ahead.insert(key, (number, value));
         }
-        memory.absent.fsync_ordered(&product_change(&change));
         self.trace(|| {
             format!("host {host} orders {number}: {step:?} of {key}, {client_request:?}")
         });
@@ -324,8 +323,6 @@ impl World {
             .clear_suspected_divergence(brick, epoch);
         self.check_heal_log_written(host, written.is_ok());
         let memory = &mut self.replicas[host].memory;
-        memory.absent.applied_by_up_to(brick, complete);
-        memory.absent.fsync_ordered(&product_change(&change));
         if change.number <= memory.received_to {
             let answer = if memory.unapplied.contains(&change.number) {
                 ChangeAck::Held
@@ -365,9 +362,6 @@ impl World {
         if synced > 0 {
             memory.absent.confirm_sync(brick, synced);
             memory.synced.insert(from, synced);
-        }
-        if answer == ChangeAck::Applied {
-            memory.absent.applied_by(brick, number);
         }
         if answer != ChangeAck::Held
             && let Some(unacked) = memory.unacked.get_mut(&from)

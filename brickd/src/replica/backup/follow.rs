@@ -224,10 +224,6 @@ impl Replica {
             if let Err(failure) = self.heal_tracker.clear_suspected_divergence(from, epoch) {
                 self.disk_failed(&failure);
             }
-            // `complete` is reliable only for the primary itself: of the other backups, it may
-            // cover only those that remain in the epoch.
-            self.heal_tracker.applied_by_up_to(from, ordered.complete);
-            self.heal_tracker.fsync_ordered(&change);
             let numbered = Arc::new(OrderedChange {
                 change,
                 payload: frame.payload,

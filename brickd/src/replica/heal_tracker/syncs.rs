@@ -1,7 +1,7 @@
 //! Tracks each replica's sync point: the change number up to which its applied changes are durable.
 
 use mortar_common::BrickId;
-use mortar_proto::data::{Change, CopySynced, change::Step};
+use mortar_proto::data::CopySynced;
 use tracing::warn;
 
 use super::HealTracker;
@@ -69,27 +69,6 @@ impl HealTracker {
         for synced in synced.iter().filter(|synced| synced.brick != self.me.0) {
             self.confirm_sync(BrickId(synced.brick), synced.number);
         }
-    }
-
-    /// Remembers `change` if it is an fsync, so that the writes it covers count as durable once all
-    /// other replicas have applied it. Called when the primary sends, or a backup receives, the
-    /// change.
-    pub fn fsync_ordered(&self, change: &Change) {
-        if let Some(Step::Fsync(step)) = &change.step {
-            self.lock().unsynced.fsync_ordered(change.number, step);
-        }
-    }
-
-    /// Records that replica `brick` has applied change `number`. If that change is an fsync that
-    /// all other replicas have now applied, the writes it covers count as durable.
-    pub fn applied_by(&self, brick: BrickId, number: u64) {
-        self.lock().unsynced.fsync_done(brick, number);
-    }
-
-    /// Records that replica `brick` has applied every change up to `number`. Writes count as
-    /// durable once all other replicas have applied an fsync that covers them.
-    pub fn applied_by_up_to(&self, brick: BrickId, number: u64) {
-        self.lock().unsynced.fsyncs_done(brick, number);
     }
 
     /// Records that replica `brick` has stored `number`, the last change that it synced, in its

@@ -129,7 +129,6 @@ impl Replica {
         });
         let mut commands = ordered.commands;
         let synced = self.heal_tracker.sync_points();
-        self.heal_tracker.fsync_ordered(&numbered.change);
         if let ([to], WaitFor::Everyone) = (&ordered.to[..], wait)
             && let Some(acks) = streams.get(to).and_then(|stream| stream.acks.clone())
         {

@@ -286,10 +286,7 @@ impl Replica {
                 return Ok(());
             }
             AckKind::AckHeld => ChangeAck::Held,
-            AckKind::AckApplied => {
-                self.heal_tracker.applied_by(from, ack.number);
-                ChangeAck::Applied
-            }
+            AckKind::AckApplied => ChangeAck::Applied,
             AckKind::AckFailed => self.handle_failed_ack(from, &ack, unacked),
         };
         if answer != ChangeAck::Held {

@@ -33,6 +33,28 @@ fn brick_restored_while_the_other_replica_runs_is_fully_compared() {
     pool.assert_new_everywhere(&mount);
 }
 
+/// The snapshot is newer than the brick's last sync, so no replica can detect the rollback.
+#[test]
+fn fsynced_writes_are_healed_on_a_brick_restored_from_a_recent_snapshot() {
+    let pool = Pool::new();
+    let mount = pool.mount();
+    write(&mount, "removed", "old");
+    pool.make_durable_changes(&mount);
+    let primary = pool.cluster.primary(NAME);
+    let backup = pool.hosts().into_iter().find(|it| it.name != primary.name);
+    let restored = backup.expect("there is a second host");
+    run_on_host(restored, "fsfreeze --freeze DIR/disk");
+    run_on_host(restored, "cp --sparse=always DIR/disk.img DIR/backup.img");
+    run_on_host(restored, "fsfreeze --unfreeze DIR/disk");
+    write(&mount, "changed", "newest");
+    restored.stop_brickd();
+    pool.restore(restored);
+    restored.start_brickd();
+    pool.cluster.wait_healed(NAME);
+    let [one, other] = pool.bricks();
+    assert_bricks_equal(&one, &other);
+}
+
 #[test]
 fn a_brick_restored_while_all_were_down_does_not_take_over() {
     let pool = Pool::new();

@@ -135,30 +135,6 @@ fn recorded_sync_points_survive_a_restart() {
     assert_eq!(again.recorded_syncs(), absent.recorded_syncs());
 }
 
-#[test]
-fn write_fsynced_by_all_replicas_is_not_logged() {
-    let fsync = |number| Change {
-        number,
-        step: Some(Step::Fsync(mortar_proto::data::FsyncStep {
-            gfid: Some(Gfid { hi: 0, lo: 50 }),
-            data_only: false,
-        })),
-        ..Default::default()
-    };
-    for (third, is_lacked) in [(6, false), (5, true)] {
-        let (absent, _) = new_tracker();
-        in_sync(&absent);
-        absent.record_change(&write(5, 50)).unwrap();
-        absent.fsync_ordered(&fsync(6));
-        absent.applied_by(OTHER, 6);
-        absent.applied_by_up_to(THIRD, third);
-        absent
-            .on_partner_evicted(OTHER, epoch_ref(1), [].iter())
-            .unwrap();
-        assert_eq!(is_dirty(&absent, OTHER, 50), is_lacked);
-    }
-}
-
 /// Changes merged in from the other replica of a split-brain did not originate here.
 #[test]
 fn merged_changes_are_not_standalone_changes() {

@@ -13,6 +13,7 @@ mod ports;
 mod prepare;
 mod report;
 mod root_names;
+mod running;
 mod scrub;
 mod set_view;
 mod settings;
@@ -44,6 +45,7 @@ use self::settings::{
 };
 use self::shared_disks::OpenBrick;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
+use crate::distribute::Distributor;
 use crate::link::{ConnectTarget, Links};
 use crate::options::Options;
 use crate::registry::{GenerationStatus, LocalBricks, RefusedConnections, Registry};
@@ -67,7 +69,8 @@ pub struct BrickHost {
     registry: Registry,
     control: tokio::runtime::Handle,
     links: OnceLock<Arc<Links>>,
-    running: Mutex<HashMap<BrickId, Arc<Replica>>>,
+    /// The top layer of each running brick.
+    running: Mutex<HashMap<BrickId, Arc<Distributor>>>,
     start_failures: Mutex<HashMap<BrickId, StartFailure>>,
     /// Liveness token of each opened brick. It expires when the brick releases its directory, some
     /// time after the brick is stopped.
@@ -200,23 +203,6 @@ impl BrickHost {
             .get_or_init(|| unreachable!("peer links are initialized by BrickHost::start"))
     }
 
-    /// Returns the running local replica that the connection handshake `hello` addresses, or an
-    /// error message if that brick is not running here or belongs to another volume.
-    pub fn replica(&self, hello: &Hello) -> Result<Arc<Replica>, String> {
-        let brick = BrickId(hello.to_brick);
-        let replica = self
-            .lock_running()
-            .get(&brick)
-            .cloned()
-            .ok_or_else(|| format!("brick {brick} is not running on this host"))?;
-        if replica.setting().volume.0 != hello.volume[..] {
-            return Err(format!(
-                "brick {brick} does not belong to the requested volume"
-            ));
-        }
-        Ok(replica)
-    }
-
     /// Returns the host to which this host should proxy a client that cannot reach a brick
     /// directly. The client's handshake `hello` names the brick.
     ///
@@ -278,7 +264,8 @@ impl BrickHost {
             error!("the registry watcher thread panicked");
         }
         self.routers.close_stale(&View::default());
-        let running: Vec<Arc<Replica>> = self.lock_running().drain().map(|(_, r)| r).collect();
+        let running = std::mem::take(&mut *self.lock_running()).into_values();
+        let running: Vec<Arc<Replica>> = running.map(|it| it.replica().clone()).collect();
         for replica in &running {
             replica.halt();
         }
@@ -339,15 +326,11 @@ impl BrickHost {
             GenerationStatus::Superseded(_) => Vec::new(),
             GenerationStatus::Current => self.desired_bricks(view),
         };
-        let stopped: Vec<Arc<Replica>> = {
-            let started = self.lock_running().clone();
-            let may_run = |id: &BrickId| wanted.iter().any(|(_, brick)| brick.id == id.0);
-            let ends =
-                |(id, replica): &(&BrickId, &Arc<Replica>)| !may_run(id) || replica.can_restart();
-            let gone: Vec<BrickId> = started.iter().filter(ends).map(|(id, _)| *id).collect();
-            let mut running = self.lock_running();
-            gone.iter().filter_map(|id| running.remove(id)).collect()
-        };
+        let may_run = |id: BrickId| wanted.iter().any(|(_, brick)| brick.id == id.0);
+        let mut stopped = self.running_replicas();
+        stopped.retain(|replica| !may_run(replica.setting().me) || replica.can_restart());
+        // A concurrent shutdown stops the bricks that it has removed.
+        stopped.retain(|replica| self.lock_running().remove(&replica.setting().me).is_some());
         for replica in stopped {
             self.stop_brick(&replica);
         }
@@ -355,21 +338,22 @@ impl BrickHost {
         for (volume, brick) in wanted {
             let running = self.lock_running().get(&BrickId(brick.id)).cloned();
             match running {
-                Some(replica) => {
+                Some(distributor) => {
+                    let replica = distributor.replica();
                     replica.set_limits(volume.limits.unwrap_or_default());
-                    self.set_options(volume, &replica);
-                    self.store_before_layout(volume, brick, &replica);
-                    replica.set_layout(layout_of(volume), volume.layout_version);
+                    self.set_options(volume, replica);
+                    self.store_before_layout(volume, brick, distributor.layout_version());
+                    distributor.set_layout(layout_of(volume), volume.layout_version);
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
-                    replica.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
-                    replica.set_rebalance(rebalance_of(volume));
+                    distributor.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
+                    distributor.set_rebalance(rebalance_of(volume));
                     replica.set_brick_move(set_migration_of(volume, replica.setting().set));
                     let setting = replica.setting();
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
                         replica.on_registry_view(set);
                     }
-                    self.record_sole_sync(volume, &replica);
-                    self.spawn_split_brain_merge(volume, &replica);
+                    self.record_sole_sync(volume, replica);
+                    self.spawn_split_brain_merge(volume, replica);
                 }
                 None if self.is_brick_still_open(BrickId(brick.id)) => {
                     outcome = ReconcileOutcome::Pending
@@ -454,12 +438,13 @@ impl BrickHost {
             setting,
             volume.limits.unwrap_or_default(),
             store,
-            ports,
+            ports.clone(),
             self.view_of_set(view, volume, set.index, id),
         );
-        replica.set_layout(layout_of(volume), volume.layout_version);
         self.set_options(volume, &replica);
-        self.lock_running().insert(id, replica);
+        let distributor = Distributor::new(replica, ports);
+        distributor.set_layout(layout_of(volume), volume.layout_version);
+        self.lock_running().insert(id, distributor);
     }
 
     /// Applies the volume options that can change at run time (self-heal, scrub interval, readdir
@@ -521,10 +506,6 @@ impl BrickHost {
         }
     }
 
-    fn lock_running(&self) -> MutexGuard<'_, HashMap<BrickId, Arc<Replica>>> {
-        lock(&self.running)
-    }
-
     fn lock_start_failures(&self) -> MutexGuard<'_, HashMap<BrickId, StartFailure>> {
         lock(&self.start_failures)
     }
@@ -561,7 +542,7 @@ impl LocalBricks for BrickHost {
         let brick = lock(&self.bricks)
             .get(&id)
             .and_then(|it| it.brick.upgrade());
-        let replica = self.lock_running().get(&id).cloned();
+        let replica = self.running_replica(id);
         let (Some(brick), Some(replica)) = (brick, replica) else {
             return CheckPage {
                 refusal: format!("brick {id} is not running on this host"),

@@ -1,15 +1,16 @@
 //! Mortar's storage server.
 //!
 //! Layers, lowest first: [`steps`] (the effect of each kind of change), [`brick`] (one directory on
-//! one disk), [`replica`] (ordering, sessions, failover), [`heal`], [`check`], [`split`]
-//! (split-brain merge), [`link`] (peer messaging and failure detection), [`registry`] (the pool's
-//! peers and volumes), [`options`] (volume options), [`host`] (all bricks on this host), [`admin`]
-//! (commands).
+//! one disk), [`heal`], [`check`], [`replica`] (ordering, sessions, failover), [`split`]
+//! (split-brain merge), [`distribute`] (operations between replica sets), [`link`] (peer messaging
+//! and failure detection), [`registry`] (the pool's peers and volumes), [`options`] (volume
+//! options), [`host`] (all bricks on this host), [`admin`] (commands).
 
 pub mod admin;
 pub mod brick;
 pub mod check;
 pub mod daemon;
+pub mod distribute;
 pub mod heal;
 pub mod host;
 pub mod link;

@@ -22,13 +22,13 @@ mod ports;
 pub mod primary;
 pub mod split;
 pub mod timers;
+pub mod write_tracker;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mortar_common::placement::Layout;
 use mortar_common::{BrickId, Gfid, Incarnation, Signal, VolumeId};
 use mortar_proto::control::CopyReason;
 use mortar_proto::data::{self, Goodbye, link_message};
@@ -46,21 +46,23 @@ use self::core::{Awaited, Core, DeathCause, Pairing, RegistryView, Role, Timing}
 use self::heal_tracker::HealTracker;
 pub use self::ports::Ports;
 use self::primary::conflict_scheduler::ConflictScheduler;
-use self::primary::deferred_unlinks::DeferredUnlinks;
 pub use self::primary::heal_driver::BrickMove;
 use self::primary::heal_driver::HealDriver;
 use self::primary::pending::Pending;
-use self::primary::placement_hints::PlacementHints;
-use self::primary::rebalance::Rebalancer;
 use self::primary::recover::Tail;
+pub use self::primary::serve::{
+    Attempt, Executed, Lease, NotServed, Operation, RequestHandler, error_result,
+};
 use self::primary::serve::{CallbackChannels, KeyedMutex};
 pub use self::primary::space::SelfFenceReason;
 use self::primary::space::SpaceTracker;
 use self::primary::streams::Streams;
 use self::primary::times::ChangeClock;
 use self::split::{Conflicts, MergeWait};
+use self::write_tracker::WriteTracker;
 use crate::brick::{BrickError, HealSource};
 use crate::link::StopFlag;
+use crate::options::ClientActivity;
 
 /// How long a halting replica waits for in-flight client requests to get their replies.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -100,7 +102,6 @@ pub struct Replica {
     connections: Connections,
     heal_tracker: HealTracker,
     slot_locks: KeyedMutex<(u64, u32)>,
-    object_locks: KeyedMutex<Gfid>,
     invalidated_dentries: InvalidatedDentries,
     callbacks: CallbackChannels,
     apply_pool: ApplyPool,
@@ -129,17 +130,8 @@ pub struct Replica {
     /// The volume's limits, which a replacement brick may lower. Never locked together with another
     /// lock.
     limits: Mutex<Limits>,
-    placement_hints: PlacementHints,
-    deferred_unlinks: DeferredUnlinks,
-    quarantine: primary::quarantine::Quarantine,
-    /// Maps slots to replica sets; `None` in a volume with one replica set. No other lock is
-    /// acquired while this one is held.
-    layout: Mutex<Option<Arc<Layout>>>,
-    layout_version: AtomicU64,
-    /// Locked before `layout`.
-    newest_create: primary::serve::NewestCreate,
     usage: Usage,
-    relocations: Rebalancer,
+    write_tracker: WriteTracker,
     stop: Arc<StopFlag>,
 }
 
@@ -185,7 +177,6 @@ impl Replica {
             streams: Streams::default(),
             heal_tracker: absent,
             slot_locks: KeyedMutex::default(),
-            object_locks: KeyedMutex::default(),
             invalidated_dentries: InvalidatedDentries::default(),
             callbacks: CallbackChannels::default(),
             connections: Connections::default(),
@@ -206,14 +197,8 @@ impl Replica {
             recorded_sync: AtomicU64::new(stored.synced),
             space: SpaceTracker::default(),
             limits: Mutex::new(limits),
-            placement_hints: PlacementHints::default(),
-            deferred_unlinks: DeferredUnlinks::default(),
-            quarantine: Default::default(),
-            layout: Mutex::default(),
-            layout_version: AtomicU64::new(0),
-            newest_create: Default::default(),
             usage: Usage::default(),
-            relocations: Rebalancer::default(),
+            write_tracker: WriteTracker::default(),
             stop: Arc::new(StopFlag::default()),
             setting,
             store,
@@ -304,27 +289,43 @@ impl Replica {
         *lock(&self.limits) = limits;
     }
 
-    /// Adopts `version` of the volume's layout, which maps hash slots to replica sets. Wakes
-    /// waiting requests if the version changed. `layout` is `None` for a volume with one replica
-    /// set.
-    pub fn set_layout(&self, layout: Option<Layout>, version: u64) {
-        let mut known = lock(&self.layout);
-        if known.as_deref() != layout.as_ref() {
-            *known = layout.map(Arc::new);
-        }
-        drop(known);
-        if self.layout_version.swap(version, Ordering::AcqRel) != version {
-            self.core_changed.notify_all();
-        }
+    /// Returns the lowest pool level among the other peers. See `LEVEL` in `proto/src/wire.rs`.
+    pub fn min_peer_level(&self) -> u32 {
+        self.ports.min_peer_level()
     }
 
-    fn layout(&self) -> Option<Arc<Layout>> {
-        lock(&self.layout).clone()
+    /// Returns whether every brick of the set is in sync in this replica's epoch, which may be newer
+    /// than the registry's.
+    pub fn is_fully_replicated(&self) -> bool {
+        self.role().1.in_sync.len() >= self.ports.bricks().len()
     }
 
-    /// Returns the version of the volume layout that this replica has adopted.
-    pub fn layout_version(&self) -> u64 {
-        self.layout_version.load(Ordering::Acquire)
+    /// Returns the time at which this replica last became primary. It identifies the takeover.
+    pub fn takeover_ms(&self) -> u64 {
+        self.primary_since_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether applications are using this replica set at present.
+    pub fn client_activity(&self) -> ClientActivity {
+        self.usage.activity()
+    }
+
+    /// Returns the tracker of the byte ranges that applied changes write.
+    pub fn write_tracker(&self) -> &WriteTracker {
+        &self.write_tracker
+    }
+
+    /// Returns whether `file` has an unresolved split-brain conflict.
+    ///
+    /// # Errors
+    /// Any error from the brick.
+    pub fn is_in_conflict(&self, file: Gfid) -> Result<bool, BrickError> {
+        self.conflicts.contains(&*self.store, file)
+    }
+
+    /// Sleeps for `duration`, or until the replica stops. Returns whether it has stopped.
+    pub fn stops_within(&self, duration: Duration) -> bool {
+        self.stop.sleep(duration)
     }
 
     /// Disconnects the replication stream to `brick`, whose host is unreachable but not proven
@@ -449,13 +450,14 @@ impl Replica {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_session_state(&self) -> MutexGuard<'_, SessionTable> {
+    /// Locks the sessions, opens, locks and reply caches. The guard must not be held while waiting.
+    pub fn lock_session_state(&self) -> MutexGuard<'_, SessionTable> {
         self.session_state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until the replication state machine or the volume layout changes, or `time` elapses.
+    /// Blocks until the replication state machine changes, or `time` elapses.
     /// The caller must recheck its condition.
     fn wait_for_core_change(&self, time: Duration) {
         let core = self.lock_core();

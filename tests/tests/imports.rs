@@ -88,7 +88,40 @@ const RULES: &[Rule] = &[
     },
     Rule {
         of: &["brickd/src/replica.rs", "brickd/src/replica"],
-        may_not_name: &["crate::registry", "crate::host", "crate::admin"],
+        may_not_name: &[
+            "crate::distribute",
+            "crate::registry",
+            "crate::host",
+            "crate::admin",
+        ],
+    },
+    Rule {
+        of: &["brickd/src/distribute.rs", "brickd/src/distribute"],
+        may_not_name: &[
+            "std::net",
+            "crate::link",
+            "crate::registry",
+            "crate::host",
+            "crate::admin",
+        ],
+    },
+    Rule {
+        of: &[
+            "brickd/src/distribute/core.rs",
+            "brickd/src/distribute/core",
+        ],
+        may_not_name: &[
+            "tokio",
+            "Instant",
+            "SystemTime",
+            "now_ms",
+            "std::fs",
+            "std::thread",
+            "random_id",
+            "Replica;",
+            "Replica,",
+            "Distributor",
+        ],
     },
     Rule {
         of: &[

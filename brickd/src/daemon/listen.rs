@@ -205,13 +205,15 @@ fn dispatch(
                 host.links().serve_watch(connection)
             }
         }
-        Role::Stream | Role::Tail => match host.replica(&hello) {
-            Ok(replica) if hello.role() == Role::Tail => replica.serve_tail(connection, &hello),
-            Ok(replica) => replica.follow(connection, &hello),
+        Role::Stream | Role::Tail => match host.addressed_brick(&hello) {
+            Ok(brick) if hello.role() == Role::Tail => {
+                brick.replica().serve_tail(connection, &hello)
+            }
+            Ok(brick) => brick.replica().follow(connection, &hello),
             Err(refusal) => refuse(&mut connection, host, refusal),
         },
-        Role::Client | Role::Peer => match host.replica(&hello) {
-            Ok(replica) => replica.serve(connection, &hello),
+        Role::Client | Role::Peer => match host.addressed_brick(&hello) {
+            Ok(brick) => brick.replica().serve(connection, &hello, &*brick),
             Err(refusal) => match host.relay_target(&hello) {
                 Some(target) => match relay::open(&hello, &target) {
                     Ok(opened) => relay::serve(connection, opened),

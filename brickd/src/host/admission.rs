@@ -279,7 +279,7 @@ impl BrickHost {
         let parting = std::thread::Builder::new().name("parting".to_owned());
         let spawned = parting.spawn(move || {
             let view = host.registry.view();
-            let running: Vec<Arc<Replica>> = host.lock_running().values().cloned().collect();
+            let running = host.running_replicas();
             for replica in running {
                 host.disconnect_denied_clients_of(&replica, &view);
             }

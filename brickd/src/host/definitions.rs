@@ -14,7 +14,6 @@ use tracing::{debug, info};
 use super::{BrickHost, lock};
 use crate::brick::Brick;
 use crate::registry::definition;
-use crate::replica::Replica;
 
 /// Interval between checks of the stored definitions. A new layout is stored immediately: see
 /// [`BrickHost::store_before_layout`].
@@ -64,11 +63,11 @@ impl BrickHost {
         &self,
         volume: &Volume,
         brick: &reg::Brick,
-        replica: &Replica,
+        adopted_version: u64,
     ) {
         // A fence alone adds no set, and must not wait for an fsync on a busy disk.
         let fence = u64::from(volume.layout_fenced);
-        if replica.layout_version() + fence < volume.layout_version
+        if adopted_version + fence < volume.layout_version
             && let Err(error) = self.store_definition(&volume.name, brick)
         {
             debug!(brick.path, %error, "cannot back up the volume configuration on the brick. \

@@ -58,10 +58,10 @@ impl BrickHost {
         }
         let running = self.lock_running().get(&BrickId(request.brick)).cloned();
         let mut in_flight_us = None;
-        if let Some(replica) = running {
-            in_flight_us = replica.newest_create_us(request.layout_version)?;
+        if let Some(distributor) = running {
+            in_flight_us = distributor.newest_create_us(request.layout_version)?;
             // A replica that is taking over holds changes that are not yet on any disk.
-            if matches!(replica.role().0, Role::Recovering) {
+            if matches!(distributor.replica().role().0, Role::Recovering) {
                 return Err("the brick is still taking over as primary".to_owned());
             }
         }

@@ -82,6 +82,7 @@ impl BrickHost {
             match &message_body {
                 What::State(state) => running
                     .values()
+                    .map(|it| it.replica())
                     .filter(|replica| {
                         replica.setting().volume.0 == state.volume[..]
                             && replica.setting().set == state.set
@@ -89,7 +90,11 @@ impl BrickHost {
                     })
                     .cloned()
                     .collect(),
-                _ => running.get(&BrickId(to)).cloned().into_iter().collect(),
+                _ => running
+                    .get(&BrickId(to))
+                    .map(|it| it.replica().clone())
+                    .into_iter()
+                    .collect(),
             }
         };
         for replica in replicas {
@@ -145,14 +150,13 @@ impl BrickHost {
     /// `brick` itself.
     fn local_partners_of(&self, brick: BrickId) -> Vec<Arc<Replica>> {
         let view = self.registry.view();
-        let running = self.lock_running();
         view.volumes
             .values()
             .flat_map(|volume| &volume.sets)
             .filter(|set| set.bricks.contains(&brick.0))
             .flat_map(|set| &set.bricks)
             .filter(|other| **other != brick.0)
-            .filter_map(|other| running.get(&BrickId(*other)).cloned())
+            .filter_map(|other| self.running_replica(BrickId(*other)))
             .collect()
     }
 }

@@ -17,13 +17,14 @@ use mortar_proto::registry::{
 use tracing::{debug, info};
 
 use super::BrickHost;
+use crate::distribute::VolumePorts;
 use crate::link::{self, ConnectTarget};
 use crate::options::merges_splits;
 use crate::replica::core::{ProposalOutcome, RegistryView, Siblings};
 use crate::replica::{Ports, ReplicaSettings};
 use mortar_common::StillWanted;
 
-/// Implementation of [`Ports`] for one local replica.
+/// Implementation of [`Ports`] and [`VolumePorts`] for one local brick.
 pub(super) struct SetPorts {
     host: Weak<BrickHost>,
     volume: String,
@@ -243,7 +244,9 @@ impl Ports for SetPorts {
         });
         found.unwrap_or_else(|| brick.to_string())
     }
+}
 
+impl VolumePorts for SetPorts {
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String> {
         let host = self.host.upgrade().ok_or("brickd is shutting down")?;
         let object = |gfid: &Gfid| Misplaced {
@@ -279,7 +282,7 @@ impl Ports for SetPorts {
         })
     }
 
-    fn request_set_with_payload(
+    fn request_set(
         &self,
         set: SetIndex,
         ops: Vec<Op>,

@@ -12,6 +12,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::{self as reg, View, Volume};
 
 use super::{BrickHost, reserve_from_options};
+use crate::distribute::Distributor;
 use crate::options::Options;
 use crate::registry::GenerationStatus;
 use crate::replica::core::Role;
@@ -51,8 +52,9 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
     state.bytes_reserved = reserve.bytes_of(state.bytes_total);
     let running = host.lock_running().get(&BrickId(brick.id)).cloned();
     match running {
-        Some(replica) => {
-            describe_replica(&mut state, &replica);
+        Some(distributor) => {
+            let replica = distributor.replica();
+            describe_replica(&mut state, &distributor);
             if replica.is_fenced_by_split_brain()
                 && let Some(why) = host.split_brain_status_note(volume, BrickId(brick.id))
             {
@@ -80,14 +82,15 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
     state
 }
 
-fn describe_replica(state: &mut BrickState, replica: &Arc<Replica>) {
+fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
+    let replica = distributor.replica();
     let (role, epoch) = replica.role();
     state.epoch_number = epoch.number;
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
     if role == Role::Primary {
-        state.relocations = Some(replica.rebalance_progress());
-        state.quarantined = replica.quarantined_count();
+        state.relocations = Some(distributor.rebalance_progress());
+        state.quarantined = distributor.quarantined_count();
     }
     let (shown, detail) = match role {
         Role::Starting => (
@@ -307,11 +310,10 @@ fn authoritative_bricks(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u6
 }
 
 fn local_replicas(host: &BrickHost, volume: &Volume) -> Vec<Arc<Replica>> {
-    let running = host.lock_running();
     volume
         .bricks
         .iter()
-        .filter_map(|brick| running.get(&BrickId(brick.id)).cloned())
+        .filter_map(|brick| host.running_replica(BrickId(brick.id)))
         .collect()
 }
 

@@ -6,9 +6,9 @@ use mortar_proto::registry::{self as reg, RebalanceStatus, Volume};
 use tracing::error;
 
 use crate::brick::{BrickIdentity, Reserve};
+use crate::distribute::Rebalance;
 use crate::options::Options;
 use crate::replica::BrickMove;
-use crate::replica::primary::rebalance::Rebalance;
 
 /// Returns the volume's layout (the mapping of hash slots to replica sets), or `None` if the volume
 /// has only one set or the layout is corrupt.

@@ -74,7 +74,7 @@ impl BrickHost {
     ) -> Option<Arc<Replica>> {
         let here = |brick: &&u64| peer_of(volume, **brick) == Some(me.0);
         let brick = set.bricks.iter().find(here)?;
-        self.lock_running().get(&BrickId(*brick)).cloned()
+        self.running_replica(BrickId(*brick))
     }
 }
 

@@ -175,9 +175,8 @@ impl BrickHost {
 
     /// Returns all running replicas of `volume` on this host.
     fn local_replicas_of(&self, volume: &Volume) -> Vec<Arc<Replica>> {
-        let running = self.lock_running();
         let ids = volume.bricks.iter().map(|brick| BrickId(brick.id));
-        ids.filter_map(|id| running.get(&id).cloned()).collect()
+        ids.filter_map(|id| self.running_replica(id)).collect()
     }
 
     fn merge(

@@ -25,7 +25,7 @@ impl PostponedTasks {
 impl Replica {
     /// Runs `work` on a new thread called `name`. If no thread can be spawned now, queues the task
     /// for a retry.
-    pub(super) fn in_background(
+    pub fn in_background(
         self: &Arc<Self>,
         name: &str,
         work: impl FnOnce(&Arc<Replica>) + Send + 'static,

@@ -1,18 +1,15 @@
 //! The interface through which a replica uses the brickd process that hosts it.
 
 use std::net::TcpStream;
-use std::time::Duration;
 
-use mortar_common::placement::SetIndex;
-use mortar_common::{BrickId, Gfid, StillWanted};
-use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
+use mortar_common::{BrickId, StillWanted};
+use mortar_proto::data::{EpochRef, Hello, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::Epoch;
 
 use super::core::{ProposalOutcome, RegistryView, Siblings};
 
-/// A replica's access to the registry, its partner replicas and the volume's other replica sets.
-/// Calls that need a reply block.
+/// A replica's access to the registry and to its partner replicas. Calls that need a reply block.
 pub trait Ports: Send + Sync {
     /// Replaces the replica set's epoch in the registry with `next` if it is still `expect`
     /// (compare-and-set), and blocks for the outcome. No attempt is started once `wanted` returns
@@ -44,12 +41,6 @@ pub trait Ports: Send + Sync {
     fn bricks(&self) -> Vec<BrickId>;
     /// Returns the display name (`HOST:/path`) of `brick`.
     fn name_of(&self, brick: BrickId) -> String;
-    /// Returns whether the registry lists every replica of the volume's replica set `set` as in
-    /// sync.
-    fn is_set_in_sync(&self, set: SetIndex) -> bool;
-    /// Records in the registry that the objects `gfids` are stored in this replica set, although
-    /// layout `layout_version` maps them to another. Returns the registry's reason if it refuses.
-    fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
     /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
     fn min_peer_level(&self) -> u32;
@@ -62,24 +53,4 @@ pub trait Ports: Send + Sync {
     /// Tells the volume's other replicas on this host to re-read each other's replication state,
     /// because this replica's role has changed.
     fn notify_siblings(&self);
-    /// Executes `ops` on another replica set of the volume, and returns one result per operation up
-    /// to the first failure. Returns `None` if the set does not reply within `timeout`.
-    fn request_set(
-        &self,
-        set: SetIndex,
-        ops: Vec<Op>,
-        timeout: Duration,
-    ) -> Option<Vec<data::Result>> {
-        self.request_set_with_payload(set, ops, &[], timeout)
-    }
-    /// Executes `ops` on another replica set of the volume, with `payload` as the data of their
-    /// writes. Returns one result per operation up to the first failure, or `None` if the set does
-    /// not reply within `timeout`.
-    fn request_set_with_payload(
-        &self,
-        set: SetIndex,
-        ops: Vec<Op>,
-        payload: &[u8],
-        timeout: Duration,
-    ) -> Option<Vec<data::Result>>;
 }

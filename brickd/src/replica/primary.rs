@@ -17,20 +17,15 @@
 //!    attributes of the objects. An open does not wait for other replicas.
 //!
 //! [`replication`] opens the replication streams, [`heal_driver`] and [`scrub`] repair replicas, and
-//! [`recover`] promotes a replica to primary. [`placement_hints`] gives clients placement hints for new
-//! objects, and [`rebalance`] migrates files to other replica sets.
+//! [`recover`] promotes a replica to primary.
 
 pub mod ack_reader;
 pub mod conflict_scheduler;
-pub mod deferred_unlinks;
 pub mod heal_driver;
 pub mod order;
 pub mod pending;
-pub mod placement_hints;
 pub mod plan;
 pub mod prefetch;
-pub mod quarantine;
-pub mod rebalance;
 pub mod recover;
 mod replica_client;
 pub mod replication;

@@ -19,16 +19,16 @@ const SYNC_QUIET: Duration = Duration::from_secs(3);
 const SESSIONS_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) fn start(replica: &Arc<Replica>) {
-    spawn(replica, "clock", TICK, |replica| {
+    replica.every("clock", TICK, |replica| {
         replica.spawn_postponed();
         replica.refresh_siblings();
         replica.event(|core, now| core.tick(now));
     });
-    spawn(replica, "sessions", SESSIONS_EVERY, |replica| {
+    replica.every("sessions", SESSIONS_EVERY, |replica| {
         replica.maintain_sessions()
     });
     let (mut due, mut is_backup) = (SyncSchedule::new(), false);
-    spawn(replica, "syncer", Duration::from_secs(1), move |replica| {
+    replica.every("syncer", Duration::from_secs(1), move |replica| {
         replica.check_brick_health();
         let number = replica.newest_change_number();
         let written = replica.written_bytes();
@@ -40,7 +40,6 @@ pub(super) fn start(replica: &Arc<Replica>) {
             due.synced(number, written);
         }
         replica.forget_replaced();
-        replica.spawn_rebalance_round();
         replica.store_recorded_syncs();
         replica.store_damaged_files();
         replica.trim_dirty_spans();
@@ -89,26 +88,29 @@ impl SyncSchedule {
     }
 }
 
-fn spawn(
-    replica: &Arc<Replica>,
-    name: &str,
-    every: Duration,
-    mut work: impl FnMut(&Arc<Replica>) + Send + 'static,
-) {
-    let stop = Arc::clone(&replica.stop);
-    let weak = Arc::downgrade(replica);
-    let spawned = std::thread::Builder::new()
-        .name(format!("{name}-{}", replica.setting.volume_name))
-        .spawn(move || {
-            while !stop.sleep(every) {
-                let Some(replica) = weak.upgrade() else {
-                    return;
-                };
-                work(&replica);
-            }
-        })
-        .map(drop);
-    if let Err(error) = spawned {
-        tracing::error!(%error, name, "cannot spawn a timer thread for the replica");
+impl Replica {
+    /// Runs `work` at intervals of `interval` on a new thread, until the replica stops.
+    pub fn every(
+        self: &Arc<Self>,
+        name: &str,
+        interval: Duration,
+        mut work: impl FnMut(&Arc<Replica>) + Send + 'static,
+    ) {
+        let stop = Arc::clone(&self.stop);
+        let weak = Arc::downgrade(self);
+        let spawned = std::thread::Builder::new()
+            .name(format!("{name}-{}", self.setting.volume_name))
+            .spawn(move || {
+                while !stop.sleep(interval) {
+                    let Some(replica) = weak.upgrade() else {
+                        return;
+                    };
+                    work(&replica);
+                }
+            })
+            .map(drop);
+        if let Err(error) = spawned {
+            tracing::error!(%error, name, "cannot spawn a timer thread for the replica");
+        }
     }
 }

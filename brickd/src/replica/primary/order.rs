@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mortar_common::placement::name_hash;
 use mortar_common::{BrickId, Gfid, SessionId};
-use mortar_proto::data::{Change, CopySynced, SettledStep, Time, change::Step};
+use mortar_proto::data::{Change, CopySynced, LostName, SettledStep, Time, change::Step};
 use tracing::{debug, error};
 
 use super::conflict_scheduler::KeyGuard;
@@ -247,7 +247,7 @@ impl Replica {
                 return Err(self.diagnose_refusal(failure));
             }
             self.conflicts.on_change_applied(change);
-            self.relocations.dirty.record_change(change);
+            self.write_tracker.record_change(change);
         }
         let bytes = numbered.payload.len() as u64;
         self.usage.add_applied(bytes);
@@ -266,6 +266,22 @@ impl Replica {
             self.record_dentry_invalidation(lost);
         }
         Ok(())
+    }
+
+    /// Applies another replica set's notice that it has unlinked or renamed the directory entry of
+    /// a file stored here. After an unlink, the link count reported to clients drops at once,
+    /// although the local link is removed later. If the notice identifies the session that made the
+    /// change, other sessions can no longer open the file through a stale dentry.
+    fn record_dentry_invalidation(&self, lost: &LostName) {
+        let gfid = lost.gfid.unwrap_or_default();
+        if !lost.away.is_empty() {
+            self.lock_session_state()
+                .add_pending_unlink(gfid, &lost.away, now_ms());
+        }
+        if let Some(by) = lost.by {
+            self.invalidated_dentries
+                .invalidated(gfid, SessionId(by), now_ms());
+        }
     }
 
     /// Logs a failure to apply change `number`. Two expected failures are logged at debug level,

@@ -16,7 +16,7 @@ mod context;
 mod copy_range;
 mod create;
 #[cfg(test)]
-mod fake_store;
+pub(crate) mod fake_store;
 mod fallocate;
 mod forwarding;
 mod link;
@@ -51,7 +51,7 @@ use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::order::Origin;
 
 pub use copy_range::COPY_RANGE_BYTES_MAX;
-pub use forwarding::ForwardingAction;
+pub use forwarding::{ForwardingAction, Redirect};
 pub use read::{READ_BYTES_MAX, read};
 pub use remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, hidden_pointer_removal, is_internal,
@@ -76,6 +76,17 @@ pub enum PlanError {
         another replica set, or an unfinished rename"
     )]
     Prerequisite(Box<Prerequisite>),
+}
+
+impl PlanError {
+    /// Returns the errno for a caller that can neither retry elsewhere nor meet a prerequisite.
+    pub fn fs_error(&self) -> FsError {
+        match self {
+            PlanError::Refused(error) => *error,
+            PlanError::Brick(failure) => failure.fs_error(),
+            PlanError::Prerequisite(_) => FsError::Io,
+        }
+    }
 }
 
 impl From<Prerequisite> for PlanError {
@@ -130,7 +141,8 @@ pub enum Plan {
     /// The held conflict keys are insufficient. Release them, acquire these (a superset) and plan
     /// again.
     MoreKeys(Keys),
-    /// Release the conflict keys, carry out this prerequisite and plan again.
+    /// Carry out this prerequisite and plan again. The held keys cover a local step, and must be
+    /// released before any other prerequisite.
     Prerequisite(Prerequisite),
 }
 
@@ -168,8 +180,8 @@ pub struct Planned {
     pub dir_to_sync: Option<Gfid>,
     /// Pointers whose last link is removed. The home set of each target is notified immediately.
     pub removed_pointers: Vec<Pointer>,
-    /// A remote file whose pointer is renamed. Its home set is notified immediately.
-    pub renamed: Option<RemoteObject>,
+    /// Remote files whose pointers are renamed. Their home sets are notified immediately.
+    pub renamed: Vec<RemoteObject>,
     /// Objects reported by other replica sets or located in them. The reply lists them before the
     /// touched objects.
     pub remote_objects: Vec<Object>,
@@ -257,6 +269,19 @@ impl Planned {
         }
     }
 
+    /// Returns the origin with which to order step number `at` of the operation `origin`. Only the
+    /// deciding step has one, so that duplicates are served from its result. A refusal stays out of
+    /// the reply cache.
+    pub fn origin_of_step(&self, at: usize, origin: Origin) -> Origin {
+        let deciding = match self.commit_point {
+            CommitPoint::First => 0,
+            CommitPoint::Last => self.next_steps.len(),
+        };
+        let own = matches!(self.reply, PlannedReply::Done { .. }).then_some(origin);
+        let origin = self.recorded_as.or(own).filter(|_| at == deciding);
+        origin.unwrap_or_default()
+    }
+
     fn new(work: Work, touched: Vec<Gfid>) -> Self {
         Planned {
             work,
@@ -273,7 +298,7 @@ impl Planned {
             recorded_as: None,
             dir_to_sync: None,
             removed_pointers: Vec::new(),
-            renamed: None,
+            renamed: Vec::new(),
             remote_objects: Vec::new(),
             freed: None,
             stamp: Stamp::default(),
@@ -329,7 +354,13 @@ impl Planned {
 /// conflicts fails with EAGAIN; the caller waits and plans it again.
 pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
-        Err(PlanError::Prerequisite(prerequisite)) => Ok(Plan::Prerequisite(*prerequisite)),
+        Err(PlanError::Prerequisite(prerequisite)) => {
+            let more_keys = match &*prerequisite {
+                Prerequisite::Local(step) => more_keys(&keys_of(step, SessionId(0)), context),
+                Prerequisite::Remote(_) | Prerequisite::CompleteRename(_) => None,
+            };
+            Ok(more_keys.unwrap_or(Plan::Prerequisite(*prerequisite)))
+        }
         other => other,
     }
 }
@@ -443,9 +474,11 @@ fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
     let needed = steps.fold(Keys::none(), |keys, step| {
         keys.union(&keys_of(step, context.session))
     });
-    if context.held_keys.covers(&needed) {
-        planned.into()
-    } else {
-        Plan::MoreKeys(context.held_keys.clone().union(&needed))
-    }
+    more_keys(&needed, context).unwrap_or_else(|| planned.into())
+}
+
+/// Returns the plan that requests the keys `needed`, or `None` if the operation holds them.
+fn more_keys(needed: &Keys, context: &Context<'_>) -> Option<Plan> {
+    let held = context.held_keys;
+    (!held.covers(needed)).then(|| Plan::MoreKeys(held.clone().union(needed)))
 }

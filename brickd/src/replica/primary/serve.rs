@@ -4,14 +4,10 @@
 mod bad_blocks;
 mod callbacks;
 mod change;
-mod cross_set_rename;
-mod dentry_invalidation;
 mod duplicate_requests;
 mod keyed_mutex;
-mod layout_fence;
-mod link_count;
-mod migration;
 mod not_served;
+mod operation;
 mod read;
 
 use std::io::BufReader;
@@ -20,27 +16,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid, SessionId, cpu_latency};
+use mortar_common::{Gfid, SessionId, cpu_latency};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, Caller, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole, SplitWork,
+    self, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole,
 };
 use mortar_proto::frame::{self, FrameError, Kind};
-use mortar_proto::wire::LEVEL_SETS;
 use tracing::debug;
 
-use super::plan::{self, Context, OtherSets, PlanError, Planned};
+use super::plan::{self, Context, OtherSets};
 use super::prefetch::PrefetchPredictor;
 use crate::replica::clients::session_state::{SessionAccess, SessionStatus};
 use crate::replica::core::NotServing;
 use crate::replica::keys::Keys;
 use crate::replica::{Replica, now_ms};
 pub use callbacks::CallbackChannels;
+pub use change::Attempt;
 pub use keyed_mutex::KeyedMutex;
-use keyed_mutex::KeyedMutexGuard;
-pub use layout_fence::NewestCreate;
-use not_served::{NotServed, RequestEffect};
+pub use not_served::NotServed;
+use not_served::RequestEffect;
+pub use operation::{Executed, Lease, Operation, error_result};
 
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
 /// which it does at once, possibly on another brick.
@@ -82,27 +78,45 @@ fn keep_alive_of(request: &Request) -> Option<&KeepAlive> {
     }
 }
 
-/// A request with the session and the credentials under which it runs.
-struct RequestContext<'a> {
-    request: &'a Request,
-    session: SessionId,
-    caller: Caller,
+/// The layer above a replica. It receives the requests of clients, and runs them with
+/// [`Replica::run_request`].
+pub trait RequestHandler {
+    /// Returns the reason to refuse a connection with the handshake `hello`, if there is one.
+    fn refusal(&self, hello: &Hello) -> Option<&'static str>;
+    /// Returns the version of the volume's layout, which every reply reports.
+    fn layout_version(&self) -> u64;
+    /// Executes a request. `input` holds the data of its writes, and the data of its reads is
+    /// appended to `output`.
+    ///
+    /// # Errors
+    /// The status that the client receives instead of results.
+    fn handle(
+        &self,
+        request: &Request,
+        input: Bytes,
+        output: &mut Vec<u8>,
+    ) -> Result<Vec<data::Result>, NotServed>;
 }
 
 impl Replica {
     /// Completes the handshake with a client, or with another replica that sends heal and scrub
     /// queries. Then serves its requests until the connection closes or this replica stops. Refuses
-    /// the connection during shutdown, or if the client is too old for the volume's layout.
+    /// the connection during shutdown, or if `handler` does.
     ///
     /// The connection is registered before the handshake, so a clean shutdown either waits for it
     /// or refuses it. Otherwise a client could get no reply and not know whether its request ran.
-    pub fn serve(self: &Arc<Self>, connection: TcpStream, hello: &Hello) -> Result<(), FrameError> {
+    pub fn serve(
+        self: &Arc<Self>,
+        connection: TcpStream,
+        hello: &Hello,
+        handler: &dyn RequestHandler,
+    ) -> Result<(), FrameError> {
         let served = self.connections.register(connection);
         let mut connection = served.socket();
         let is_shutting_down = self.connections.is_shutting_down();
         let refusal = match is_shutting_down {
             true => SHUTTING_DOWN,
-            false => self.connection_refusal(hello),
+            false => handler.refusal(hello).unwrap_or_default(),
         };
         let greeting = Hello {
             from_brick: self.setting().me.0,
@@ -145,10 +159,10 @@ impl Replica {
             let results = if from_peer {
                 Ok(self.handle_peer_request(&request, &mut output))
             } else {
-                self.handle_client_request(&request, frame.payload, &mut output)
+                handler.handle(&request, frame.payload, &mut output)
             };
             self.streams.flush();
-            let mut reply = self.reply_header(&request);
+            let mut reply = self.reply_header(&request, handler.layout_version());
             match results {
                 Ok(results) => reply.results = results,
                 Err(not_served) => {
@@ -174,25 +188,7 @@ impl Replica {
         }
     }
 
-    /// Returns the reason to refuse a connection, or an empty string to accept it. Refuses only
-    /// clients that are too old to support added replica sets, once the layout has changed or files
-    /// have migrated. Such a client would miss files.
-    fn connection_refusal(&self, hello: &Hello) -> &'static str {
-        let layout = self.layout();
-        let has_grown = layout.is_some_and(|it| it.has_changed() || it.has_migrated());
-        match hello.role() == HelloRole::Client
-            && has_grown
-            && hello.version_support().level < LEVEL_SETS
-        {
-            true => {
-                "this volume has been expanded with more replica sets, which this client does \
-                 not support: upgrade Mortar on the client"
-            }
-            false => "",
-        }
-    }
-
-    fn reply_header(&self, request: &Request) -> Reply {
+    fn reply_header(&self, request: &Request, layout_version: u64) -> Reply {
         let page_caches = match keep_alive_of(request) {
             Some(_) => self.page_caches(),
             None => Vec::new(),
@@ -205,7 +201,7 @@ impl Replica {
             epoch: Some(core.epoch_ref()),
             primary: core.primary().map_or(0, |primary| primary.0),
             alone,
-            layout_version: self.layout_version(),
+            layout_version,
             page_caches,
             ..Default::default()
         }
@@ -214,11 +210,6 @@ impl Replica {
     /// Executes the heal and scrub queries of another replica, regardless of this replica's role.
     /// Read data is appended to `output`.
     fn handle_peer_request(&self, request: &Request, output: &mut Vec<u8>) -> Vec<data::Result> {
-        let peer_context = RequestContext {
-            request,
-            session: SessionId(0),
-            caller: Caller::default(),
-        };
         request
             .ops
             .iter()
@@ -229,26 +220,30 @@ impl Replica {
                 }
                 None => plan::read(
                     op,
-                    &self.plan_context(&peer_context, None, &Keys::none(), None),
+                    &self.plan_context(&Operation::internal(op, request), &Keys::none(), None),
                     output,
                 )
-                .unwrap_or_else(|error| plan::error_reply(error_of(&error))),
+                .unwrap_or_else(|error| plan::error_reply(error.fs_error())),
             })
             .collect()
     }
 
-    fn handle_client_request(
+    /// Admits a client's request, and calls `execute` for each of its operations up to the first
+    /// that fails. `finish` may then amend the results, before the lease is checked for the reply.
+    ///
+    /// # Errors
+    /// The status that the client receives instead of results.
+    pub fn run_request(
         self: &Arc<Self>,
         request: &Request,
         input: Bytes,
-        output: &mut Vec<u8>,
+        execute: impl FnMut(&Operation<'_>) -> Result<Executed, NotServed>,
+        finish: impl FnOnce(&mut [data::Result]),
     ) -> Result<Vec<data::Result>, NotServed> {
         if self.connections.is_shutting_down() {
             let ends = NotServed::new(ReplyStatus::ReplyNotReady, SHUTTING_DOWN);
             return Err(ends.without_effect());
         }
-        self.wait_for_layout(request.layout_version)
-            .map_err(NotServed::without_effect)?;
         let session = SessionId(request.session);
         if let Some(alive) = keep_alive_of(request) {
             // A keepalive uses no slot. It renews the session and reports when the client last
@@ -273,12 +268,6 @@ impl Replica {
         {
             return Ok(vec![result]);
         }
-        if !request.for_set
-            && self.layout().is_some()
-            && request.ops.iter().any(plan::is_internal_op)
-        {
-            return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
-        }
         let changes = !request.ops.iter().all(plan::is_read);
         if changes && request.slot >= SLOTS_PER_SESSION {
             let reason = "the request's slot number exceeds the size of the session's slot table";
@@ -291,22 +280,9 @@ impl Replica {
         } else {
             None
         };
-        let caller = request.caller.unwrap_or_default();
-        let req = RequestContext {
-            request,
-            session,
-            caller,
-        };
-        let unlink_count = self.lock_session_state().completed_unlink_count();
-        let (mut results, needs_lease) = self.execute_ops(&req, failed_at, input, output)?;
-        if let Some(layout) = self.layout() {
-            self.fix_link_counts(&layout, &mut results, unlink_count);
-            self.attach_placement_hints(&layout, &request.ops, &mut results);
-            if layout.has_migrated() {
-                self.attach_home_sets(&layout, &request.ops, &mut results);
-            }
-        }
-        if needs_lease {
+        let (mut results, lease) = self.execute_ops(request, failed_at, input, execute)?;
+        finish(&mut results);
+        if lease == Lease::Unconfirmed {
             // Check the lease just before replying, to ensure that the data read is not stale.
             self.lock_core().may_read(now_ms())?;
         }
@@ -321,42 +297,41 @@ impl Replica {
     /// request failed. That operation returns the same errno without running again.
     fn execute_ops(
         self: &Arc<Self>,
-        req: &RequestContext<'_>,
+        request: &Request,
         failed_at: Option<(u32, i32)>,
         mut input: Bytes,
-        output: &mut Vec<u8>,
-    ) -> Result<(Vec<data::Result>, bool), NotServed> {
-        let (request, session) = (req.request, req.session);
+        mut execute: impl FnMut(&Operation<'_>) -> Result<Executed, NotServed>,
+    ) -> Result<(Vec<data::Result>, Lease), NotServed> {
+        let session = SessionId(request.session);
         let changes = !request.ops.iter().all(plan::is_read);
         let mut results: Vec<data::Result> = Vec::with_capacity(request.ops.len());
         let mut previous: Option<Gfid> = None;
-        let mut needs_lease = false;
-        for (index, op) in request.ops.iter().enumerate() {
-            let result = if let Some(errno) = failed_at.filter(|stop| stop.0 == index as u32) {
+        let mut lease = Lease::Confirmed;
+        for (index, op) in (0..).zip(&request.ops) {
+            let result = if let Some(errno) = failed_at.filter(|stop| stop.0 == index) {
                 debug!(%session, slot = request.slot, seq = request.seq, "retransmitted request: returning the same error as for its first execution");
                 data::Result {
                     errno: errno.1,
                     ..Default::default()
                 }
-            } else if plan::is_read(op) {
-                needs_lease = true;
-                if let Some(OpKind::LeaveAway(op)) = &op.op {
-                    self.handle_dentry_invalidation(op)?;
-                }
-                self.execute_read(op, previous, req, output)?
             } else {
-                let payload = take_payload(op, &mut input)?;
-                let changed = self.execute_mutation(op, index as u32, previous, payload, req);
-                let (result, from_state) = changed.map_err(|it| match index {
+                let operation = Operation {
+                    previous,
+                    payload: take_payload(op, &mut input)?,
+                    ..Operation::of_request(op, request, index)
+                };
+                let executed = execute(&operation).map_err(|it| match index {
                     0 => it,
                     _ => it.with_partial_effect(),
                 })?;
-                needs_lease |= from_state;
-                result
+                if executed.lease == Lease::Unconfirmed {
+                    lease = Lease::Unconfirmed;
+                }
+                executed.result
             };
             let failed = result.errno != 0;
             if failed && changes && failed_at.is_none() {
-                self.record_outcome(request, index as u32, result.errno, None)?;
+                self.record_outcome(request, index, result.errno, None)?;
             }
             previous = plan::returned_gfid(&result).or(previous);
             results.push(result);
@@ -364,7 +339,7 @@ impl Replica {
                 break;
             }
         }
-        Ok((results, needs_lease))
+        Ok((results, lease))
     }
 
     /// Helps a backup to tell a dead primary from a network partition, by recording when a client
@@ -410,21 +385,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Waits briefly until this replica has received `version` of the volume's layout, on which a
-    /// request is based. Fails with `ReplyNotReady` on timeout or shutdown.
-    fn wait_for_layout(&self, version: u64) -> Result<(), NotServed> {
-        let deadline_ms = now_ms() + READY_TIMEOUT.as_millis() as u64;
-        while self.layout_version() < version {
-            if now_ms() >= deadline_ms || self.is_stopped() {
-                let reason =
-                    "the brick has not yet received the required version of the volume's layout";
-                return Err(NotServed::new(ReplyStatus::ReplyNotReady, reason));
-            }
-            self.wait_for_core_change(Duration::from_millis(5));
-        }
-        Ok(())
-    }
-
     fn wait_until_readable(&self) -> Result<(), NotServed> {
         let deadline_ms = now_ms() + READY_TIMEOUT.as_millis() as u64;
         loop {
@@ -440,49 +400,43 @@ impl Replica {
         }
     }
 
+    /// Returns whether an operation may reach its file through a stale dentry, because another
+    /// session has just unlinked or renamed that file.
+    fn may_use_stale_dentry(&self, operation: &Operation<'_>) -> bool {
+        self.invalidated_dentries
+            .may_be_stale(operation.op, operation.session(), now_ms())
+    }
+
+    /// Calls `plan` with the planner's inputs for an operation that has no client and holds the
+    /// conflict keys `held`.
+    pub fn with_internal_context<T>(
+        &self,
+        held: &Keys,
+        others: Option<OtherSets<'_>>,
+        plan: impl FnOnce(&Context<'_>) -> T,
+    ) -> T {
+        let (op, request) = (Op::default(), Request::default());
+        plan(&self.plan_context(&Operation::internal(&op, &request), held, others))
+    }
+
+    /// Builds the planner's inputs for an operation that holds the conflict keys `held`.
     fn plan_context<'a>(
         &'a self,
-        req: &'a RequestContext<'_>,
-        previous: Option<Gfid>,
+        operation: &'a Operation<'_>,
         held: &'a Keys,
         others: Option<OtherSets<'a>>,
     ) -> Context<'a> {
         Context {
-            previous,
-            split: req.request.split_work(),
-            others,
-            ..self.base_plan_context(&req.caller, req.session, held)
-        }
-    }
-
-    /// Builds the inputs for validating a file operation and planning its changes: the caller's
-    /// credentials and session, the local store, limits and free space. `held` lists the locks on
-    /// objects and names that the operation has acquired. The context omits other replica sets and
-    /// split-brain merges.
-    pub(super) fn base_plan_context<'a>(
-        &'a self,
-        caller: &'a Caller,
-        session: SessionId,
-        held: &'a Keys,
-    ) -> Context<'a> {
-        Context {
-            caller,
-            session,
-            previous: None,
+            caller: &operation.caller,
+            session: operation.session(),
+            previous: operation.previous,
             store: &*self.store,
             session_state: &self.session_state as &dyn SessionAccess,
             limits: *crate::replica::lock(&self.limits),
             space: self.space_left(),
             held_keys: held,
-            split: SplitWork::SplitNone,
-            others: None,
-        }
-    }
-
-    fn result_of_plan(&self, planned: &Planned) -> Result<data::Result, NotServed> {
-        match plan::build_reply(planned, &*self.store) {
-            Ok(result) => Ok(result),
-            Err(error) => change::error_result(error),
+            split: operation.request.split_work(),
+            others,
         }
     }
 }
@@ -499,21 +453,6 @@ fn take_payload(op: &Op, input: &mut Bytes) -> Result<Bytes, NotServed> {
     Ok(input.split_to(len))
 }
 
-fn lock_wait_ms(op: &Op) -> u64 {
-    match &op.op {
-        Some(OpKind::Setlock(op)) => u64::from(op.wait_ms),
-        _ => 0,
-    }
-}
-
-fn error_of(error: &PlanError) -> FsError {
-    match error {
-        PlanError::Refused(error) => *error,
-        PlanError::Brick(failure) => failure.fs_error(),
-        PlanError::Prerequisite(_) => FsError::Io,
-    }
-}
-
 fn brick_failed(failure: &crate::brick::BrickError) -> NotServed {
     tracing::error!(%failure, "brick I/O failed while serving a request; the client is told to retry");
     NotServed::new(ReplyStatus::ReplyNotReady, failure.to_string())
@@ -523,7 +462,7 @@ fn brick_failed(failure: &crate::brick::BrickError) -> NotServed {
 mod tests {
     use std::net::TcpListener;
 
-    use super::super::scrub::test_fixture::{ME, TestReplica};
+    use super::super::scrub::test_fixture::{ME, NoClients, TestReplica};
     use super::*;
     use crate::brick::Reserve;
 
@@ -536,8 +475,9 @@ mod tests {
         let request = Request::default();
         frame::send(&mut client, Kind::Request, &request, &[]).unwrap();
         let replica = Arc::clone(&node.replica);
-        let server =
-            std::thread::spawn(move || replica.serve(there, &Hello::new(HelloRole::Client)));
+        let server = std::thread::spawn(move || {
+            replica.serve(there, &Hello::new(HelloRole::Client), &NoClients)
+        });
         let greeting = frame::receive(&mut client).unwrap().decode().unwrap();
         let reply = frame::receive(&mut client).map(|frame| frame.decode().unwrap());
         drop(client);

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::{Gfid, SessionId};
-use mortar_proto::data::{FreeStep, FsyncStep, SessionEndStep, change::Step};
+use mortar_proto::data::{FreeStep, SessionEndStep, change::Step};
 use tracing::{debug, info};
 
-use super::conflict_scheduler::KeyGuard;
 use super::order::{ChangeError, Origin};
 use crate::brick::BrickError;
 use crate::replica::clients::session_state::Reclaim;
@@ -31,8 +30,7 @@ impl Replica {
     /// Takes over the client sessions when this replica becomes primary: resets their timeouts and
     /// starts the grace period in which clients reclaim their opens.
     ///
-    /// In the background, loads the list of unlinked files that are not yet freed. Also removes
-    /// cross-set directory entries that a crash left shadowed by a local object of the same name.
+    /// In the background, loads the list of unlinked files that are not yet freed.
     pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
         self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
         let mut session_state = self.lock_session_state();
@@ -40,10 +38,7 @@ impl Replica {
         session_state.set_reclaim(Reclaim::Running);
         drop(session_state);
         self.in_background("orphans", |replica| match replica.store.orphans() {
-            Ok(orphans) => {
-                replica.lock_session_state().add_orphans(orphans);
-                replica.remove_hidden_pointers();
-            }
+            Ok(orphans) => replica.lock_session_state().add_orphans(orphans),
             Err(failure) => replica.disk_failed(&failure),
         });
     }
@@ -51,9 +46,7 @@ impl Replica {
     /// Runs the primary's periodic cleanup; does nothing in other roles.
     ///
     /// - Expires idle client sessions. Their timeouts restart if this primary was unable to serve.
-    /// - Starts completing operations that span two replica sets, such as deferred unlinks.
-    /// - Once the failover grace period is over, frees unlinked files that are no longer open, and
-    ///   starts any due check for objects that have lost their directory entry.
+    /// - Once the failover grace period is over, frees unlinked files that are no longer open.
     pub(in crate::replica) fn maintain_sessions(self: &Arc<Self>) {
         if self.role().0 != Role::Primary {
             return;
@@ -77,15 +70,13 @@ impl Replica {
         }
         let primary_for_ms = now.saturating_sub(self.primary_since_ms.load(Ordering::Relaxed));
         if primary_for_ms < RECLAIM_TIME.as_millis() as u64 {
-            return self.spawn_deferred_unlinks(Reclaim::Running);
+            return;
         }
         let freeable = {
             let mut session_state = self.lock_session_state();
             session_state.set_reclaim(Reclaim::Over);
             session_state.freeable()
         };
-        self.spawn_deferred_unlinks(Reclaim::Over);
-        self.spawn_quarantine_pass();
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });
             if let Err(reason) = self.run_internal_step(&step) {
@@ -96,33 +87,11 @@ impl Replica {
     }
 
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
-    /// replicas have applied it. Skips freeing an object that is linked or open again, and skips an
-    /// fsync of a deleted object.
-    pub(in crate::replica) fn run_internal_step(
-        self: &Arc<Self>,
-        step: &Step,
-    ) -> Result<(), ChangeError> {
+    /// replicas have applied it. Skips freeing an object that is linked or open again.
+    fn run_internal_step(self: &Arc<Self>, step: &Step) -> Result<(), ChangeError> {
         let guard = self.scheduler.acquire(keys_of(step, SessionId(0)));
-        self.run_internal_step_locked(step, guard)
-    }
-
-    /// Replicates `step`, an internal change whose locks the caller already holds in `guard`, and
-    /// waits until all in-sync replicas have applied it. Skips freeing an object that is linked or
-    /// open again, and skips an fsync of a deleted object.
-    pub(in crate::replica) fn run_internal_step_locked(
-        self: &Arc<Self>,
-        step: &Step,
-        guard: KeyGuard<'_>,
-    ) -> Result<(), ChangeError> {
         if let Step::Free(FreeStep { gfid: Some(gfid) }) = step
             && !self.lock_session_state().may_free(*gfid)
-        {
-            return Ok(());
-        }
-        if let Step::Fsync(FsyncStep {
-            gfid: Some(gfid), ..
-        }) = step
-            && !self.object_exists(*gfid)
         {
             return Ok(());
         }

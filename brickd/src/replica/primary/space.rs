@@ -190,7 +190,7 @@ impl Replica {
     }
 
     /// Returns whether the disk of any in-sync replica is nearly full.
-    pub(super) fn is_nearly_full(&self) -> bool {
+    pub fn is_nearly_full(&self) -> bool {
         let measure = || self.measure_disk();
         self.space.is_nearly_full(&measure, &self.in_sync_bricks())
     }
@@ -237,7 +237,7 @@ impl Replica {
 }
 
 /// Returns whether the free bytes or inodes in `free` are low relative to the capacity of `disk`.
-pub(super) fn is_low_on_space(free: DiskSpace, disk: &StatFs) -> bool {
+pub fn is_low_on_space(free: DiskSpace, disk: &StatFs) -> bool {
     let bytes = disk.blocks.saturating_mul(disk.block_size);
     is_nearly_full(free.bytes, bytes) || is_nearly_full(free.objects, disk.files)
 }

@@ -1,5 +1,7 @@
-//! An in-memory store for planner tests. It applies steps strictly, so a step that could fail on a
+//! An in-memory store for the planner's tests and the simulator. It applies steps strictly, so a step that could fail on a
 //! replica fails the test.
+
+mod heal_source;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard};
@@ -28,7 +30,7 @@ struct Node {
 }
 
 /// An in-memory implementation of [`Store`].
-pub(super) struct FakeStore(Mutex<HashMap<Gfid, Node>>);
+pub(crate) struct FakeStore(Mutex<HashMap<Gfid, Node>>);
 
 fn refusal(error: FsError) -> BrickError {
     BrickError::Refused {
@@ -49,7 +51,7 @@ fn is_dir(object: &Object) -> bool {
 
 impl FakeStore {
     /// Creates a store with an empty root directory, owned by root, with mode 0755.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let root = Node {
             object: Object {
                 gfid: Some(Gfid::ROOT),
@@ -64,12 +66,12 @@ impl FakeStore {
     }
 
     /// Modifies an object's attributes directly, bypassing the planner.
-    pub(super) fn edit(&self, gfid: Gfid, edit: impl FnOnce(&mut Object)) {
+    pub(crate) fn edit(&self, gfid: Gfid, edit: impl FnOnce(&mut Object)) {
         edit(&mut self.nodes().get_mut(&gfid).unwrap().object);
     }
 
     /// Returns a debug dump of every object by gfid, for comparing two stores.
-    pub(super) fn dump(&self) -> BTreeMap<Gfid, String> {
+    pub(crate) fn dump(&self) -> BTreeMap<Gfid, String> {
         self.nodes()
             .iter()
             .map(|(gfid, node)| (*gfid, format!("{node:?}")))
@@ -77,19 +79,17 @@ impl FakeStore {
     }
 
     /// Returns an independent copy of the store.
-    pub(super) fn snapshot(&self) -> FakeStore {
+    pub(crate) fn snapshot(&self) -> FakeStore {
         FakeStore(Mutex::new(self.nodes().clone()))
     }
 
-    /// Returns the gfids of all objects that have no links.
-    pub(super) fn orphans(&self) -> Vec<Gfid> {
-        let nodes = self.nodes();
-        let orphans = nodes.iter().filter(|(_, node)| node.object.nlink == 0);
-        orphans.map(|(gfid, _)| *gfid).collect()
+    /// Replaces the contents of the store with those of `snapshot`.
+    pub(crate) fn restore(&self, snapshot: &FakeStore) {
+        self.nodes().clone_from(&snapshot.nodes());
     }
 
     /// Returns the gfids of all objects, sorted.
-    pub(super) fn gfids(&self) -> Vec<Gfid> {
+    pub(crate) fn gfids(&self) -> Vec<Gfid> {
         let mut gfids: Vec<Gfid> = self.nodes().keys().copied().collect();
         gfids.sort();
         gfids
@@ -97,7 +97,7 @@ impl FakeStore {
 
     /// Sets a file's size attribute to `size` and its block count to 0, as if it were one large
     /// hole.
-    pub(super) fn make_sparse(&self, gfid: Gfid, size: u64) {
+    pub(crate) fn make_sparse(&self, gfid: Gfid, size: u64) {
         self.edit(gfid, |object| (object.size, object.blocks) = (size, 0));
     }
 
@@ -147,7 +147,10 @@ impl FakeStore {
                 }
             }
             Step::Write(_) | Step::Fallocate(_) | Step::CopyRange(_) => {
-                return change_data(nodes, step, payload);
+                change_data(nodes, step, payload)?;
+                if let Step::Write(step) = step {
+                    node(nodes, step.gfid)?.object.ctime = time;
+                }
             }
             Step::Setxattr(step) => {
                 let node = node(nodes, step.gfid)?;
@@ -163,6 +166,11 @@ impl FakeStore {
             }
             Step::Fsync(step) => drop(node(nodes, step.gfid)?),
             Step::Free(step) => drop(nodes.remove(&step.gfid.unwrap_or_default())),
+            Step::TakeOver(step) => {
+                let adopted = step.object.unwrap_or_default();
+                let copy = &mut node(nodes, adopted.gfid)?.object;
+                (copy.mode, copy.ctime) = (adopted.mode, adopted.ctime);
+            }
             _ => {}
         }
         Ok(())

@@ -15,26 +15,31 @@ use mortar_proto::data::{CreateStep, Object, Op, Repoint, SetXattrStep, UnlinkSt
 
 use super::context::{S_IFLNK, S_IFREG};
 use super::remote::{PointerEntry, read_pointer};
-use super::{Context, PlanError, Planned};
+use super::{Context, PlanError, Planned, RemoteObject};
 
 /// The action that resolves a forwarding record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ForwardingAction {
-    /// The object has not migrated. This step removes the record, and with it the copy in the
-    /// target set.
-    Abort(Box<Step>),
+    /// The object has not migrated. The step removes the record, and with it the copy that the
+    /// record points to.
+    Abort(Pointer, Box<Step>),
     /// The object has migrated, and the set that holds its directory entry must be notified.
-    Redirect {
-        /// The replica set that holds the directory entry.
-        entry_set: SetIndex,
-        /// The request that redirects that set's pointer to the new home.
-        repoint: Repoint,
-        /// The step that removes the record once the pointer is redirected.
-        on_redirected: Box<Step>,
-        /// The step that removes the record if the pointer no longer exists. The migrated object is
-        /// then unlinked too.
-        on_pointer_missing: Box<Step>,
-    },
+    Redirect(Box<Redirect>),
+}
+
+/// The update of a migrated object's directory entry, and the removal of its forwarding record.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Redirect {
+    /// The replica set that holds the directory entry.
+    pub entry_set: SetIndex,
+    /// The request that redirects that set's pointer to the new home.
+    pub repoint: Repoint,
+    /// The object in its new home.
+    pub copy: RemoteObject,
+    /// The step that removes the record.
+    pub keep_copy: Step,
+    /// The step that removes the record, and has the object unlinked in its new home.
+    pub unlink_copy: Step,
 }
 
 impl Context<'_> {
@@ -83,9 +88,9 @@ impl Context<'_> {
             return Ok(None);
         };
         let name = Bytes::from(object.to_string());
-        let removal = Box::new(at.hidden_unlink_step(&name));
+        let removal = at.hidden_unlink_step(&name);
         if self.object(object).is_ok() {
-            return Ok(Some(ForwardingAction::Abort(removal)));
+            return Ok(Some(ForwardingAction::Abort(at.pointer, Box::new(removal))));
         }
         let by = pointer::pointer_to(object, &at.pointer.remote_name);
         let (pointer_id, set) = by.ok_or(FsError::Io)?;
@@ -96,16 +101,17 @@ impl Context<'_> {
             orphan: false,
             ..Default::default()
         };
-        Ok(Some(ForwardingAction::Redirect {
+        Ok(Some(ForwardingAction::Redirect(Box::new(Redirect {
             entry_set: SetIndex(set),
+            copy: RemoteObject::of(&at.pointer),
             repoint: Repoint {
                 pointer: Some(pointer_id),
                 home: SetIndex::to_home(at.pointer.home),
                 away: at.pointer.remote_name.into(),
             },
-            on_redirected: Box::new(Step::Unlink(done)),
-            on_pointer_missing: removal,
-        }))
+            keep_copy: Step::Unlink(done),
+            unlink_copy: removal,
+        }))))
     }
 
     fn expected_here(&self, object: Option<Gfid>, home: u32) -> Option<Gfid> {
@@ -115,15 +121,21 @@ impl Context<'_> {
     /// Returns the new location of the object that `op` addresses, if it has migrated out of this
     /// replica set. Returns `None` if the object is still here or its new home is unknown.
     pub fn migrated_location(&self, op: &Op) -> Option<Object> {
-        let named = match op.op.as_ref()? {
+        let (named, is_from_set) = match op.op.as_ref()? {
             // Only if the sender expects the object to be in this set.
-            OpKind::Link(link) => self.expected_here(link.gfid, link.home),
-            OpKind::Arrive(arrive) => self.expected_here(arrive.gfid, arrive.home),
-            OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => unlink.gfid,
-            op => mortar_client::routing_target(op),
+            OpKind::Link(link) => (
+                self.expected_here(link.gfid, link.home),
+                link.parent == Some(Gfid::REMOTE),
+            ),
+            OpKind::Arrive(arrive) => (self.expected_here(arrive.gfid, arrive.home), true),
+            OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => (unlink.gfid, true),
+            op => (mortar_client::routing_target(op), false),
         };
         let object = named.filter(|named| self.object(*named).is_err())?;
-        if let Some(home) = self.query_state(|sessions| sessions.migrated_to(object)) {
+        // Another set retries until its pointer is redirected, which only a forwarding record ensures.
+        if !is_from_set
+            && let Some(home) = self.query_state(|sessions| sessions.migrated_to(object))
+        {
             return Some(Object {
                 gfid: Some(object),
                 mode: S_IFREG,

@@ -11,7 +11,7 @@
 //! hidden pointer: see `forwarding.rs`.
 //!
 //! From the last part of step 2 until step 3 the file cannot be modified, opened or locked, because
-//! `serve/migration.rs` holds its conflict keys. If anything fails before step 3, the pointer and
+//! `distribute/core/migration.rs` holds its conflict keys. If anything fails before step 3, the pointer and
 //! the copy are removed.
 //!
 //! The layout still assigns the file to this set, so the pointer (`Pointer.home`) and the objects

@@ -10,7 +10,7 @@
 //! conflict key is held while waiting. The part that a crash may leave behind (the object and its
 //! link in `REMOTE`) comes first. Creating the pointer is the commit point, after which the new file
 //! exists. Links and `rmdir` work the same way. The target of a removed pointer is unlinked in the
-//! background (`deferred_unlinks.rs`).
+//! background (`distribute/core/recovery.rs`).
 //!
 //! Invariants, each with the failure that it prevents:
 //! - Each pointer has a unique id, which is part of the object's name in `REMOTE`. Otherwise a

@@ -85,6 +85,8 @@ fn abort_rename(
     };
     let mut planned = Planned::disk(Step::Unlink(step), Vec::new());
     planned.reply = PlannedReply::Refused(error);
+    // The source set drops its intent after this reply, and would never remove the pointer again.
+    planned.dir_to_sync = Some(Gfid::STAGED_POINTERS);
     Ok(planned)
 }
 
@@ -101,6 +103,14 @@ fn rename_local_object(
 ) -> Result<Plan, PlanError> {
     let stored = lookup(context.store, Gfid::REMOTE, &op.away)?;
     if stored.is_none_or(|stored| stored.gfid != Some(object)) {
+        if let Ok(Dentry::Remote(at)) = context.dentry(op.parent.unwrap_or_default(), &op.name)
+            && at.pointer.object == object
+            && context.object(object).is_err()
+            && context.forwarding_record(object)?.is_none()
+        {
+            // The rename is already done, and the file has migrated from its new name since.
+            return Ok(Planned::nothing(Vec::new()).created().into());
+        }
         // ESTALE if the object has migrated and the source set does not know yet.
         context.object(object)?;
         // Either the rename is already done, or an earlier one has yet to move the object to
@@ -136,6 +146,8 @@ fn create_pointer(
         // The rename is already done; its reply was lost.
         return Ok(Planned::nothing(Vec::new()).created().into());
     }
+    // The leftover intent of a rename out of this set would move the new entry away again.
+    context.check_no_pending_rename(object)?;
     let parent = context.gfid_or_previous(op.parent)?;
     context.check_new_name(parent, &op.name)?;
     context.directory(parent)?;
@@ -160,12 +172,12 @@ fn create_pointer(
             return Err(FsError::Exists.into());
         }
     }
-    if let Some(staged) = staged {
-        return replace_with_staged(op, parent, staged, context);
+    if staged.is_none() {
+        context.check_space(METADATA_BYTES, 1)?;
     }
-    context.check_space(METADATA_BYTES, 1)?;
     let mut remote_objects = Vec::new();
     let home = SetIndex::from_home(op.home);
+    // A staged pointer needs this too: an interrupted abort may have removed its link.
     if !is_dir_mode(op.file_type) {
         let name = RemoteRequest::Link {
             target: RemoteObject { object, home },
@@ -180,6 +192,14 @@ fn create_pointer(
         remote_name: op.away.to_vec(),
         home,
     };
+    match staged {
+        Some(staged) if staged.pointer == pointer => {
+            return replace_with_staged(op, parent, staged, context);
+        }
+        // The file has migrated since the pointer was staged. The source set starts over.
+        Some(_) => return Err(FsError::Again.into()),
+        None => {}
+    }
     if existing.is_some() {
         context.ensure_staging_dir()?;
         let ready = CreateStep {

@@ -61,7 +61,9 @@ pub(super) fn move_pointer(
         }
     };
     let is_renamed = planned.work != Work::Nothing && !at.is_dir();
-    planned.renamed = is_renamed.then(|| RemoteObject::of(&at.pointer));
+    planned
+        .renamed
+        .extend(is_renamed.then(|| RemoteObject::of(&at.pointer)));
     planned.touched.extend([from_parent, to_parent]);
     planned.remote_objects.insert(0, at.object());
     Ok(planned.into())

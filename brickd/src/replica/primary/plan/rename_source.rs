@@ -11,7 +11,7 @@
 //! retrying client or a later primary can resume at any step.
 //!
 //! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
-//! (`serve/cross_set_rename.rs`).
+//! (`distribute/core/operation.rs`).
 //!
 //! `RENAME_EXCHANGE` and `RENAME_WHITEOUT` across sets fail with EXDEV.
 

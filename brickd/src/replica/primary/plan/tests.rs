@@ -6,7 +6,6 @@ mod namespace;
 mod order;
 mod placement;
 mod sessions;
-mod sets;
 
 use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{FsError, Gfid, SessionId};
@@ -40,9 +39,6 @@ struct TestSet {
     log: Vec<(Change, Vec<u8>)>,
     /// This set's index and the layout, in a volume with several sets.
     placement: Option<(u32, Layout)>,
-    /// The other sets' replies for the current request.
-    replies: Vec<(RemoteRequest, RemoteResult)>,
-    request: u64,
 }
 
 impl TestSet {
@@ -72,8 +68,6 @@ impl TestSet {
             last: None,
             log: Vec::new(),
             placement: None,
-            replies: Vec::new(),
-            request: 0,
         };
         set.run_ok(OpKind::SessionOpen(SessionOpen::default()));
         set
@@ -95,10 +89,9 @@ impl TestSet {
                 layout,
                 origin: Origin {
                     session: self.session.0,
-                    seq: self.request,
                     ..Origin::default()
                 },
-                replies: &self.replies,
+                replies: &[],
                 level: mortar_proto::wire::LEVEL,
             }),
         }

@@ -104,7 +104,7 @@ impl Replica {
     /// Returns whether the file `gfid` is recorded as damaged and still is. A recorded file is
     /// still damaged if its data is unchanged, or if it has a range marked as lost (reads return
     /// EIO). Otherwise its record is removed.
-    pub(in crate::replica) fn is_damaged(&self, gfid: Gfid) -> bool {
+    pub fn is_damaged(&self, gfid: Gfid) -> bool {
         let Some(record) = self.with_damaged(|files| files.get(&gfid).cloned()) else {
             return false;
         };

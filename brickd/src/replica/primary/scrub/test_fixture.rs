@@ -7,12 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::ids::GfidGenerator;
-use mortar_common::placement::{SetIndex, name_slot};
+use mortar_common::placement::name_slot;
 use mortar_common::{BrickId, Gfid, Incarnation, VolumeId};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    Change, CreateStep, EpochRef, FallocateStep, Hello, Op, Role as HelloRole, SetAttrStep, Time,
+    self, Change, CreateStep, EpochRef, Hello, Request, Role as HelloRole, SetAttrStep, Time,
     WriteStep, link_message,
 };
 use mortar_proto::frame::{self, FrameError};
@@ -22,7 +21,7 @@ use super::Scrubber;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
 use crate::heal::scrub::Scrub;
 use crate::replica::core::{ProposalOutcome, RegistryView, Role, Siblings, Timing, VotingMode};
-use crate::replica::{Ports, Replica, ReplicaSettings};
+use crate::replica::{NotServed, Ports, Replica, ReplicaSettings, RequestHandler};
 use mortar_common::StillWanted;
 
 pub const ME: BrickId = BrickId(1);
@@ -35,8 +34,6 @@ struct FakePorts {
     me: BrickId,
     epoch: Mutex<Epoch>,
     others: Mutex<HashMap<BrickId, Arc<Replica>>>,
-    /// The brick that stands in for another replica set of the volume.
-    other_set: Mutex<Option<Arc<Brick>>>,
 }
 
 impl FakePorts {
@@ -72,7 +69,7 @@ impl Ports for FakePorts {
         let mut here = TcpStream::connect(listener.local_addr()?)?;
         let (there, _) = listener.accept()?;
         // The thread exits when the connection closes.
-        std::thread::spawn(move || drop(other.serve(there, &hello)));
+        std::thread::spawn(move || drop(other.serve(there, &hello, &NoClients)));
         let greeting = frame::receive(&mut here)?.decode()?;
         Ok((here, greeting))
     }
@@ -86,9 +83,6 @@ impl Ports for FakePorts {
     fn name_of(&self, brick: BrickId) -> String {
         brick.to_string()
     }
-    fn record_misplaced(&self, _: u64, _: &[Gfid]) -> Result<(), String> {
-        Err("the registry has no layout".to_owned())
-    }
     fn auto_merges_split_brain(&self) -> bool {
         false
     }
@@ -99,23 +93,25 @@ impl Ports for FakePorts {
         Siblings::None
     }
     fn notify_siblings(&self) {}
-    fn is_set_in_sync(&self, _: SetIndex) -> bool {
-        true
+}
+
+/// Stands in for the distribution layer, and serves no request of a client.
+pub struct NoClients;
+
+impl RequestHandler for NoClients {
+    fn refusal(&self, _: &Hello) -> Option<&'static str> {
+        None
     }
-    fn request_set_with_payload(
+    fn layout_version(&self) -> u64 {
+        0
+    }
+    fn handle(
         &self,
-        _: SetIndex,
-        ops: Vec<Op>,
-        payload: &[u8],
-        _: Duration,
-    ) -> Option<Vec<mortar_proto::data::Result>> {
-        let there = self.other_set.lock().unwrap().clone();
-        let there = there.expect("the fixture has no second replica set");
-        let done = ops.iter().map(|op| {
-            apply(&there, step_of(op), payload);
-            mortar_proto::data::Result::default()
-        });
-        Some(done.collect())
+        _: &Request,
+        _: Bytes,
+        _: &mut Vec<u8>,
+    ) -> Result<Vec<data::Result>, NotServed> {
+        Err(NotServed::not_ready("the fixture serves no clients"))
     }
 }
 
@@ -145,7 +141,6 @@ impl TestReplica {
             me,
             epoch: Mutex::default(),
             others: Mutex::default(),
-            other_set: Mutex::default(),
         });
         let setting = ReplicaSettings {
             me,
@@ -192,11 +187,6 @@ impl TestReplica {
             self.replica.heal_tracker.track_partner(id, 0);
         }
         self
-    }
-
-    /// Uses the brick of `there` as the volume's other replica set.
-    pub fn set_other_set(&self, there: &TestReplica) {
-        *self.ports.other_set.lock().unwrap() = Some(Arc::clone(&there.brick));
     }
 
     /// Returns a scrubber that compares this replica with the connected ones.
@@ -259,31 +249,6 @@ fn apply(brick: &Brick, step: Step, payload: &[u8]) {
         ..Default::default()
     };
     brick.apply(&change, payload).unwrap();
-}
-
-/// Converts a write, truncate or fallocate operation to the equivalent step.
-fn step_of(op: &Op) -> Step {
-    match op.op.clone() {
-        Some(OpKind::Write(op)) => Step::Write(WriteStep {
-            gfid: op.gfid,
-            offset: op.offset,
-            len: op.len,
-            ..Default::default()
-        }),
-        Some(OpKind::Setattr(op)) => Step::Setattr(SetAttrStep {
-            gfid: op.gfid,
-            size: op.size,
-            ..Default::default()
-        }),
-        Some(OpKind::Fallocate(op)) => Step::Fallocate(FallocateStep {
-            gfid: op.gfid,
-            mode: op.mode,
-            offset: op.offset,
-            len: op.len,
-            ..Default::default()
-        }),
-        other => panic!("not a data operation: {other:?}"),
-    }
 }
 
 impl Drop for TestReplica {

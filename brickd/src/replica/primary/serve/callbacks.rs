@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId, Signal};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, KeepAlive, Op};
+use mortar_proto::data::{self, KeepAlive};
 
-use super::{NotServed, Replica, RequestContext, now_ms};
+use super::{NotServed, Operation, Replica, now_ms};
 
 /// Poll interval while waiting for a contended lock.
 const LOCK_POLL: Duration = Duration::from_millis(10);
@@ -229,7 +229,7 @@ impl Replica {
     /// `to`. Passing this replica's own set as `to` cancels an earlier notice. Returns the id of
     /// the client's session with `to`, or `None` if the client has no such session or does not
     /// reply.
-    pub(in crate::replica::primary) fn notify_client_of_migration(
+    pub fn notify_client_of_migration(
         &self,
         session: SessionId,
         gfid: Gfid,
@@ -239,35 +239,26 @@ impl Replica {
     }
 
     /// Tries to resolve a file lock conflict by asking the lock holder's client to send its pending
-    /// closes, which may release the lock. Returns whether the lock request `op` is worth retrying:
-    /// the conflict is gone, or that client has replied. Returns `false` if `op` is not a lock
+    /// closes, which may release the lock. Returns whether the lock request is worth retrying:
+    /// the conflict is gone, or that client has replied. Returns `false` if it is not a lock
     /// request or the holder is in the requester's own session.
-    pub(super) fn call_back_lock_holder(
-        &self,
-        op: &Op,
-        previous: Option<Gfid>,
-        req: &RequestContext<'_>,
-    ) -> bool {
-        let Some((gfid, lock)) = requested_lock(op, previous, req) else {
+    pub(super) fn call_back_lock_holder(&self, operation: &Operation<'_>) -> bool {
+        let Some((gfid, lock)) = requested_lock(operation) else {
             return false;
         };
         let conflicting = self.lock_session_state().conflicting_lock(gfid, &lock);
         // No conflict: the lock has been released meanwhile.
         conflicting.is_none_or(|held| {
-            held.session != req.session.0 && self.callbacks.flush_closes(SessionId(held.session))
+            held.session != operation.session().0
+                && self.callbacks.flush_closes(SessionId(held.session))
         })
     }
 
-    /// Waits one poll interval before the blocking file lock request `op` is retried. The request
+    /// Waits one poll interval before a blocking file lock request is retried. The request
     /// is registered as a waiter meanwhile, for deadlock detection. Fails if this replica may no
     /// longer serve reads, for example because its lease has expired.
-    pub(super) fn wait_for_lock(
-        &self,
-        op: &Op,
-        previous: Option<Gfid>,
-        req: &RequestContext<'_>,
-    ) -> Result<(), NotServed> {
-        if let Some((gfid, lock)) = requested_lock(op, previous, req) {
+    pub(super) fn wait_for_lock(&self, operation: &Operation<'_>) -> Result<(), NotServed> {
+        if let Some((gfid, lock)) = requested_lock(operation) {
             // The planner returns EDEADLK for a request that would close a cycle of these waiters.
             let _ = self.lock_session_state().wait_begin(gfid, &lock);
             self.wait_for_core_change(LOCK_POLL);
@@ -277,19 +268,15 @@ impl Replica {
     }
 }
 
-fn requested_lock(
-    op: &Op,
-    previous: Option<Gfid>,
-    req: &RequestContext<'_>,
-) -> Option<(Gfid, data::Lock)> {
-    let Some(OpKind::Setlock(op)) = &op.op else {
+fn requested_lock(operation: &Operation<'_>) -> Option<(Gfid, data::Lock)> {
+    let Some(OpKind::Setlock(op)) = &operation.op.op else {
         return None;
     };
     let lock = data::Lock {
-        session: req.session.0,
+        session: operation.session().0,
         ..op.lock?
     };
-    Some((op.gfid.or(previous)?, lock))
+    Some((op.gfid.or(operation.previous)?, lock))
 }
 
 #[cfg(test)]

@@ -15,17 +15,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Op, ReplyStatus, Request, SettledStep};
+use mortar_proto::data::{Recorded, ReplyStatus, Request, SettledStep};
+use tracing::debug;
 
-use super::{NotServed, READY_TIMEOUT, RequestContext};
+use super::NotServed;
 use crate::replica::Replica;
 use crate::replica::clients::session_state::{CacheLookup, RequestDisposition};
-use crate::replica::core::WaitFor;
 use crate::replica::primary::order::Origin;
 
 impl Replica {
@@ -39,13 +37,20 @@ impl Replica {
         }
     }
 
-    /// Fails if the request that contains the operation `origin` is obsolete, because its client
-    /// has abandoned it or has reused its session slot for a later request.
-    pub(super) fn check_not_cancelled(&self, origin: Origin) -> Result<(), NotServed> {
+    /// Returns the reply cache entry of the operation `origin` if it has been executed. Fails if its
+    /// request is obsolete, because the client has abandoned it or has reused its session slot.
+    ///
+    /// Call this under the operation's conflict keys: another thread may complete a rename between
+    /// replica sets, which caches its reply and removes the old name atomically.
+    pub(super) fn cached_outcome(&self, origin: Origin) -> Result<Option<Recorded>, NotServed> {
         let (session, table) = (SessionId(origin.session), self.lock_session_state());
         match table.cached_result(session, origin.slot, origin.seq, origin.index) {
+            CacheLookup::New => Ok(None),
+            CacheLookup::Done(recorded) => {
+                debug!(?origin, "duplicate request served from the reply cache");
+                Ok(Some(recorded))
+            }
             CacheLookup::Stale => Err(stale_sequence_error()),
-            CacheLookup::New | CacheLookup::Done(_) => Ok(()),
         }
     }
 
@@ -92,45 +97,11 @@ impl Replica {
             gfid,
             lost_name: None,
         };
-        let mut step_at = |_| Some(Step::Settled(settled.clone()));
-        let wait = WaitFor::Everyone;
-        let (numbered, waiter) =
-            self.order(&mut step_at, Bytes::new(), origin, wait, READY_TIMEOUT)?;
-        Ok(self.complete_change(&numbered, &waiter, None)?)
-    }
-
-    /// Fsyncs `gfid` on all replicas before a duplicate request is confirmed as durable. After a
-    /// failover, another replica may have received the old primary's change without making it
-    /// durable.
-    pub(super) fn fsync_for_duplicate(
-        self: &Arc<Self>,
-        gfid: Gfid,
-        req: &RequestContext<'_>,
-    ) -> Result<(), NotServed> {
-        let fsync = data::Fsync {
-            gfid: Some(gfid),
-            data_only: false,
-        };
-        let op = Op {
-            op: Some(OpKind::Fsync(fsync)),
-        };
-        // This fails with an errno only if the object is gone, which leaves nothing to sync.
-        self.plan_and_execute(&op, Origin::default(), None, &Bytes::new(), req)?;
-        Ok(())
+        self.order_step(Step::Settled(settled), origin, None)
     }
 }
 
-/// Returns whether `op` must be durable on every replica before it succeeds: an fsync or a
-/// synchronous write.
-pub(super) fn requires_durability(op: &Op) -> bool {
-    match &op.op {
-        Some(OpKind::Fsync(_)) => true,
-        Some(OpKind::Write(write)) => write.sync,
-        _ => false,
-    }
-}
-
-pub(super) fn stale_sequence_error() -> NotServed {
+fn stale_sequence_error() -> NotServed {
     NotServed::new(
         ReplyStatus::ReplyMalformed,
         "the request is obsolete: the client has abandoned it or has sent a later one in its place",

@@ -7,8 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use mortar_common::Signal;
 
 /// A mutex per key. Used for session slots, so that a retransmission on another connection waits
-/// for the result of the original, and for remote objects whose entries are being renamed or
-/// removed.
+/// for the result of the original.
 #[derive(Default)]
 pub struct KeyedMutex<K> {
     busy: Mutex<HashSet<K>>,
@@ -27,12 +26,6 @@ impl<K: Copy + Eq + Hash> KeyedMutex<K> {
             busy = self.done.wait(busy);
         }
         KeyedMutexGuard { mutex: self, key }
-    }
-}
-
-impl<K: Copy + Eq + Hash> KeyedMutexGuard<'_, K> {
-    pub(super) fn key(&self) -> K {
-        self.key
     }
 }
 

@@ -6,9 +6,11 @@ use super::super::order::ChangeError;
 use crate::replica::core::NotServing;
 
 /// Why a request has no results: the status and reason sent to the client instead.
-pub(super) struct NotServed {
+#[derive(Debug)]
+pub struct NotServed {
     pub(super) status: ReplyStatus,
-    pub(super) reason: String,
+    /// The reason, for the client's log.
+    pub reason: String,
     pub(super) effect: RequestEffect,
 }
 
@@ -30,9 +32,14 @@ impl NotServed {
         }
     }
 
+    /// Returns the status that makes the client retry, on this brick or another.
+    pub fn not_ready(reason: impl Into<String>) -> Self {
+        NotServed::new(ReplyStatus::ReplyNotReady, reason)
+    }
+
     /// Marks the request as having had no effect, so that the client may safely retry it on any
     /// brick, even with a new session.
-    pub(super) fn without_effect(self) -> Self {
+    pub fn without_effect(self) -> Self {
         NotServed {
             effect: RequestEffect::Nothing,
             ..self

@@ -4,42 +4,44 @@ use std::sync::Arc;
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Op, Read, ReplyStatus, result};
+use mortar_proto::data::{self, Read, ReplyStatus, result};
 
-use super::{NotServed, RequestContext, brick_failed, change};
+use super::{NotServed, Operation, brick_failed, error_result};
 use crate::brick::BrickError;
 use crate::replica::Replica;
 use crate::replica::keys::Keys;
-use crate::replica::primary::order::Origin;
-use crate::replica::primary::plan::{self, PlanError, READ_BYTES_MAX};
+use crate::replica::primary::plan::{self, OtherSets, PlanError, READ_BYTES_MAX};
 
 impl Replica {
-    pub(super) fn execute_read(
+    /// Executes a read-only operation, and appends any file data to `output`. `others` is the
+    /// planner's input about the volume's other sets.
+    ///
+    /// # Errors
+    /// The status that makes the client retry, if the brick has failed.
+    pub fn execute_read(
         self: &Arc<Self>,
-        op: &Op,
-        previous: Option<Gfid>,
-        req: &RequestContext<'_>,
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
         output: &mut Vec<u8>,
     ) -> Result<data::Result, NotServed> {
-        let before = output.len();
-        let conflict = self.reads_conflicted_file(op, previous, req.request.split_work());
+        let (op, before) = (operation.op, output.len());
+        let split = operation.request.split_work();
+        let conflict = self.reads_conflicted_file(op, operation.previous, split);
         if conflict.map_err(|failure| brick_failed(&failure))? {
             return Ok(plan::error_reply(FsError::Io));
         }
-        if self.may_use_stale_dentry(op, req) {
+        if self.may_use_stale_dentry(operation) {
             return Ok(plan::error_reply(FsError::Stale));
         }
-        let layout = self.layout();
-        let others = self.other_sets(layout.as_deref(), Origin::default(), &[]);
         let keys = Keys::none();
-        let context = self.plan_context(req, previous, &keys, others);
+        let context = self.plan_context(operation, &keys, others);
         let result = match (plan::read(op, &context, output), &op.op) {
             (Ok(result), _) => result,
             (Err(PlanError::Brick(BrickError::Unreadable(gfid))), Some(OpKind::Read(read))) => {
                 output.truncate(before);
                 self.read_bad_range(gfid, read, output)?
             }
-            (Err(error), _) => return change::error_result(error),
+            (Err(error), _) => return error_result(error),
         };
         self.usage.add_read((output.len() - before) as u64);
         Ok(result)

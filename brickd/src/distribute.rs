@@ -1,0 +1,155 @@
+//! The distribution layer: joins the replica sets of a volume into one file system.
+//!
+//! Every client request enters here and is passed down to the local [`Replica`], which replicates
+//! one set and never contacts another. This layer does everything that involves two sets.
+//!
+//! [`core`] holds the protocols, without threads, clock or network. `driver` executes their
+//! commands on a real replica, and `simulator` executes them in tests.
+
+pub mod core;
+mod driver;
+mod layout;
+mod link_count;
+mod placement_hints;
+mod ports;
+mod quarantine;
+mod rebalance;
+mod serve;
+#[cfg(test)]
+mod simulator;
+
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use mortar_common::placement::Layout;
+
+use self::core::recovery::{self, IntentKind, Schedule};
+use self::driver::run;
+use self::layout::CurrentLayout;
+use self::placement_hints::PlacementHints;
+pub use self::ports::VolumePorts;
+use self::quarantine::Quarantine;
+pub use self::rebalance::Rebalance;
+use self::rebalance::Rebalancer;
+use crate::replica::Replica;
+use crate::replica::clients::session_state::Reclaim;
+use crate::replica::core::Role;
+use crate::replica::primary::conflict_scheduler::ConflictScheduler;
+
+/// Interval at which a primary starts the background work that is due.
+const TICK: Duration = Duration::from_millis(500);
+
+/// The distribution layer of one brick. Its state is in memory, and is used only on a primary.
+pub struct Distributor {
+    this: Weak<Distributor>,
+    replica: Arc<Replica>,
+    ports: Arc<dyn VolumePorts>,
+    layout: CurrentLayout,
+    /// Locks on objects whose directory entry is being changed with the help of another set.
+    object_locks: ConflictScheduler,
+    recovery: Schedule,
+    placement_hints: PlacementHints,
+    quarantine: Quarantine,
+    rebalancer: Rebalancer,
+    /// The origin of the clock that [`core`] reads.
+    started: Instant,
+    timer: Once,
+}
+
+impl Distributor {
+    /// Creates the distribution layer above `replica`. It treats the volume as a single replica set
+    /// until [`Distributor::set_layout`] is called.
+    pub fn new(replica: Arc<Replica>, ports: Arc<dyn VolumePorts>) -> Arc<Self> {
+        Arc::new_cyclic(|this| Distributor {
+            this: Weak::clone(this),
+            replica,
+            ports,
+            layout: CurrentLayout::default(),
+            object_locks: ConflictScheduler::default(),
+            recovery: Schedule::default(),
+            placement_hints: PlacementHints::default(),
+            quarantine: Quarantine::default(),
+            rebalancer: Rebalancer::default(),
+            started: Instant::now(),
+            timer: Once::new(),
+        })
+    }
+
+    /// Returns the replica below this layer.
+    pub fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+
+    /// Adopts `version` of the volume's layout, which maps hash slots to replica sets. `layout` is
+    /// `None` for a volume with one replica set, which has no background work.
+    pub fn set_layout(&self, layout: Option<Layout>, version: u64) {
+        let is_distributed = layout.is_some();
+        self.layout.set(layout, version);
+        if is_distributed {
+            self.timer.call_once(|| self.start_timer());
+        }
+    }
+
+    /// Returns the version of the volume's layout that this brick has adopted.
+    pub fn layout_version(&self) -> u64 {
+        self.layout.version()
+    }
+
+    /// Returns the gfid timestamp (µs) of the newest create that this brick has started, if any.
+    /// First waits for `layout_version`, which pauses creates during a layout change.
+    ///
+    /// # Errors
+    /// Fails if `layout_version` does not arrive in time.
+    pub fn newest_create_us(&self, layout_version: u64) -> Result<Option<u64>, String> {
+        self.layout.newest_create_us(layout_version)
+    }
+
+    fn start_timer(&self) {
+        let (this, mut seen_takeover) = (Weak::clone(&self.this), None);
+        self.replica.every("distribute", TICK, move |replica| {
+            let Some(this) = this.upgrade().filter(|this| this.is_serving()) else {
+                return;
+            };
+            let takeover = Some(replica.takeover_ms());
+            if std::mem::replace(&mut seen_takeover, takeover) != takeover {
+                this.recovery.on_takeover();
+                this.in_background("permissions", |this| {
+                    run(recovery::restrict_internal_dirs(this));
+                });
+            }
+            this.spawn_due_work();
+        });
+    }
+
+    fn spawn_due_work(&self) {
+        for kind in IntentKind::ALL {
+            if recovery::begin_if_due(self, kind) {
+                self.in_background("recovery", move |this| run(recovery::recover(this, kind)));
+            }
+        }
+        let reclaim = self.replica.lock_session_state().reclaim();
+        if reclaim == Reclaim::Over {
+            self.spawn_quarantine_pass();
+        }
+        self.spawn_rebalance_round();
+    }
+
+    /// Runs `work` on a new thread called `name`, unless the brick has stopped by then.
+    fn in_background(&self, name: &str, work: impl FnOnce(&Distributor) + Send + 'static) {
+        let this = Weak::clone(&self.this);
+        self.replica.in_background(name, move |_| {
+            if let Some(this) = this.upgrade() {
+                work(&this);
+            }
+        });
+    }
+
+    /// Returns whether the replica is running as primary.
+    fn is_serving(&self) -> bool {
+        !self.replica.is_stopped() && self.replica.role().0 == Role::Primary
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,183 @@
+//! Invalidates dentries of files that are stored in a different replica set than their directory
+//! entry.
+//!
+//! The set that holds the entry notifies the file's home set before it replies to the unlink or
+//! rename. Every replica of the home set records the invalidation, so that even after a failover no
+//! other mount opens the file through a stale dentry. If the home set cannot be notified, the reply
+//! waits until all cached dentries have expired.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::{Gfid, Pointer, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, LeaveAway, LostName, Op, Recorded, SettledStep};
+
+use super::operation::OTHER_SET_TIMEOUT;
+use super::{LocalSet, has_migrated, op, request_one};
+use crate::replica::NotServed;
+use crate::replica::clients::invalidated_dentries::DENTRY_TTL_MS;
+use crate::replica::keys::keys_of;
+use crate::replica::primary::plan::{Planned, RemoteObject, read_pointer};
+
+const DENTRY_TTL: Duration = Duration::from_millis(DENTRY_TTL_MS);
+/// Maximum number of invalidations resent after a failover. With more, none is sent.
+const RESEND_MAX: usize = 64;
+/// Retry interval while the new home of a migrated file is unknown.
+const MIGRATION_POLL: Duration = Duration::from_millis(5);
+
+/// A remote file whose directory entry in this set was removed or renamed.
+struct Invalidation {
+    file: RemoteObject,
+    /// The file's link in its home set if the entry was removed. Empty for a rename.
+    removed_link: Bytes,
+}
+
+impl Invalidation {
+    fn removed(pointer: Pointer) -> Self {
+        Invalidation {
+            file: RemoteObject::of(&pointer),
+            removed_link: pointer.remote_name.into(),
+        }
+    }
+
+    fn renamed(file: RemoteObject) -> Self {
+        let removed_link = Bytes::new();
+        Invalidation { file, removed_link }
+    }
+}
+
+/// Notifies the home sets of the remote files whose entries `planned` has removed or renamed for
+/// session `by`. Adds the files' new attributes to the planned reply.
+pub(super) async fn send(set: &impl LocalSet, planned: &mut Planned, by: SessionId) {
+    if planned.removed_pointers.is_empty() && planned.renamed.is_empty() {
+        return;
+    }
+    let expiry = set.now() + DENTRY_TTL;
+    let removed = std::mem::take(&mut planned.removed_pointers).into_iter();
+    let renamed = std::mem::take(&mut planned.renamed).into_iter();
+    let invalidations = removed
+        .map(Invalidation::removed)
+        .chain(renamed.map(Invalidation::renamed));
+    let mut all_notified = true;
+    for invalidation in invalidations {
+        let gfid = Some(invalidation.file.object);
+        let result = notify_home(set, invalidation, by).await;
+        all_notified &= result.is_some();
+        let Some(object) = result.and_then(|result| result.objects.first().copied()) else {
+            continue;
+        };
+        match planned.remote_objects.iter_mut().find(|it| it.gfid == gfid) {
+            Some(reported) => *reported = object,
+            // The replaced file is listed last.
+            None => planned.remote_objects.push(object),
+        }
+    }
+    if !all_notified {
+        set.sleep(expiry.saturating_sub(set.now())).await;
+    }
+}
+
+/// Resends the invalidations for `op` if it is a retransmitted unlink or rename that succeeded. The
+/// old primary may have failed before sending them. `recorded` is the cached result of `op`.
+pub(super) async fn resend(set: &impl LocalSet, op: &Op, recorded: &Recorded, by: SessionId) {
+    let removes_entry = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
+    if !removes_entry || recorded.errno != 0 || set.layout().is_none() {
+        return;
+    }
+    let expiry = set.now() + DENTRY_TTL;
+    let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
+    let mut all_notified = deleted.len() <= RESEND_MAX;
+    let load = |pointer_id| load_pointer(set, pointer_id);
+    let removed = deleted.into_iter().filter_map(load);
+    let renamed = recorded.gfid.filter(|gfid| gfid.is_pointer());
+    let renamed = renamed.and_then(load).as_ref().map(RemoteObject::of);
+    let mut invalidations = removed
+        .map(Invalidation::removed)
+        .chain(renamed.map(Invalidation::renamed));
+    while all_notified && let Some(invalidation) = invalidations.next() {
+        all_notified = notify_home(set, invalidation, by).await.is_some();
+    }
+    if !all_notified {
+        set.sleep(expiry.saturating_sub(set.now())).await;
+    }
+}
+
+/// Sends one invalidation. Follows a migrated file to its new set, for up to the dentry TTL.
+/// Returns the reply, or `None` if the home set may not have been notified.
+async fn notify_home(
+    set: &impl LocalSet,
+    mut invalidation: Invalidation,
+    by: SessionId,
+) -> Option<data::Result> {
+    let (file, deadline) = (invalidation.file.object, set.now() + DENTRY_TTL);
+    while set.now() < deadline {
+        let notice = op(OpKind::LeaveAway(LeaveAway {
+            gfid: Some(file),
+            name: invalidation.removed_link.clone(),
+            by: set.sessions(|sessions| sessions.mount_of(by)),
+        }));
+        let home = invalidation.file.home_set(&*set.layout()?);
+        let result = request_one(set, home, notice, OTHER_SET_TIMEOUT).await?;
+        if !has_migrated(&result) {
+            return Some(result);
+        }
+        // The file's pointer will soon name the new home.
+        set.sleep(MIGRATION_POLL).await;
+        if let Some(pointer) = deleted_pointer_to(set, file) {
+            invalidation = Invalidation::removed(pointer);
+        } else if let Some(home) = set.sessions(|sessions| sessions.migrated_to(file)) {
+            invalidation.file.home = Some(home);
+        }
+    }
+    None
+}
+
+/// Returns a deleted pointer to `file` whose target is still to be unlinked.
+fn deleted_pointer_to(set: &impl LocalSet, file: Gfid) -> Option<Pointer> {
+    let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
+    let candidates = deleted.into_iter().filter(|id| id.hi == file.pointer(0).hi);
+    let mut pointers = candidates.filter_map(|id| load_pointer(set, id));
+    pointers.find(|pointer| pointer.object == file)
+}
+
+pub(super) fn load_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Option<Pointer> {
+    read_pointer(set.store(), pointer_id).ok()?
+}
+
+/// If `op` is another set's invalidation of a local file, replicates it to all in-sync replicas.
+///
+/// # Errors
+/// The status with which the other set is told to retry.
+pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
+    let Some(OpKind::LeaveAway(notice)) = &op.op else {
+        return Ok(());
+    };
+    let gfid = notice.gfid.unwrap_or_default();
+    // An older release does not name the originating mount. That mount must not get ESTALE:
+    // overlayfs opens files that it has renamed, and does not retry.
+    let session_of = |mount| set.sessions(|sessions| sessions.session_of(mount));
+    let by = notice.by.as_ref().map(session_of);
+    let step = |away: Bytes| {
+        Step::Settled(SettledStep {
+            lost_name: Some(LostName {
+                gfid: Some(gfid),
+                away,
+                by: by.map(|session| session.map_or(0, |session| session.0)),
+            }),
+            ..SettledStep::default()
+        })
+    };
+    let keys = keys_of(&step(notice.name.clone()), SessionId(0));
+    let guard = set.lock_keys(keys).await;
+    let is_linked = !notice.name.is_empty() && {
+        let linked = set.store().lookup(Gfid::REMOTE, &notice.name);
+        linked.is_ok_and(|linked| linked.gfid == Some(gfid))
+    };
+    match (is_linked, by) {
+        (true, _) => set.order(step(notice.name.clone()), Some(guard)).await,
+        (false, Some(_)) => set.order(step(Bytes::new()), Some(guard)).await,
+        (false, None) => Ok(()),
+    }
+}

@@ -1,0 +1,324 @@
+//! Executes one mutating operation of a client.
+//!
+//! The replica plans the operation against its own set. If the plan needs another set, this module
+//! sends the request and has the replica plan again with the reply, so no conflict key is held
+//! while waiting. `replica/primary/plan/remote.rs` describes the protocols.
+
+use std::time::Duration;
+
+use mortar_common::placement::Layout;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{EndMove, Object, Op, Recorded, Request};
+
+use super::recovery::IntentKind;
+use super::{
+    LocalSet, fsync_op, has_migrated, invalidation, make_durable, op, other_sets, request_one,
+};
+use crate::replica::keys::{Key, Keys, Mode};
+use crate::replica::primary::plan::{self, Planned, PlannedReply, RemoteRequest, RemoteResult};
+use crate::replica::{Attempt, Executed, NotServed, Operation, error_result};
+use crate::steps::{StepKind, step_info};
+
+/// Timeout of a request to another replica set, after which the client is told to retry.
+pub(super) const OTHER_SET_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of pending renames that one operation completes before its client is told to
+/// retry.
+const RENAMES_COMPLETED_MAX: u32 = 4;
+/// Unit of the retry delay. A replica set waits this long times its index modulo `BACKOFF_LEVELS`.
+const BACKOFF_STEP: Duration = Duration::from_millis(10);
+/// Number of distinct backoff delays.
+const BACKOFF_LEVELS: u32 = 8;
+
+/// Executes a mutating operation, or replays its result if it is a retransmission. `layout` is
+/// `None` in a volume of one set.
+///
+/// # Errors
+/// The status with which the client is told to retry.
+pub async fn execute(
+    set: &impl LocalSet,
+    layout: Option<&Layout>,
+    operation: &Operation<'_>,
+) -> Result<Executed, NotServed> {
+    let executed = resolve_and_apply(set, layout, operation).await;
+    // The client may give up on its rename, which would leave the entry in both sets.
+    if executed.is_err() && cross_set_rename_source(set, layout, operation.op).is_some() {
+        set.recovery().request(IntentKind::Rename);
+    }
+    executed
+}
+
+/// Executes a mutating operation that no client has requested, and returns its errno if it fails.
+/// It has no session, so nothing enters a reply cache.
+pub(super) async fn execute_internal(
+    set: &impl LocalSet,
+    op: &Op,
+) -> Result<Result<(), FsError>, NotServed> {
+    let (request, layout) = (Request::default(), set.layout());
+    let operation = Operation::internal(op, &request);
+    let executed = Box::pin(resolve_and_apply(set, layout.as_deref(), &operation)).await?;
+    Ok(match executed.result.errno {
+        0 => Ok(()),
+        errno => Err(FsError::from_errno(errno)),
+    })
+}
+
+/// Finishes an interrupted rename of `object` into another replica set, whichever client started
+/// it. If that set rejects the rename, the old name stays and the result is still `Ok`.
+pub(super) async fn complete_rename(set: &impl LocalSet, object: Gfid) -> Result<(), NotServed> {
+    let end = op(OpKind::EndMove(EndMove { gfid: Some(object) }));
+    execute_internal(set, &end).await.map(drop)
+}
+
+/// Attempts an operation repeatedly, supplying what it needs from other sets, until it has a result.
+async fn resolve_and_apply(
+    set: &impl LocalSet,
+    layout: Option<&Layout>,
+    operation: &Operation<'_>,
+) -> Result<Executed, NotServed> {
+    let mut replies: Vec<(RemoteRequest, RemoteResult)> = Vec::new();
+    let (mut locked, mut object_locks) = (Keys::none(), None);
+    let (mut intent_is_durable, mut renames_completed) = (false, 0);
+    // An object may be removed while its lock is not held.
+    let outlives_lock =
+        |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(_));
+    loop {
+        let others = other_sets(set, layout, operation.origin, &replies);
+        match set.attempt(operation, others).await? {
+            Attempt::NeedsRename(object) => {
+                // The other rename may involve an object that this operation has locked.
+                drop(object_locks.take());
+                locked = Keys::none();
+                replies.retain(outlives_lock);
+                renames_completed += 1;
+                if renames_completed > RENAMES_COMPLETED_MAX {
+                    return Err(back_off(set).await);
+                }
+                complete_rename(set, object).await?;
+            }
+            Attempt::NeedsReply(request) if !locked.covers(&locks_for(&request)) => {
+                // Acquire all locks at once, to avoid deadlock.
+                drop(object_locks.take());
+                locked = locked.union(&locks_for(&request));
+                object_locks = Some(set.lock_objects(locked.clone()).await);
+                replies.retain(outlives_lock);
+            }
+            Attempt::NeedsReply(RemoteRequest::Rename(_)) if !intent_is_durable => {
+                make_durable(set, Gfid::RENAME_INTENTS).await?;
+                intent_is_durable = true;
+            }
+            Attempt::NeedsReply(request) => {
+                let reply = ask_other_set(set, layout, &request).await?;
+                replies.push((request, reply));
+            }
+            Attempt::Cached(recorded) => return replay(set, layout, operation, &recorded).await,
+            Attempt::Refused(error) => {
+                unblock_opposing_rename(set, operation.op, error);
+                return Ok(Executed::unconfirmed(plan::error_reply(error)));
+            }
+            Attempt::Applied(mut planned, lease) => {
+                if let PlannedReply::Refused(error) = planned.reply {
+                    unblock_opposing_rename(set, operation.op, error);
+                }
+                finish(set, operation, &mut planned).await?;
+                if is_rename_deferred(operation.op, &planned) {
+                    drop(object_locks);
+                    return Err(back_off(set).await);
+                }
+                let result = plan::build_reply(&planned, set.store()).or_else(error_result)?;
+                return Ok(Executed { result, lease });
+            }
+        }
+    }
+}
+
+fn locks_for(request: &RemoteRequest) -> Keys {
+    let mut objects = Keys::none();
+    if let Some(object) = request.object_to_lock() {
+        objects.add(Key::Object(object), Mode::Change);
+    }
+    objects
+}
+
+/// Does what must follow the applied steps of `planned` before the client gets its reply.
+async fn finish(
+    set: &impl LocalSet,
+    operation: &Operation<'_>,
+    planned: &mut Planned,
+) -> Result<(), NotServed> {
+    if let Some(file) = planned.step().and_then(made_durable) {
+        sync_pointers(set, file).await?;
+    }
+    if let Some(directory) = planned.dir_to_sync {
+        make_durable(set, directory).await?;
+    }
+    invalidation::send(set, planned, operation.session()).await;
+    if let Some(OpKind::MakeAway(make)) = &operation.op.op
+        && let Some(file) = make.step.as_ref().and_then(|step| step.gfid)
+        && make.named_durably
+    {
+        set.sessions(|sessions| sessions.mark_pointers_synced(file));
+    }
+    Ok(())
+}
+
+/// Answers a retransmitted operation from its reply cache entry, without executing it again. First
+/// repeats any fsync or dentry invalidation that a failover may have lost: another replica may have
+/// received the old primary's change without making it durable.
+async fn replay(
+    set: &impl LocalSet,
+    layout: Option<&Layout>,
+    operation: &Operation<'_>,
+    recorded: &Recorded,
+) -> Result<Executed, NotServed> {
+    let op = operation.op;
+    let synced = match requires_durability(op) {
+        true => recorded.gfid,
+        false => cross_set_rename_source(set, layout, op),
+    };
+    if let Some(gfid) = synced {
+        // This has an errno only if the object is gone, which leaves nothing to sync.
+        let _ = execute_internal(set, &fsync_op(gfid)).await?;
+    }
+    invalidation::resend(set, op, recorded, operation.session()).await;
+    let rebuilt = plan::rebuild_reply(op, operation.previous, recorded, set.store());
+    let mut result = rebuilt.or_else(error_result)?;
+    // A directory of another set is absent here but not deleted, and this set's stand-in for the
+    // root is not the real root.
+    result.objects.retain(|object: &Object| {
+        let gfid = object.gfid.unwrap_or_default();
+        let is_stored = object.mode != 0 && !gfid.is_in_every_set();
+        object.elsewhere || is_stored || layout.is_none_or(|it| it.home_of(gfid) == set.index())
+    });
+    Ok(Executed::unconfirmed(result))
+}
+
+/// Sends `request` to the set that stores its object, and returns that set's result or errno. Fails
+/// if the outcome is unknown, or if the object is being renamed or has just migrated.
+async fn ask_other_set(
+    set: &impl LocalSet,
+    layout: Option<&Layout>,
+    request: &RemoteRequest,
+) -> Result<RemoteResult, NotServed> {
+    let reply = match layout {
+        Some(layout) => request_durably(set, layout, request).await,
+        None => None,
+    };
+    match (reply, request) {
+        (Some(Err(FsError::Again)), RemoteRequest::Rename(_)) => Ok(Err(FsError::Again)),
+        (Some(Err(FsError::Again)), _) => Err(back_off(set).await),
+        (Some(reply), _) => Ok(reply),
+        // The client retries the create in another set. An object that was created nevertheless
+        // stays empty and has no entry.
+        (None, RemoteRequest::Create(_)) => Ok(Err(FsError::SetDown)),
+        (None, _) => Err(NotServed::not_ready(
+            "another replica set that this operation needs did not reply or could not make its \
+             change durable",
+        )),
+    }
+}
+
+/// Returns the result of `request`, with EAGAIN if its object has migrated out of the queried set.
+/// Returns `None` if the set did not reply, or could not make the change durable.
+async fn request_durably(
+    set: &impl LocalSet,
+    layout: &Layout,
+    request: &RemoteRequest,
+) -> Option<RemoteResult> {
+    let (ops, to) = (request.ops(), request.target_set(layout));
+    let count = ops.len();
+    let results = set.request(to, ops, &[], OTHER_SET_TIMEOUT).await?;
+    let first = results.first()?;
+    if has_migrated(first) {
+        // The set that holds the pointer will soon learn the new home.
+        return Some(Err(FsError::Again));
+    }
+    if first.errno != 0 {
+        return Some(Err(FsError::from_errno(first.errno)));
+    }
+    // The remaining operations make the first one durable.
+    let is_durable = results.len() == count && results.iter().all(|result| result.errno == 0);
+    is_durable.then(|| Ok(first.clone()))
+}
+
+/// Extends an fsync of the local `file` to its recently created directory entries in other replica
+/// sets, so that a crash cannot leave the synced file without a name.
+async fn sync_pointers(set: &impl LocalSet, file: Gfid) -> Result<(), NotServed> {
+    let unsynced = set.sessions(|sessions| sessions.unsynced_pointers(file));
+    if unsynced.is_empty() {
+        return Ok(());
+    }
+    for (pointer, entry_set) in unsynced {
+        // An errno means that the pointer is gone.
+        let reply = request_one(set, entry_set, fsync_op(pointer), OTHER_SET_TIMEOUT).await;
+        reply.ok_or_else(|| {
+            NotServed::not_ready(
+                "cannot fsync the file's directory entry: the replica set that holds it did not \
+                 reply",
+            )
+        })?;
+    }
+    set.sessions(|sessions| sessions.mark_pointers_synced(file));
+    Ok(())
+}
+
+/// Waits briefly, then returns the status that makes the client retry an operation that a rename or
+/// a migration blocks. Sets that block each other wait for different times.
+async fn back_off(set: &impl LocalSet) -> NotServed {
+    set.sleep(BACKOFF_STEP * (set.index().0 % BACKOFF_LEVELS))
+        .await;
+    NotServed::not_ready(
+        "the operation must wait: a rename or file migration between replica sets is in progress",
+    )
+}
+
+/// Schedules the completion of this set's outgoing renames if one of them has made `op` fail with
+/// `error`. An rmdir and an incoming rename fail with EAGAIN instead of waiting, because two sets
+/// may be renaming entries into each other.
+fn unblock_opposing_rename(set: &impl LocalSet, op: &Op, error: FsError) {
+    if error == FsError::Again && matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_))) {
+        set.recovery().request(IntentKind::Rename);
+    }
+}
+
+/// Returns whether `op` is an outgoing rename that its destination set cannot accept yet.
+fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
+    let is_rename = matches!(op.op, Some(OpKind::Rename(_) | OpKind::EndMove(_)));
+    is_rename && planned.reply == PlannedReply::Refused(FsError::Again)
+}
+
+/// Returns the source directory if `op` is a rename into a directory of another replica set.
+fn cross_set_rename_source(set: &impl LocalSet, layout: Option<&Layout>, op: &Op) -> Option<Gfid> {
+    let Some(OpKind::Rename(rename)) = &op.op else {
+        return None;
+    };
+    let destination = layout?.home_of(rename.to_parent?);
+    rename.from_parent.filter(|_| destination != set.index())
+}
+
+/// Returns whether `op` must be durable on every replica before it succeeds.
+fn requires_durability(op: &Op) -> bool {
+    match &op.op {
+        Some(OpKind::Fsync(_)) => true,
+        Some(OpKind::Write(write)) => write.sync,
+        _ => false,
+    }
+}
+
+/// Returns the object that `step` makes durable, if it is an fsync or a synchronous write.
+fn made_durable(step: &Step) -> Option<Gfid> {
+    let facts = step_info(step);
+    match facts.kind {
+        StepKind::Fsync | StepKind::Write { sync: true } => facts.outcome?.gfid,
+        StepKind::Namespace
+        | StepKind::Attributes
+        | StepKind::Write { sync: false }
+        | StepKind::Ranges
+        | StepKind::Free
+        | StepKind::Open
+        | StepKind::Memory
+        | StepKind::Heal
+        | StepKind::Sync => None,
+    }
+}

@@ -1,0 +1,157 @@
+//! The recovery loop: settles the intents that operations between replica sets leave on the brick.
+//!
+//! An intent is the durable record of work that involves a second set. Settling one is idempotent,
+//! so a crash at any point only makes the next primary repeat it. An intent is removed only after
+//! the other set's part is durable. A set that does not reply leaves the intent in place.
+
+mod intent;
+mod schedule;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{self, SetAttrStep};
+use tracing::debug;
+
+use self::intent::Notice;
+pub(super) use self::intent::{Intent, Progress};
+pub use self::schedule::{IntentKind, Schedule};
+use super::{LocalSet, fsync_op, order_if, request_one};
+use crate::replica::NotServed;
+use crate::replica::clients::session_state::Reclaim;
+use crate::replica::primary::plan::INTERNAL_DIR_MODE;
+
+/// Timeout of a request to another replica set.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of notices to one set that share an fsync.
+const NOTICE_BATCH: usize = 64;
+
+/// Returns whether there may be intents of `kind` that nobody is settling. If so, the caller must
+/// run [`recover`].
+pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
+    let is_reclaiming = set.sessions(|sessions| sessions.reclaim()) == Reclaim::Running;
+    match kind {
+        // These block other operations, so they do not wait for the grace period after a failover.
+        IntentKind::Rename | IntentKind::HiddenPointer => {}
+        IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
+        IntentKind::Forward => {}
+        IntentKind::UnlinkTarget => {
+            if !set.sessions(|sessions| sessions.deferred_unlinks().is_empty()) {
+                set.recovery().request(kind);
+            }
+        }
+    }
+    set.recovery().begin(kind)
+}
+
+/// Settles all intents of `kind`, and schedules another pass if any remains.
+pub async fn recover(set: &impl LocalSet, kind: IntentKind) {
+    let unsettled = settle_all(set, kind).await.unwrap_or_else(|not_served| {
+        let reason = not_served.reason;
+        debug!(
+            ?kind,
+            reason, "cannot recover cross-set operations; will retry"
+        );
+        1
+    });
+    if unsettled > 0 {
+        set.recovery().request(kind);
+    }
+    set.recovery().end(kind);
+}
+
+/// Runs one pass over the intents of `kind`. Returns the number that remain.
+async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotServed> {
+    let mut unsettled = 0;
+    let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();
+    for intent in Intent::list(set, kind).await? {
+        match intent.advance(set).await {
+            Ok(Progress::Settled) => {}
+            Ok(Progress::Notify(notice)) => outbox.entry(notice.to).or_default().push(notice),
+            Ok(Progress::Postponed) => unsettled += 1,
+            Err(not_served) if !set.is_primary() => return Err(not_served),
+            Err(NotServed { reason, .. }) => {
+                debug!(?intent, reason, "cannot settle an intent; will retry");
+                unsettled += 1;
+            }
+        }
+    }
+    for (to, notices) in outbox {
+        unsettled += notices.len();
+        for batch in notices.chunks(NOTICE_BATCH) {
+            let results = deliver_durably(set, to, batch).await;
+            for (notice, result) in batch.iter().zip(&results) {
+                unsettled -= usize::from(notice.conclude(set, result).await?);
+            }
+            if results.len() < batch.len() {
+                // The set may be down.
+                break;
+            }
+        }
+    }
+    Ok(unsettled)
+}
+
+/// Sends `notices` to replica set `to`, then makes their effects durable with a single fsync. A
+/// failed notice does not stop the rest.
+///
+/// Returns the results in order. The list is shorter than `notices` if the set stopped replying, and
+/// empty if the fsync failed.
+async fn deliver_durably(
+    set: &impl LocalSet,
+    to: SetIndex,
+    notices: &[Notice],
+) -> Vec<data::Result> {
+    let mut results = Vec::new();
+    while results.len() < notices.len() && set.is_primary() {
+        // A request stops at its first failed operation.
+        let ops = notices[results.len()..].iter().map(Notice::op).collect();
+        match set.request(to, ops, &[], REMOTE_TIMEOUT).await {
+            Some(some) if !some.is_empty() => results.extend(some),
+            Some(_) | None => break,
+        }
+    }
+    let delivered = notices.iter().zip(&results).rev();
+    let mut to_sync = delivered.filter_map(|(notice, result)| notice.object_to_sync(result));
+    let Some(object) = to_sync.next() else {
+        return results;
+    };
+    match request_one(set, to, fsync_op(object), REMOTE_TIMEOUT).await {
+        Some(synced) if synced.errno == 0 => results,
+        reply => {
+            debug!(
+                ?reply,
+                set = to.0,
+                "fsync on another replica set failed or timed out; will resend the changes"
+            );
+            Vec::new()
+        }
+    }
+}
+
+/// Sets the internal directories `Gfid::REMOTE` and `Gfid::POINTERS` to mode 0700 on all replicas.
+/// Releases up to 0.2.0 created them world-readable. After a failure, the next primary retries.
+pub async fn restrict_internal_dirs(set: &impl LocalSet) {
+    for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
+        let chmod = Step::Setattr(SetAttrStep {
+            gfid: Some(gfid),
+            mode: Some(INTERNAL_DIR_MODE),
+            ..SetAttrStep::default()
+        });
+        let is_open = || {
+            let found = set.store().object(gfid);
+            found.is_ok_and(|dir| dir.mode & 0o777 != INTERNAL_DIR_MODE)
+        };
+        if is_open()
+            && let Err(NotServed { reason, .. }) = order_if(set, chmod, is_open).await
+        {
+            debug!(
+                reason,
+                "cannot restrict an internal directory of the brick to mode 0700"
+            );
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The intents on a brick, and the step that settles each.
+//!
+//! | intent | stored as | settled by |
+//! |---|---|---|
+//! | rename | a symlink in [`Gfid::RENAME_INTENTS`] | resuming the rename |
+//! | hidden pointer | a pointer behind a local object | deleting the pointer |
+//! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
+//! | unlink target | a deleted pointer, kept as an orphan | unlinking its target |
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, Pointer, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, FreeStep, Lookup, Object, Op, TakeOver, Unlink};
+use tracing::{debug, warn};
+
+use super::super::invalidation::load_pointer;
+use super::super::migration::INCOMPLETE_MODE;
+use super::super::operation::complete_rename;
+use super::super::{
+    LocalSet, getattr_op, has_migrated, inspect, list_entries, make_durable, op, order_if,
+    request_one,
+};
+use super::{IntentKind, REMOTE_TIMEOUT};
+use crate::brick::BrickError;
+use crate::replica::NotServed;
+use crate::replica::keys::{Keys, keys_of};
+use crate::replica::primary::plan::{
+    ForwardingAction, Redirect, RemoteObject, hidden_pointer_removal, pointer_dir_of,
+};
+
+/// The durable record of unfinished work that involves another replica set.
+#[derive(Clone, Debug)]
+pub enum Intent {
+    /// This object is being renamed into a directory of another set.
+    Rename(Gfid),
+    /// A rename or a migration has left a pointer behind the local object of this name.
+    HiddenPointer { directory: Gfid, name: Bytes },
+    /// This file, whose directory entry is in another set, has migrated or has failed to.
+    Forward(Gfid),
+    /// The pointer with this gfid is deleted, but its target is not unlinked yet.
+    UnlinkTarget(Gfid),
+}
+
+/// The state of an intent after the local part of its recovery.
+pub enum Progress {
+    Settled,
+    /// The intent cannot be settled yet.
+    Postponed,
+    /// Another set must make a change durably first.
+    Notify(Notice),
+}
+
+/// A change that an intent needs in another replica set.
+pub struct Notice {
+    pub to: SetIndex,
+    change: RemoteChange,
+}
+
+enum RemoteChange {
+    /// Unlinks the target of the deleted pointer with this gfid.
+    Unlink(Gfid, Pointer),
+    /// Redirects the pointer to a file that has migrated.
+    Redirect(Box<Redirect>),
+}
+
+impl Intent {
+    /// Lists this set's intents of `kind`.
+    pub(super) async fn list(
+        set: &impl LocalSet,
+        kind: IntentKind,
+    ) -> Result<Vec<Intent>, NotServed> {
+        let named_in = |directory, intent: fn(Gfid) -> Intent| {
+            Ok(gfids_named_in(set, directory)?.map(intent).collect())
+        };
+        let listed: Result<_, BrickError> = match kind {
+            IntentKind::Rename => named_in(Gfid::RENAME_INTENTS, Intent::Rename),
+            IntentKind::Forward => named_in(Gfid::FORWARDING, Intent::Forward),
+            IntentKind::HiddenPointer => hidden_pointers(set),
+            IntentKind::UnlinkTarget => {
+                let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
+                // A power loss must not resurrect an entry whose target is gone. An fsync of any
+                // symlink makes all earlier changes durable.
+                let exists = |id: &&Gfid| set.store().object(**id).is_ok();
+                if let Some(any) = deleted.iter().find(exists) {
+                    make_durable(set, *any).await?;
+                }
+                Ok(deleted.into_iter().map(Intent::UnlinkTarget).collect())
+            }
+        };
+        listed.map_err(|failure| NotServed::not_ready(failure.to_string()))
+    }
+
+    /// Does all that this set can do to settle the intent.
+    pub(in crate::distribute::core) async fn advance(
+        &self,
+        set: &impl LocalSet,
+    ) -> Result<Progress, NotServed> {
+        match self {
+            Intent::Rename(object) => complete_rename(set, *object).await?,
+            Intent::HiddenPointer { directory, name } => {
+                delete_hidden_pointer(set, *directory, name).await?;
+            }
+            Intent::Forward(file) => return advance_forward(set, *file).await,
+            Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id).await,
+        }
+        Ok(Progress::Settled)
+    }
+}
+
+impl Notice {
+    /// Returns the operation to send.
+    pub(super) fn op(&self) -> Op {
+        op(match &self.change {
+            RemoteChange::Unlink(_, pointer) => OpKind::Unlink(Unlink {
+                parent: Some(Gfid::REMOTE),
+                name: Bytes::copy_from_slice(&pointer.remote_name),
+                gfid: Some(pointer.object),
+            }),
+            RemoteChange::Redirect(redirect) => OpKind::Repoint(redirect.repoint.clone()),
+        })
+    }
+
+    /// Returns the object in the other set whose fsync makes this notice and all earlier ones of its
+    /// kind durable, or `None` if `result` shows that there is nothing to sync.
+    pub(super) fn object_to_sync(&self, result: &data::Result) -> Option<Gfid> {
+        match (&self.change, result.errno) {
+            (RemoteChange::Unlink(..), 0) => Some(Gfid::REMOTE),
+            (RemoteChange::Redirect(redirect), 0) => redirect.repoint.pointer,
+            (RemoteChange::Unlink(..) | RemoteChange::Redirect(_), _) => None,
+        }
+    }
+
+    /// Removes the intent if the other set's durable `result` allows it. Returns whether it did.
+    pub(super) async fn conclude(
+        &self,
+        set: &impl LocalSet,
+        result: &data::Result,
+    ) -> Result<bool, NotServed> {
+        let removal = match (&self.change, result.errno) {
+            // The target has migrated again. This set will soon learn its new home.
+            (RemoteChange::Unlink(..), _) if has_migrated(result) => return Ok(false),
+            (RemoteChange::Unlink(..), libc::EAGAIN) => return Ok(false),
+            (RemoteChange::Unlink(pointer_id, sent), 0 | libc::ENOENT | libc::ESTALE) => {
+                // The pointer may have been redirected while the notice was in flight.
+                if load_pointer(set, *pointer_id).is_some_and(|now| now != *sent) {
+                    return Ok(false);
+                }
+                return free_pointer(set, *pointer_id).await.map(|()| true);
+            }
+            (RemoteChange::Unlink(_, pointer), errno) => {
+                let name = String::from_utf8_lossy(&pointer.remote_name);
+                warn!(errno, %name, "a deleted directory entry linked to a file in another \
+                    replica set, and that set failed to unlink the file: its space stays in use; \
+                    will retry");
+                return Ok(false);
+            }
+            (RemoteChange::Redirect(redirect), 0) => &redirect.keep_copy,
+            // A missing entry does not prove that the file was deleted: its set may have been lost.
+            // Only a copy that never became the file is unlinked.
+            (RemoteChange::Redirect(redirect), libc::ESTALE) => {
+                match remote_copy(set, redirect.copy).await? {
+                    Some(copy) if copy.mode != INCOMPLETE_MODE => &redirect.keep_copy,
+                    Some(_) | None => &redirect.unlink_copy,
+                }
+            }
+            (RemoteChange::Redirect(_), errno) => {
+                debug!(
+                    errno,
+                    set = self.to.0,
+                    "another replica set failed to update a directory entry with the new location \
+                     of a migrated file; will retry"
+                );
+                return Ok(false);
+            }
+        };
+        order_if(set, removal.clone(), || true).await.map(|()| true)
+    }
+}
+
+/// Returns the gfids after which the entries of an internal `directory` are named.
+fn gfids_named_in(
+    set: &impl LocalSet,
+    directory: Gfid,
+) -> Result<impl Iterator<Item = Gfid>, BrickError> {
+    let entries = list_entries(set, directory, directory)?.into_iter();
+    Ok(entries.filter_map(|entry| std::str::from_utf8(&entry.name).ok()?.parse().ok()))
+}
+
+/// Finds every name that exists twice: as a local object and as a pointer.
+fn hidden_pointers(set: &impl LocalSet) -> Result<Vec<Intent>, BrickError> {
+    let mut hidden = Vec::new();
+    for directory in gfids_named_in(set, Gfid::POINTERS)? {
+        for entry in list_entries(set, pointer_dir_of(directory), directory)? {
+            let name = entry.name;
+            if set.store().lookup(directory, &name).is_ok() {
+                hidden.push(Intent::HiddenPointer { directory, name });
+            }
+        }
+    }
+    Ok(hidden)
+}
+
+/// Deletes the pointer `name` in `directory` if a local object hides it. Checks that under the
+/// entry's conflict key, because a running rename also has both entries briefly.
+async fn delete_hidden_pointer(
+    set: &impl LocalSet,
+    directory: Gfid,
+    name: &Bytes,
+) -> Result<(), NotServed> {
+    let store = set.store();
+    let pointer_id = store.lookup(pointer_dir_of(directory), name).ok();
+    let pointer = pointer_id.and_then(|it| load_pointer(set, it.gfid?));
+    let local = store.lookup(directory, name).ok().and_then(|it| it.gfid);
+    if let Some(pointer) = pointer.filter(|it| Some(it.object) == local) {
+        // The pointer of a running migration is hidden too.
+        if set.writes().is_tracked(pointer.object) {
+            return Ok(());
+        }
+        release_aborted_copy(set, &pointer).await?;
+    }
+    let mut held = Keys::for_entry(directory, name);
+    loop {
+        let guard = set.lock_keys(held.clone()).await;
+        let removal = inspect(set, &held, |it| hidden_pointer_removal(directory, name, it));
+        let Ok(Some(step)) = removal else {
+            return Ok(());
+        };
+        let needed = keys_of(&step, SessionId(0));
+        if held.covers(&needed) {
+            return set.order(step, Some(guard)).await;
+        }
+        held = held.union(&needed);
+    }
+}
+
+async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, NotServed> {
+    // The outcome of a running migration is not known yet.
+    if set.writes().is_tracked(file) {
+        return Ok(Progress::Postponed);
+    }
+    let action = inspect(set, &Keys::none(), |context| {
+        context.forwarding_action(file)
+    });
+    match action.map_err(|error| NotServed::not_ready(error.to_string()))? {
+        None => Ok(Progress::Settled),
+        Some(ForwardingAction::Abort(pointer, removal)) => {
+            release_aborted_copy(set, &pointer).await?;
+            order_if(set, *removal, || true).await?;
+            Ok(Progress::Settled)
+        }
+        Some(ForwardingAction::Redirect(redirect)) => Ok(Progress::Notify(Notice {
+            to: redirect.entry_set,
+            change: RemoteChange::Redirect(redirect),
+        })),
+    }
+}
+
+async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progress, NotServed> {
+    if set.store().object(pointer_id).is_ok_and(|it| it.nlink > 0) {
+        // The pointer is still linked, so this only removes its orphan record.
+        free_pointer(set, pointer_id).await?;
+        return Ok(Progress::Settled);
+    }
+    let (Some(pointer), Some(layout)) = (load_pointer(set, pointer_id), set.layout()) else {
+        return Ok(Progress::Postponed);
+    };
+    // Do not unlink the target while the file is being migrated again.
+    if set.writes().is_tracked(pointer.object) {
+        return Ok(Progress::Postponed);
+    }
+    let target = RemoteObject::of(&pointer);
+    let home = target.home_set(&layout);
+    if pointer.home.is_some_and(|home| home != set.index())
+        && let Ok(original) = set.store().object(pointer.object)
+    {
+        // A migration was aborted. Or it succeeded, and this set was then restored from a backup.
+        let copy = remote_copy(set, target).await?;
+        if copy.is_some_and(|copy| is_newer(&copy, &original)) {
+            // Keep the copy. The quarantine of its set reports it.
+            free_pointer(set, pointer_id).await?;
+            return Ok(Progress::Settled);
+        }
+    }
+    Ok(Progress::Notify(Notice {
+        to: home,
+        change: RemoteChange::Unlink(pointer_id, pointer),
+    }))
+}
+
+/// Clears the opens and locks that an aborted migration has transferred to its copy, so that the copy
+/// is freed when it is unlinked. `pointer` leads to the copy, and must still exist: it keeps the file
+/// from migrating again.
+async fn release_aborted_copy(set: &impl LocalSet, pointer: &Pointer) -> Result<(), NotServed> {
+    let target = RemoteObject::of(pointer);
+    let copy = remote_copy(set, target).await?;
+    let (Some(copy), Ok(whole)) = (copy, set.store().heal_object(pointer.object)) else {
+        return Ok(());
+    };
+    if copy.mode == INCOMPLETE_MODE || whole.object.is_none_or(|it| is_newer(&copy, &it)) {
+        return Ok(());
+    }
+    // The lookup stops a delayed request, which could otherwise hit the file after a later migration.
+    let lookup = OpKind::Lookup(Lookup {
+        parent: Some(Gfid::REMOTE),
+        name: Bytes::copy_from_slice(&pointer.remote_name),
+    });
+    let take_over = OpKind::TakeOver(TakeOver {
+        object: Some(whole),
+        ..TakeOver::default()
+    });
+    let home = target.home_set(&*set.layout().ok_or_else(no_reply)?);
+    let ops = vec![op(lookup), op(take_over)];
+    let results = set.request(home, ops, &[], REMOTE_TIMEOUT).await;
+    results.map(drop).ok_or_else(no_reply)
+}
+
+fn no_reply() -> NotServed {
+    NotServed::not_ready("the replica set with the file's copy did not reply")
+}
+
+/// Returns the attributes of a file's `copy` in another set, or `None` if that set has no such file.
+async fn remote_copy(set: &impl LocalSet, copy: RemoteObject) -> Result<Option<Object>, NotServed> {
+    let home = copy.home_set(&*set.layout().ok_or_else(no_reply)?);
+    let result = request_one(set, home, getattr_op(copy.object), REMOTE_TIMEOUT).await;
+    match result.ok_or_else(no_reply)? {
+        found if found.errno == 0 => Ok(found.objects.first().copied()),
+        missing if missing.errno == libc::ESTALE => Ok(None),
+        _ => Err(no_reply()),
+    }
+}
+
+/// Returns whether the migrated `copy` of a file is complete and was changed after `original`.
+fn is_newer(copy: &Object, original: &Object) -> bool {
+    let changed = |object: &Object| object.ctime.map(|time| (time.secs, time.nanos));
+    ![copy.mode, original.mode].contains(&INCOMPLETE_MODE) && changed(copy) > changed(original)
+}
+
+async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotServed> {
+    let free = Step::Free(FreeStep {
+        gfid: Some(pointer_id),
+    });
+    order_if(set, free, || set.sessions(|it| it.may_free(pointer_id))).await
+}

@@ -1,0 +1,69 @@
+//! Tracks which kinds of intent need a recovery pass, so that an idle set never lists them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The kinds of intent. Each has its own passes, so a long scan or a set that is down does not delay
+/// the other kinds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IntentKind {
+    /// A rename into a directory of another set.
+    Rename,
+    /// A pointer behind a local object of the same name.
+    HiddenPointer,
+    /// The migration of a file whose directory entry is in another set.
+    Forward,
+    /// A deleted pointer whose target is still linked in its home set.
+    UnlinkTarget,
+}
+
+impl IntentKind {
+    /// All kinds.
+    pub const ALL: [IntentKind; 4] = [
+        IntentKind::Rename,
+        IntentKind::HiddenPointer,
+        IntentKind::Forward,
+        IntentKind::UnlinkTarget,
+    ];
+}
+
+/// The state of the recovery passes, by kind of intent.
+#[derive(Default)]
+pub struct Schedule([Passes; IntentKind::ALL.len()]);
+
+#[derive(Default)]
+struct Passes {
+    is_requested: AtomicBool,
+    is_running: AtomicBool,
+}
+
+impl Schedule {
+    /// Requests a pass over every kind, because the previous primary may have left any intent.
+    pub fn on_takeover(&self) {
+        for kind in IntentKind::ALL {
+            self.request(kind);
+        }
+    }
+
+    /// Requests a pass over the intents of `kind`. Does not wait for it.
+    pub fn request(&self, kind: IntentKind) {
+        self.of(kind).is_requested.store(true, Ordering::Release);
+    }
+
+    /// Marks a pass as running if one is requested and none is running. Returns whether it did. Only
+    /// one thread may call this.
+    pub(super) fn begin(&self, kind: IntentKind) -> bool {
+        let passes = self.of(kind);
+        let begins = !passes.is_running.load(Ordering::Acquire)
+            && passes.is_requested.swap(false, Ordering::AcqRel);
+        passes.is_running.fetch_or(begins, Ordering::AcqRel);
+        begins
+    }
+
+    pub(super) fn end(&self, kind: IntentKind) {
+        self.of(kind).is_running.store(false, Ordering::Release);
+    }
+
+    fn of(&self, kind: IntentKind) -> &Passes {
+        &self.0[kind as usize]
+    }
+}

@@ -1,0 +1,104 @@
+//! The volume's layout as this brick knows it, and the fence that pauses creates while it changes.
+//!
+//! An object's home follows from the layout that was in effect at its gfid's timestamp. A new
+//! layout must therefore start after the timestamp of every gfid that any set has accepted,
+//! regardless of clock skew between clients and hosts.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use mortar_common::Signal;
+use mortar_common::ids::later;
+use mortar_common::placement::Layout;
+use mortar_proto::data::Op;
+use mortar_proto::data::op::Op as OpKind;
+
+use super::lock;
+use crate::replica::NotServed;
+
+/// How long a request waits for a newer layout. The client is then told to retry.
+const LAYOUT_TIMEOUT: Duration = Duration::from_millis(500);
+const VERSION_MISSING: &str =
+    "the brick has not yet received the required version of the volume's layout";
+
+/// The layout that this brick has adopted.
+#[derive(Default)]
+pub struct CurrentLayout {
+    /// One lock covers the layout and the newest create, so that a create either sees a fence or is
+    /// seen by a query made after the fence.
+    state: Mutex<State>,
+    changed: Signal,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` in a volume with one replica set.
+    layout: Option<Arc<Layout>>,
+    version: u64,
+    /// The latest gfid timestamp of any create that has started. It may not be on disk yet.
+    newest_create_us: Option<u64>,
+}
+
+impl CurrentLayout {
+    pub fn set(&self, layout: Option<Layout>, version: u64) {
+        let mut state = lock(&self.state);
+        if state.layout.as_deref() != layout.as_ref() {
+            state.layout = layout.map(Arc::new);
+        }
+        state.version = version;
+        self.changed.notify_all();
+    }
+
+    /// Returns the layout, or `None` if the volume has only one replica set.
+    pub fn get(&self) -> Option<Arc<Layout>> {
+        lock(&self.state).layout.clone()
+    }
+
+    pub fn version(&self) -> u64 {
+        lock(&self.state).version
+    }
+
+    /// Returns the layout once it has reached `version`, on which a client's request is based.
+    pub fn at_least(&self, version: u64) -> Result<Option<Arc<Layout>>, NotServed> {
+        let state = self.wait_until(|state| state.version >= version);
+        let state = state.ok_or_else(|| NotServed::not_ready(VERSION_MISSING))?;
+        Ok(state.layout.clone())
+    }
+
+    /// Returns the layout with which to execute the mutating operation `op`. A client's create first
+    /// waits for any fence to be lifted. A create that another set forwards has passed that set's
+    /// fence.
+    pub fn for_change(&self, op: &Op) -> Result<Option<Arc<Layout>>, NotServed> {
+        let created = match &op.op {
+            Some(OpKind::Create(create)) => create.gfid.filter(|gfid| gfid.is_placed()),
+            _ => None,
+        };
+        let Some(gfid) = created else {
+            return Ok(self.get());
+        };
+        let is_open = |state: &State| !state.layout.as_ref().is_some_and(|it| it.is_fenced());
+        let mut state = self.wait_until(is_open).ok_or_else(|| {
+            NotServed::not_ready("creates are paused while the volume's layout is being changed")
+        })?;
+        let timestamps = state.newest_create_us.into_iter().chain([gfid.clock_us()]);
+        state.newest_create_us = timestamps.reduce(later);
+        Ok(state.layout.clone())
+    }
+
+    /// Returns the gfid timestamp of the newest create, once the layout has reached `version`.
+    pub fn newest_create_us(&self, version: u64) -> Result<Option<u64>, String> {
+        let state = self.wait_until(|state| state.version >= version);
+        Ok(state.ok_or(VERSION_MISSING)?.newest_create_us)
+    }
+
+    /// Returns the locked state once `is_ready` holds, or `None` after `LAYOUT_TIMEOUT`.
+    fn wait_until(&self, is_ready: impl Fn(&State) -> bool) -> Option<MutexGuard<'_, State>> {
+        let (mut state, mut began) = (lock(&self.state), None);
+        while !is_ready(&state) {
+            let waited = began.get_or_insert_with(Instant::now).elapsed();
+            let left = LAYOUT_TIMEOUT.checked_sub(waited)?;
+            state = self.changed.wait_timeout(state, left);
+        }
+        Some(state)
+    }
+}

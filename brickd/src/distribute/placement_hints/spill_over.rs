@@ -1,0 +1,92 @@
+//! Selects the spill-over target: another replica set with free space, in which new objects are
+//! placed while this set is nearly full.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use mortar_common::placement::{Layout, SetIndex, Slot};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{StatFs, StatFsOp, result};
+
+use crate::brick::free_space_of;
+use crate::distribute::core::{LocalSet, op, request_one};
+use crate::distribute::{Distributor, lock, run};
+use crate::replica::now_ms;
+use crate::replica::primary::space::is_low_on_space;
+
+/// Interval between checks of this set's free space.
+const CHECK_INTERVAL_MS: u64 = 100;
+/// Interval between free space queries to the other sets, while this set is nearly full.
+const QUERY_INTERVAL_MS: u64 = 5_000;
+/// Timeout of a free space query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which the target slot rotates, so that no slot grows too large.
+const SLOT_ROTATION_MS: u64 = 3_600_000;
+
+/// The cached spill-over target and the state of its refresh.
+#[derive(Default)]
+pub struct SpillOver {
+    slot: Mutex<Option<Slot>>,
+    is_nearly_full: AtomicBool,
+    checked_ms: AtomicU64,
+    queried_ms: AtomicU64,
+    is_busy: AtomicBool,
+}
+
+impl Distributor {
+    /// Chooses where to create new objects while this replica set is nearly full. Returns a hash
+    /// slot (a placement bucket) that belongs to another set, or `None` if this set has enough
+    /// space or no other set is known to have any. The choice is cached and refreshed in the
+    /// background.
+    pub(super) fn spill_over_slot(&self, layout: &Layout) -> Option<Slot> {
+        let (cache, now) = (&self.placement_hints.spill_over, now_ms());
+        if now >= cache.checked_ms.load(Ordering::Relaxed) + CHECK_INTERVAL_MS {
+            cache.checked_ms.store(now, Ordering::Relaxed);
+            let is_nearly_full = self.replica.is_nearly_full();
+            cache
+                .is_nearly_full
+                .store(is_nearly_full, Ordering::Relaxed);
+        }
+        if !cache.is_nearly_full.load(Ordering::Relaxed) {
+            return None;
+        }
+        let is_due = now >= cache.queried_ms.load(Ordering::Relaxed) + QUERY_INTERVAL_MS;
+        if is_due && !cache.is_busy.swap(true, Ordering::AcqRel) {
+            let layout = layout.clone();
+            self.in_background("room", move |this| {
+                let found = this.find_spill_over_slot(&layout);
+                let cache = &this.placement_hints.spill_over;
+                *lock(&cache.slot) = found;
+                cache.queried_ms.store(now_ms(), Ordering::Relaxed);
+                cache.is_busy.store(false, Ordering::Release);
+            });
+        }
+        *lock(&cache.slot)
+    }
+
+    /// Queries the other replica sets and returns one of the hash slots of the set with the most
+    /// free space, or `None` if all are nearly full or unreachable.
+    fn find_spill_over_slot(&self, layout: &Layout) -> Option<Slot> {
+        let this = self.index().0;
+        let others = layout.sets().filter(|set| *set != SetIndex(this));
+        let candidates = others.filter_map(|set| {
+            let disk = self.statfs_of_set(set)?;
+            let free = free_space_of(&disk);
+            (!is_low_on_space(free, &disk)).then_some((free.bytes, set))
+        });
+        let (_, set) = candidates.max()?;
+        // All objects that spill over from this set in one interval share a slot.
+        layout.slot_in(set, now_ms() / SLOT_ROTATION_MS + u64::from(this))
+    }
+
+    /// Queries the capacity and free space of replica set `set`. Returns `None` if it does not
+    /// reply.
+    pub(in crate::distribute) fn statfs_of_set(&self, set: SetIndex) -> Option<StatFs> {
+        let statfs = op(OpKind::Statfs(StatFsOp {}));
+        match run(request_one(self, set, statfs, QUERY_TIMEOUT))?.ok {
+            Some(result::Ok::Statfs(disk)) => Some(disk),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Verifies and migrates one file for a rebalance, at the pace that the throttle allows.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, ids};
+
+use super::Candidate;
+use crate::distribute::core::migration::{self, Migration, PIECE_BYTES, SkipReason};
+use crate::distribute::{Distributor, lock, run};
+use crate::replica::primary::scrub::{ScrubError, Verifier};
+
+/// Cap on the work time from which a throttling pause is computed. Any excess was spent waiting.
+const WORK_MAX: Duration = Duration::from_secs(1);
+
+type Throttle<'a> = &'a dyn Fn(Duration) -> Result<(), SkipReason>;
+
+impl Distributor {
+    /// Migrates `file` to replica set `to`, pausing in proportion to the time taken.
+    pub(super) fn migrate_file(
+        &self,
+        file: &Candidate,
+        to: SetIndex,
+        verifier: &mut Verifier,
+    ) -> Result<(), SkipReason> {
+        let began = Instant::now();
+        // The pauses so far, and the work that they followed.
+        let throttled = Cell::new(Duration::ZERO);
+        let throttle = |work| {
+            throttled.set(throttled.get() + work + self.pause_after(work)?);
+            Ok(())
+        };
+        let migration = Migration {
+            file: file.gfid,
+            parent: file.parent,
+            name: file.name.clone(),
+            to,
+            attempt: ids::random_id(),
+            throttle: &throttle,
+        };
+        let verified = self.verify_before_migration(file.gfid, verifier, &throttle);
+        let result = verified.and_then(|()| run(migration::migrate(self, &migration)));
+        let work = began.elapsed().saturating_sub(throttled.get());
+        // The cause of an interrupted pause is detected before the next file.
+        let _ = self.pause_after(work.min(WORK_MAX));
+        result
+    }
+
+    /// Verifies and repairs the primary's data of a file, and fails if the file is damaged or in
+    /// conflict. The migration frees all replicas in this set, so it must not copy corrupt data.
+    fn verify_before_migration(
+        &self,
+        file: Gfid,
+        verifier: &mut Verifier,
+        throttle: Throttle<'_>,
+    ) -> Result<(), SkipReason> {
+        let (replica, store) = (&self.replica, self.replica.store());
+        let check_sound = || match replica.is_in_conflict(file)? || replica.is_damaged(file) {
+            true => Err(SkipReason::Transient(FsError::Io)),
+            false => Ok(()),
+        };
+        check_sound()?;
+        // Data appended from now on is not verified, because the file may grow indefinitely.
+        let (mut at, size) = (0, store.object(file)?.size);
+        while at < size
+            && let Some((start, len, is_hole)) = store.next_extent(file, at)?
+        {
+            at = start.saturating_add(if is_hole { len } else { len.min(PIECE_BYTES) });
+            if !is_hole {
+                let began = Instant::now();
+                match verifier.verify(replica, file, start..at, None) {
+                    Ok(()) => throttle(began.elapsed())?,
+                    Err(ScrubError::Brick(failure)) => return Err(failure.into()),
+                    Err(_) => return Err(FsError::Again.into()),
+                }
+            }
+        }
+        check_sound()
+    }
+
+    /// Sleeps in proportion to `work`, the time just spent migrating, and returns for how long. Fails
+    /// if rebalancing is disabled or the replica stops.
+    fn pause_after(&self, work: Duration) -> Result<Duration, SkipReason> {
+        let settings = lock(&self.rebalancer.settings).ok_or(FsError::Interrupted)?;
+        let activity = self.replica.client_activity();
+        let pause = settings.pace.pause_after(work, activity);
+        match !pause.is_zero() && self.replica.stops_within(pause) {
+            true => Err(FsError::Interrupted.into()),
+            false => Ok(pause),
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! The entry point of client requests: passes each operation down to the replica, and adds to the
+//! reply what only a distributed volume needs.
+
+use bytes::Bytes;
+use mortar_common::FsError;
+use mortar_proto::data::{self, Hello, Request, Role};
+use mortar_proto::wire::LEVEL_SETS;
+
+use super::core::{invalidation, location, operation, other_sets};
+use super::{Distributor, run};
+use crate::replica::primary::plan;
+use crate::replica::{Executed, NotServed, Operation, RequestHandler};
+
+impl RequestHandler for Distributor {
+    /// Refuses clients that are too old to support added replica sets, once the layout has changed
+    /// or files have migrated. Such a client would miss files.
+    fn refusal(&self, hello: &Hello) -> Option<&'static str> {
+        let layout = self.layout.get()?;
+        let is_too_old = hello.role() == Role::Client && hello.version_support().level < LEVEL_SETS;
+        (is_too_old && (layout.has_changed() || layout.has_migrated())).then_some(
+            "this volume has been expanded with more replica sets, which this client does not \
+             support: upgrade Mortar on the client",
+        )
+    }
+
+    fn layout_version(&self) -> u64 {
+        self.layout.version()
+    }
+
+    fn handle(
+        &self,
+        request: &Request,
+        input: Bytes,
+        output: &mut Vec<u8>,
+    ) -> Result<Vec<data::Result>, NotServed> {
+        let layout = self.layout.at_least(request.layout_version);
+        let is_distributed = layout.map_err(NotServed::without_effect)?.is_some();
+        if is_distributed && !request.for_set && request.ops.iter().any(plan::is_internal_op) {
+            return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
+        }
+        let unlink_count = self.replica.lock_session_state().completed_unlink_count();
+        let execute = |operation: &Operation<'_>| self.execute(operation, output);
+        self.replica
+            .run_request(request, input, execute, |results| {
+                if let Some(layout) = self.layout.get() {
+                    self.fix_link_counts(&layout, results, unlink_count);
+                    self.attach_placement_hints(&layout, &request.ops, results);
+                    run(location::attach_homes(self, &layout, &request.ops, results));
+                }
+            })
+    }
+}
+
+impl Distributor {
+    fn execute(
+        &self,
+        operation: &Operation<'_>,
+        output: &mut Vec<u8>,
+    ) -> Result<Executed, NotServed> {
+        if !plan::is_read(operation.op) {
+            let layout = self.layout.for_change(operation.op)?;
+            return run(operation::execute(self, layout.as_deref(), operation));
+        }
+        run(invalidation::receive(self, operation.op))?;
+        let layout = self.layout.get();
+        let others = other_sets(self, layout.as_deref(), operation.origin, &[]);
+        let result = self.replica.execute_read(operation, others, output)?;
+        Ok(Executed::unconfirmed(result))
+    }
+}

@@ -1,0 +1,240 @@
+//! Runs the real planner and [`super::core`] on several simulated replica sets.
+//!
+//! A seeded scheduler interleaves clients, requests between sets, migrations and recovery at every
+//! command. It stalls tasks, times out requests that execute later, fails primaries over, kills
+//! callers and cuts the power. One in-memory store stands for all replicas of a set; replication
+//! has its own simulator in the `tests` crate.
+
+mod checks;
+mod client;
+mod history;
+mod ledger;
+mod model;
+mod set;
+mod tests;
+mod workload;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_proto::data::{self, Request};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use self::set::{Primary, SimSet};
+use super::core::recovery::IntentKind;
+
+/// A fault planted in the commands, to prove that the checks detect it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Bug {
+    /// A rename intent is not durable before the destination set is asked.
+    UnsyncedIntent,
+    /// A pointer's target is unlinked before the pointer's deletion is durable.
+    UnsyncedDeletion,
+    /// A new pointer is not durable, although a synced file or a migration relies on it.
+    UnsyncedPointer,
+    /// A migrating file is unlinked before its copy is durable.
+    UnsyncedCopy,
+    /// A set replies to another set's link, mkdir or unlink before it is durable.
+    UnsyncedRemoteLink,
+    /// Writes during a migration are not copied again.
+    UntrackedWrites,
+    /// A retransmitted request is executed again.
+    NoReplyCache,
+    /// Intents of this kind are never recovered.
+    NoRecovery(IntentKind),
+}
+
+/// The state that all tasks of one history share.
+struct World {
+    sets: Vec<SimSet>,
+    layout: Arc<Layout>,
+    random: RefCell<StdRng>,
+    /// Advances by a millisecond whenever a task runs.
+    clock_ms: Cell<u64>,
+    bug: Option<Bug>,
+    /// Whether requests between sets time out early.
+    has_timeouts: Cell<bool>,
+    /// Requests that are sent but have no task yet.
+    inbox: RefCell<Vec<Message>>,
+    /// The sessions of requests that their sender has abandoned and cancelled.
+    cancelled: RefCell<BTreeSet<u64>>,
+    is_traced: bool,
+}
+
+/// A request on its way to a primary.
+struct Message {
+    to: SetIndex,
+    request: Request,
+    payload: Bytes,
+    /// The sessions of earlier requests that this one cancels.
+    cancels: Vec<u64>,
+    reply: Rc<RefCell<Option<Vec<data::Result>>>>,
+}
+
+impl World {
+    fn new(seed: u64, sets: u32, bug: Option<Bug>, is_traced: bool) -> Rc<Self> {
+        let mut random = StdRng::seed_from_u64(seed);
+        let set = |_| SimSet::new(random.random_range(0..3_600_000));
+        Rc::new(World {
+            sets: (0..sets).map(set).collect(),
+            layout: Arc::new(Layout::even(sets).with_migrated(true)),
+            random: RefCell::new(random),
+            clock_ms: Cell::new(0),
+            bug,
+            has_timeouts: Cell::new(false),
+            inbox: RefCell::default(),
+            cancelled: RefCell::default(),
+            is_traced,
+        })
+    }
+
+    fn set(&self, index: SetIndex) -> &SimSet {
+        &self.sets[index.0 as usize]
+    }
+
+    fn indexes(&self) -> impl Iterator<Item = SetIndex> + use<> {
+        (0..self.sets.len() as u32).map(SetIndex)
+    }
+
+    fn draw(&self, range: Range<u64>) -> u64 {
+        self.random.borrow_mut().random_range(range)
+    }
+
+    fn one_in(&self, count: u64) -> bool {
+        self.draw(0..count) == 0
+    }
+
+    fn pick<T>(&self, items: impl IntoIterator<Item = T>) -> Option<T> {
+        let mut items: Vec<T> = items.into_iter().collect();
+        let count = items.len() as u64;
+        (count > 0).then(|| items.swap_remove(self.draw(0..count) as usize))
+    }
+
+    fn any_set(&self) -> SetIndex {
+        SetIndex(self.draw(0..self.sets.len() as u64) as u32)
+    }
+
+    fn trace(&self, line: impl FnOnce() -> String) {
+        if self.is_traced {
+            println!("{:6} {}", self.clock_ms.get(), line());
+        }
+    }
+
+    /// Sends a request and waits up to `patience_ms` for its results. Returns `None` if it is not
+    /// served, if its primary fails, or on a timeout.
+    async fn call(
+        &self,
+        to: SetIndex,
+        (request, payload): (Request, Bytes),
+        cancels: Vec<u64>,
+        patience_ms: u64,
+    ) -> Option<Vec<data::Result>> {
+        let (reply, deadline_ms) = (Rc::default(), self.clock_ms.get() + patience_ms);
+        self.inbox.borrow_mut().push(Message {
+            to,
+            request,
+            payload,
+            cancels,
+            reply: Rc::clone(&reply),
+        });
+        while Rc::strong_count(&reply) > 1 && self.clock_ms.get() < deadline_ms {
+            suspend().await;
+        }
+        reply.take()
+    }
+}
+
+/// Returns to the scheduler once.
+async fn suspend() {
+    let mut has_suspended = false;
+    std::future::poll_fn(|_| match std::mem::replace(&mut has_suspended, true) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+    .await
+}
+
+/// The process to which a task belongs, and with which it dies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Owner {
+    Client,
+    Primary(SetIndex),
+    /// The rebalance thread of a primary.
+    Migration(SetIndex),
+}
+
+struct Task {
+    owner: Owner,
+    future: Pin<Box<dyn Future<Output = ()>>>,
+    stalled_until_ms: u64,
+}
+
+/// Runs the tasks of a history, one command at a time.
+struct Scheduler {
+    world: Rc<World>,
+    tasks: Vec<Task>,
+}
+
+/// Maximum time for which a task is stalled, in which several other operations complete.
+const STALL_MAX_MS: u64 = 300;
+
+impl Scheduler {
+    fn spawn(&mut self, owner: Owner, future: impl Future<Output = ()> + 'static) {
+        self.tasks.push(Task {
+            owner,
+            future: Box::pin(future),
+            stalled_until_ms: 0,
+        });
+    }
+
+    fn primary(&self, index: SetIndex) -> Primary {
+        Primary::new(&self.world, index)
+    }
+
+    fn is_running(&self, owner: Owner) -> bool {
+        self.tasks.iter().any(|task| task.owner == owner)
+    }
+
+    fn kill(&mut self, owner: Owner) {
+        self.tasks.retain(|task| task.owner != owner);
+    }
+
+    /// Kills the primary of `set` with all its tasks and the requests sent to it.
+    fn kill_primary(&mut self, set: SetIndex) {
+        self.kill(Owner::Primary(set));
+        self.kill(Owner::Migration(set));
+        self.world.inbox.borrow_mut().retain(|it| it.to != set);
+    }
+
+    /// Runs one random task up to its next command.
+    fn step(&mut self) {
+        let world = Rc::clone(&self.world);
+        for message in world.inbox.take() {
+            let primary = self.primary(message.to);
+            self.spawn(Owner::Primary(message.to), primary.serve(message));
+        }
+        let now_ms = world.clock_ms.get() + 1;
+        world.clock_ms.set(now_ms);
+        let is_runnable = |at: &usize| self.tasks[*at].stalled_until_ms <= now_ms;
+        let Some(at) = world.pick((0..self.tasks.len()).filter(is_runnable)) else {
+            return;
+        };
+        let task = &mut self.tasks[at];
+        let mut context = Context::from_waker(Waker::noop());
+        match task.future.as_mut().poll(&mut context) {
+            Poll::Ready(()) => drop(self.tasks.remove(at)),
+            Poll::Pending if world.one_in(60) => {
+                task.stalled_until_ms = now_ms + world.draw(0..STALL_MAX_MS);
+            }
+            Poll::Pending => {}
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! One seeded history: clients, background work and faults, and the promises checked afterwards.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::FreeStep;
+use mortar_proto::data::change::Step;
+
+use super::client::Client;
+use super::ledger::{Ledger, Totals};
+use super::model::{Action, Kind, Node, Tree};
+use super::set::CLIENT_SESSIONS;
+use super::workload::{race, verify};
+use super::{Bug, Owner, Scheduler, World};
+use crate::brick::Store;
+use crate::distribute::core::LocalSet;
+use crate::distribute::core::migration::{Migration, SkipReason, migrate};
+use crate::distribute::core::recovery::{IntentKind, begin_if_due, recover};
+use crate::replica::clients::session_state::Reclaim;
+
+/// Maximum length of a history. A longer one has a deadlock or a livelock.
+pub(super) const HISTORY_MAX_MS: u64 = 400_000;
+
+/// The kinds of history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Scenario {
+    /// Each client has its own names, and every result must equal that of a local file system.
+    Failovers,
+    /// The same, but all clients die at once. Their last actions must be all or nothing.
+    KilledClients,
+    /// The same, and some sets lose power too. Synced files must survive.
+    PowerLoss,
+    /// The same, but one set is lost for good. No other set may lose a file.
+    LostSet,
+    /// All clients use the same names, and callers are killed. No file may lose its last name.
+    Contention,
+}
+
+pub(super) struct History {
+    scheduler: Scheduler,
+    scenario: Scenario,
+    ledger: Rc<RefCell<Ledger>>,
+}
+
+impl History {
+    /// Runs the history of `seed`, and panics if it breaks a promise.
+    pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_traced: bool) -> Totals {
+        let world = World::new(seed, 2 + (seed % 3) as u32, bug, is_traced);
+        let tasks = Vec::new();
+        let mut history = History {
+            scheduler: Scheduler { world, tasks },
+            scenario,
+            ledger: Rc::default(),
+        };
+        history.create_shared_directories();
+        history.run_clients();
+        let destroyed = history.inject_last_fault();
+        history.settle();
+        history.check(&destroyed);
+        history.ledger.take().totals
+    }
+
+    fn create_shared_directories(&mut self) {
+        let mut client = Client::new(&self.scheduler.world, 99);
+        self.scheduler.spawn(Owner::Client, async move {
+            for set in client.world.indexes() {
+                let (gfid, kind) = (client.new_gfid(set), Kind::Directory);
+                let mkdir = Action::Create(format!("/set{}", set.0), Node { gfid, kind });
+                client.run(&mkdir, &Tree::default()).await.unwrap();
+            }
+        });
+        self.settle();
+        self.scheduler.world.sets.iter().for_each(|set| set.sync());
+    }
+
+    fn run_clients(&mut self) {
+        let world = Rc::clone(&self.scheduler.world);
+        for session in CLIENT_SESSIONS {
+            let (client, ledger) = (Client::new(&world, session), Rc::clone(&self.ledger));
+            match self.scenario {
+                Scenario::Contention => self.scheduler.spawn(Owner::Client, race(client, ledger)),
+                _ => self.scheduler.spawn(Owner::Client, verify(client, ledger)),
+            }
+        }
+        let end_ms = match self.scenario {
+            Scenario::Failovers | Scenario::Contention => u64::MAX,
+            Scenario::KilledClients | Scenario::PowerLoss | Scenario::LostSet => {
+                world.draw(500..8_000)
+            }
+        };
+        world.has_timeouts.set(true);
+        while self.scheduler.is_running(Owner::Client) && world.clock_ms.get() < end_ms {
+            let set = world.any_set();
+            match world.draw(0..1_000) {
+                0 => self.fail_over(set),
+                1 => world.set(set).sync(),
+                2..15 => self.spawn_migration(set),
+                15..30 => self.tick(set),
+                _ => self.step(),
+            }
+        }
+        world.has_timeouts.set(false);
+        self.scheduler.kill(Owner::Client);
+    }
+
+    /// Ends the history as its scenario says. Returns the objects that a lost set had.
+    fn inject_last_fault(&mut self) -> Vec<Gfid> {
+        let world = Rc::clone(&self.scheduler.world);
+        let first = world.any_set();
+        match self.scenario {
+            Scenario::Failovers | Scenario::KilledClients | Scenario::Contention => {}
+            Scenario::PowerLoss => {
+                for set in world.indexes().filter(|it| *it == first || world.one_in(3)) {
+                    world.trace(|| format!("set {} loses power", set.0));
+                    self.scheduler.kill_primary(set);
+                    world.set(set).restart();
+                }
+            }
+            Scenario::LostSet => {
+                world.trace(|| format!("set {} is lost", first.0));
+                self.scheduler.kill_primary(first);
+                let destroyed = world.set(first).store.gfids();
+                world.set(first).abandon();
+                return destroyed;
+            }
+        }
+        Vec::new()
+    }
+
+    fn step(&mut self) {
+        self.scheduler.step();
+        let now_ms = self.scheduler.world.clock_ms.get();
+        assert!(now_ms < HISTORY_MAX_MS, "the history does not end");
+    }
+
+    fn fail_over(&mut self, set: SetIndex) {
+        let world = Rc::clone(&self.scheduler.world);
+        world.trace(|| format!("set {} fails over", set.0));
+        self.scheduler.kill_primary(set);
+        world.set(set).fail_over();
+        let primary = self.scheduler.primary(set);
+        primary.sessions(|sessions| sessions.set_reclaim(Reclaim::Running));
+        self.ledger.borrow_mut().totals.failovers += 1;
+    }
+
+    /// Starts the periodic work of a primary. The next tick finds the grace period over.
+    fn tick(&mut self, set: SetIndex) {
+        for kind in IntentKind::ALL {
+            let primary = self.scheduler.primary(set);
+            let is_skipped = self.scheduler.world.bug == Some(Bug::NoRecovery(kind));
+            if !is_skipped && begin_if_due(&primary, kind) {
+                let pass = async move { recover(&primary, kind).await };
+                self.scheduler.spawn(Owner::Primary(set), pass);
+            }
+        }
+        let primary = self.scheduler.primary(set);
+        primary.sessions(|sessions| sessions.set_reclaim(Reclaim::Over));
+        for gfid in primary.sessions(|sessions| sessions.freeable()) {
+            let (primary, gfid) = (self.scheduler.primary(set), Some(gfid));
+            self.scheduler.spawn(Owner::Primary(set), async move {
+                let free = Step::Free(FreeStep { gfid });
+                let keys = crate::replica::keys::keys_of(&free, Default::default());
+                let guard = primary.lock_keys(keys).await;
+                primary.order(free, Some(guard)).await.unwrap();
+            });
+        }
+    }
+
+    /// Starts migrating a random file out of `set`, unless that set is migrating one.
+    fn spawn_migration(&mut self, set: SetIndex) {
+        let world = Rc::clone(&self.scheduler.world);
+        let (store, to) = (&world.set(set).store, world.any_set());
+        if to == set || self.scheduler.is_running(Owner::Migration(set)) {
+            return;
+        }
+        let (mut directories, mut files) = (vec![Gfid::ROOT, Gfid::REMOTE], Vec::new());
+        while let Some(parent) = directories.pop() {
+            for (name, gfid) in world.entries(set, parent) {
+                match store.object(gfid).unwrap().mode & libc::S_IFMT {
+                    libc::S_IFDIR => directories.push(gfid),
+                    _ => files.push((parent, name, gfid)),
+                }
+            }
+        }
+        let Some((parent, name, file)) = world.pick(files) else {
+            return;
+        };
+        if !self.ledger.borrow_mut().may_migrate(&world, file, to) {
+            return;
+        }
+        let (primary, ledger) = (self.scheduler.primary(set), Rc::clone(&self.ledger));
+        self.scheduler.spawn(Owner::Migration(set), async move {
+            let migration = Migration {
+                file,
+                parent,
+                name: name.into(),
+                to,
+                attempt: world.draw(1..u64::MAX),
+                throttle: &|_| Ok(()),
+            };
+            let result = migrate(&primary, &migration).await;
+            world.trace(|| format!("migration of {file} from {set:?} to {to:?}: {result:?}"));
+            let mut ledger = ledger.borrow_mut();
+            ledger.totals.migrations += u64::from(result.is_ok());
+            if !matches!(result, Err(SkipReason::TargetUnavailable(_))) {
+                ledger.migration_ended(file);
+            }
+        });
+    }
+
+    /// Runs all tasks and all recovery to completion.
+    fn settle(&mut self) {
+        let mut idle_rounds = 0;
+        while idle_rounds < 2 {
+            let world = Rc::clone(&self.scheduler.world);
+            world.indexes().for_each(|set| self.tick(set));
+            let is_idle =
+                |this: &Self| this.scheduler.tasks.is_empty() && world.inbox.borrow().is_empty();
+            idle_rounds = if is_idle(self) { idle_rounds + 1 } else { 0 };
+            while !is_idle(self) {
+                self.step();
+            }
+        }
+    }
+
+    /// Checks the promises of the scenario. `destroyed` lists the objects that a lost set had.
+    fn check(&self, destroyed: &[Gfid]) {
+        let (world, ledger) = (&self.scheduler.world, self.ledger.borrow());
+        if self.scenario == Scenario::LostSet {
+            return check_isolation(world, &ledger, destroyed);
+        }
+        let walk = world.check_settled();
+        let has_power_loss = self.scenario == Scenario::PowerLoss;
+        for (gfid, promise) in &ledger.files {
+            if has_power_loss && promise.synced_len.is_none() {
+                continue;
+            }
+            // Another client may remove or move a file before its old name is gone.
+            let may_dangle = self.scenario == Scenario::Contention;
+            assert!(
+                may_dangle || !walk.dangling.contains(gfid),
+                "a name of {gfid} dangles"
+            );
+            let names = walk.names_of(*gfid);
+            assert!(names <= 1 + promise.links, "{gfid} has {names} names");
+            if !promise.may_be_removed {
+                let found = walk.tree.0.values().find(|node| node.gfid == *gfid);
+                let synced = promise.synced_len.unwrap_or(0);
+                let is_whole =
+                    matches!(found, Some(Node { kind: Kind::File(len), .. }) if *len >= synced);
+                assert!(
+                    is_whole,
+                    "{gfid} was promised {promise:?}, but is {found:?}"
+                );
+            }
+        }
+        for (prefix, expected) in ledger.expected.iter().filter(|_| !has_power_loss) {
+            let actual = walk.tree.owned_by(prefix);
+            assert!(
+                expected.contains(&actual),
+                "{actual:#?} is none of {expected:#?}"
+            );
+        }
+        if self.scenario == Scenario::Failovers {
+            assert!(walk.dangling.is_empty(), "dangling: {:?}", walk.dangling);
+            world.check_no_leaks(&walk, &ledger.unfinished);
+        }
+    }
+}
+
+/// Checks that every file that was not `destroyed` with a lost set is still on some brick.
+fn check_isolation(world: &World, ledger: &Ledger, destroyed: &[Gfid]) {
+    let stored: BTreeSet<Gfid> = world
+        .sets
+        .iter()
+        .flat_map(|set| set.store.gfids())
+        .collect();
+    for (gfid, _) in ledger.files.iter().filter(|(_, it)| !it.may_be_removed) {
+        assert!(
+            destroyed.contains(gfid) || stored.contains(gfid),
+            "{gfid} was deleted"
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Runs each scenario on many seeds, and proves that planted bugs are found.
+//!
+//! `MORTAR_TEST_SEED=N` runs one seed and prints its trace. `MORTAR_TEST_SEEDS=N` runs N seeds.
+
+use std::panic::catch_unwind;
+
+use super::Bug;
+use super::history::{History, Scenario};
+use super::ledger::Totals;
+use crate::distribute::core::recovery::IntentKind;
+
+const SEEDS: u64 = 400;
+
+fn from_environment(name: &str) -> Option<u64> {
+    Some(std::env::var(name).ok()?.parse().expect("a number"))
+}
+
+fn run_seeds(scenario: Scenario) {
+    if let Some(seed) = from_environment("MORTAR_TEST_SEED") {
+        History::run(seed, scenario, None, true);
+        return;
+    }
+    let seeds = from_environment("MORTAR_TEST_SEEDS").unwrap_or(SEEDS);
+    let (mut sum, mut failed) = (Totals::default(), Vec::new());
+    for seed in 0..seeds {
+        match catch_unwind(|| History::run(seed, scenario, None, false)) {
+            Ok(totals) => {
+                sum.actions += totals.actions;
+                sum.migrations += totals.migrations;
+                sum.failovers += totals.failovers;
+            }
+            Err(_) => failed.push(seed),
+        }
+    }
+    let thread = std::thread::current();
+    assert!(
+        failed.is_empty(),
+        "the seeds {failed:?} failed; to reproduce: MORTAR_TEST_SEED={} cargo test --workspace --lib {}",
+        failed[0],
+        thread.name().unwrap_or_default()
+    );
+    println!("{seeds} histories: {sum:?}");
+    assert!(sum.actions > 10 * seeds && sum.migrations > seeds && sum.failovers > seeds);
+}
+
+#[test]
+fn several_sets_behave_like_one_file_system_under_failovers() {
+    run_seeds(Scenario::Failovers);
+}
+
+#[test]
+fn the_last_action_of_a_killed_client_is_all_or_nothing() {
+    run_seeds(Scenario::KilledClients);
+}
+
+#[test]
+fn synced_files_survive_a_power_loss_at_any_step() {
+    run_seeds(Scenario::PowerLoss);
+}
+
+#[test]
+fn a_lost_set_costs_no_file_of_another_set() {
+    run_seeds(Scenario::LostSet);
+}
+
+#[test]
+fn racing_and_killed_callers_lose_no_file() {
+    run_seeds(Scenario::Contention);
+}
+
+#[test]
+fn every_planted_bug_is_detected() {
+    let unrecovered = IntentKind::ALL.map(|kind| (Bug::NoRecovery(kind), Scenario::PowerLoss));
+    let others = [
+        (Bug::UnsyncedIntent, Scenario::PowerLoss),
+        (Bug::UnsyncedDeletion, Scenario::PowerLoss),
+        (Bug::UnsyncedPointer, Scenario::PowerLoss),
+        (Bug::UnsyncedCopy, Scenario::PowerLoss),
+        (Bug::UnsyncedRemoteLink, Scenario::PowerLoss),
+        (Bug::UntrackedWrites, Scenario::Failovers),
+        (Bug::NoReplyCache, Scenario::Failovers),
+    ];
+    for (bug, scenario) in others.into_iter().chain(unrecovered) {
+        let fails = |seed, bug| catch_unwind(|| History::run(seed, scenario, bug, false)).is_err();
+        let found = (0..10 * SEEDS).find(|seed| fails(*seed, Some(bug)) && !fails(*seed, None));
+        println!("{bug:?}: found with seed {found:?}");
+        assert!(found.is_some(), "{bug:?} was not detected");
+    }
+}

@@ -1,0 +1,85 @@
+//! The programs that run on the simulated mounts.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use mortar_common::FsError;
+use mortar_proto::data::RenameMode;
+
+use super::client::Client;
+use super::history::HISTORY_MAX_MS;
+use super::ledger::Ledger;
+use super::model::{Action, Kind, is_shared, split};
+
+/// Number of actions that each client draws.
+const ACTIONS: u32 = 60;
+
+/// Runs random actions on the client's own names, and compares each result with the model.
+pub(super) async fn verify(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
+    let (world, prefix) = (Rc::clone(&client.world), format!("c{}-", client.session));
+    let mut tree = world.walk().tree.owned_by(&prefix);
+    for _ in 0..ACTIONS {
+        let action = tree.random_action(&world, &prefix, client.new_gfid(world.any_set()));
+        let Some(((expected, after), action)) = action.and_then(|it| Some((tree.after(&it)?, it)))
+        else {
+            continue;
+        };
+        let mut possible = vec![tree.clone(), after.clone()];
+        if let Action::Rename(_, to, _) = &action {
+            // A replaced directory is removed in its home set first.
+            possible.extend(tree.after(&Action::Rmdir(to.clone())).map(|it| it.1));
+        }
+        ledger
+            .borrow_mut()
+            .expected
+            .insert(prefix.clone(), possible);
+        ledger.borrow_mut().begin(&client, &action, &tree);
+        world.trace(|| format!("client {} begins {action:?}", client.session));
+        let result = client.run(&action, &tree).await;
+        // A mount would now place the new object in another set.
+        if !matches!(
+            (&action, result),
+            (Action::Create(..), Err(FsError::SetDown))
+        ) {
+            assert_eq!(result.map(drop), expected, "{action:?}");
+            if let (Action::Stat(path), Ok(object)) = (&action, result) {
+                assert_eq!(Kind::File(object.size), tree.0[path].kind, "{action:?}");
+            }
+            ledger.borrow_mut().succeed(&action, &tree);
+            tree = after;
+        }
+        let settled = vec![tree.clone()];
+        ledger.borrow_mut().expected.insert(prefix.clone(), settled);
+    }
+}
+
+/// Runs random actions on names that all clients use, and kills some of the callers.
+pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
+    let world = Rc::clone(&client.world);
+    for _ in 0..ACTIONS {
+        let tree = world.walk().tree;
+        let action = tree.random_action(&world, "n", client.new_gfid(world.any_set()));
+        let is_tracked = |action: &Action| match action {
+            // A replace may remove a file that the client has not seen.
+            Action::Rename(_, _, RenameMode::RenameReplace) | Action::Append(_) => false,
+            // Mounts prevent directory cycles with a lock that is not simulated.
+            Action::Rename(from, to, _) => {
+                tree.0[from].kind != Kind::Directory || is_shared(split(to).0)
+            }
+            _ => true,
+        };
+        let Some(action) = action.filter(|it| is_tracked(it) && tree.after(it).is_some()) else {
+            continue;
+        };
+        let patience_ms = match world.one_in(5) {
+            true => world.draw(0..200),
+            false => HISTORY_MAX_MS,
+        };
+        client.killed_at_ms = world.clock_ms.get() + patience_ms;
+        ledger.borrow_mut().begin(&client, &action, &tree);
+        world.trace(|| format!("client {} begins {action:?}", client.session));
+        if client.run(&action, &tree).await.is_ok() {
+            ledger.borrow_mut().succeed(&action, &tree);
+        }
+    }
+}

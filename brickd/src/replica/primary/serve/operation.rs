@@ -1,0 +1,97 @@
+//! One operation of a request, and its result, as they pass between a replica and the layer above.
+
+use bytes::Bytes;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::{self, Caller, Op, Request};
+
+use super::{NotServed, brick_failed};
+use crate::replica::primary::order::Origin;
+use crate::replica::primary::plan::{self, PlanError};
+
+/// An operation, with the context in which it runs.
+pub struct Operation<'a> {
+    /// The operation as the client sent it.
+    pub op: &'a Op,
+    /// The request that contains it.
+    pub request: &'a Request,
+    /// The operation's identity in the reply cache.
+    pub origin: Origin,
+    /// The credentials and umask of the calling process.
+    pub caller: Caller,
+    /// The object returned by the request's preceding operation. An omitted gfid refers to it.
+    pub previous: Option<Gfid>,
+    /// The data of a write.
+    pub payload: Bytes,
+}
+
+impl<'a> Operation<'a> {
+    /// Returns operation number `index` of `request`, which is `op`, without a payload.
+    pub fn of_request(op: &'a Op, request: &'a Request, index: u32) -> Self {
+        Operation {
+            origin: Origin {
+                session: request.session,
+                slot: request.slot,
+                seq: request.seq,
+                index,
+            },
+            caller: request.caller.unwrap_or_default(),
+            ..Operation::internal(op, request)
+        }
+    }
+
+    /// Returns an operation that has no session and runs as root.
+    pub fn internal(op: &'a Op, request: &'a Request) -> Self {
+        Operation {
+            op,
+            request,
+            origin: Origin::default(),
+            caller: Caller::default(),
+            previous: None,
+            payload: Bytes::new(),
+        }
+    }
+
+    /// Returns the session that sent the operation; 0 for an internal one.
+    pub fn session(&self) -> SessionId {
+        SessionId(self.origin.session)
+    }
+}
+
+/// Whether executing an operation has proved that this replica is still the primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lease {
+    /// All in-sync replicas have just acknowledged a change.
+    Confirmed,
+    /// The result comes from local state, so the lease must be checked before the reply.
+    Unconfirmed,
+}
+
+/// The result of an operation.
+#[derive(Debug)]
+pub struct Executed {
+    /// The result for the client.
+    pub result: data::Result,
+    /// Whether the result may be sent without checking the lease.
+    pub lease: Lease,
+}
+
+impl Executed {
+    /// Wraps a result that was read from local state.
+    pub fn unconfirmed(result: data::Result) -> Self {
+        let lease = Lease::Unconfirmed;
+        Executed { result, lease }
+    }
+}
+
+/// Converts a planning error into a result with an errno.
+///
+/// # Errors
+/// The status that makes the client retry, if the brick has failed.
+pub fn error_result(error: PlanError) -> Result<data::Result, NotServed> {
+    match error {
+        PlanError::Brick(failure) => Err(brick_failed(&failure)),
+        PlanError::Refused(_) | PlanError::Prerequisite(_) => {
+            Ok(plan::error_reply(error.fs_error()))
+        }
+    }
+}

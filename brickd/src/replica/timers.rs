@@ -27,14 +27,15 @@ pub(super) fn start(replica: &Arc<Replica>) {
     replica.every("sessions", SESSIONS_EVERY, |replica| {
         replica.maintain_sessions()
     });
-    let (mut due, mut is_backup) = (SyncSchedule::new(), false);
+    let (mut due, mut seen) = (SyncSchedule::new(), (Role::Starting, 0));
     replica.every("syncer", Duration::from_secs(1), move |replica| {
         replica.check_brick_health();
         let number = replica.newest_change_number();
         let written = replica.written_bytes();
         // A sync after a heal lets the primary detect a later restore of the unhealed brick.
-        let was_backup = std::mem::replace(&mut is_backup, replica.role().0 == Role::Backup);
-        let has_joined = is_backup && !was_backup;
+        let (role, epoch) = replica.role();
+        let is_new_epoch = std::mem::replace(&mut seen, (role.clone(), epoch.number)) != seen;
+        let has_joined = is_new_epoch && role == Role::Backup;
         if has_joined || due.is_due(number, written) || replica.heal_tracker.wants_sync() {
             replica.sync_and_confirm();
             due.synced(number, written);

@@ -104,6 +104,12 @@ pub async fn migrate(set: &impl LocalSet, migration: &Migration<'_>) -> Result<(
     set.writes().track(file);
     let result = copy_and_cut_over(set, migration, &mut target_sessions).await;
     set.writes().untrack(file);
+    // If it is uncertain that the file stayed here, clients find out by themselves.
+    if result.is_err() && set.is_primary() && set.store().object(file).is_ok() {
+        for session in target_sessions.into_keys() {
+            set.announce_migration(session, file, set.index()).await;
+        }
+    }
     if has_remote_entry {
         // Update the remote pointer or, after a failure, unlink the partial copy.
         set.recovery().request(IntentKind::Forward);
@@ -113,12 +119,6 @@ pub async fn migrate(set: &impl LocalSet, migration: &Migration<'_>) -> Result<(
         let hidden = Intent::HiddenPointer { directory, name };
         if hidden.advance(set).await.is_err() {
             set.recovery().request(IntentKind::HiddenPointer);
-        }
-    }
-    // If it is uncertain that the file stayed here, clients find out by themselves.
-    if result.is_err() && set.is_primary() && set.store().object(file).is_ok() {
-        for session in target_sessions.into_keys() {
-            set.announce_migration(session, file, set.index()).await;
         }
     }
     result

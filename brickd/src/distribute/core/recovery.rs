@@ -26,6 +26,8 @@ use crate::replica::primary::plan::INTERNAL_DIR_MODE;
 
 /// Timeout of a request to another replica set.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After a scan of all pointers, the next one waits for this multiple of its duration.
+const RESCAN_PAUSE_FACTOR: u32 = 20;
 /// Number of notices to one set that share an fsync.
 const NOTICE_BATCH: usize = 64;
 
@@ -44,7 +46,7 @@ pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
             }
         }
     }
-    set.recovery().begin(kind)
+    set.recovery().begin(kind, set.now())
 }
 
 /// Settles all intents of `kind`, and schedules another pass if any remains.
@@ -67,16 +69,18 @@ pub async fn recover(set: &impl LocalSet, kind: IntentKind) {
 async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotServed> {
     let mut unsettled = 0;
     let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();
-    for intent in Intent::list(set, kind).await? {
-        match intent.advance(set).await {
-            Ok(Progress::Settled) => {}
-            Ok(Progress::Notify(notice)) => outbox.entry(notice.to).or_default().push(notice),
-            Ok(Progress::Postponed) => unsettled += 1,
-            Err(not_served) if !set.is_primary() => return Err(not_served),
-            Err(NotServed { reason, .. }) => {
-                debug!(?intent, reason, "cannot settle an intent; will retry");
-                unsettled += 1;
-            }
+    let began = set.now();
+    let intents = Intent::list(set, kind).await?;
+    if kind == IntentKind::HiddenPointer {
+        // Listing these reads every pointer on the brick.
+        let pause = (set.now() - began) * RESCAN_PAUSE_FACTOR;
+        set.recovery().pause(kind, set.now() + pause);
+    }
+    for intent in intents {
+        match or_postponed(set, intent.advance(set).await)? {
+            Progress::Settled => {}
+            Progress::Notify(notice) => outbox.entry(notice.to).or_default().push(notice),
+            Progress::Postponed => unsettled += 1,
         }
     }
     for (to, notices) in outbox {
@@ -84,7 +88,8 @@ async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotS
         for batch in notices.chunks(NOTICE_BATCH) {
             let results = deliver_durably(set, to, batch).await;
             for (notice, result) in batch.iter().zip(&results) {
-                unsettled -= usize::from(notice.conclude(set, result).await?);
+                let concluded = or_postponed(set, notice.conclude(set, result).await)?;
+                unsettled -= usize::from(matches!(concluded, Progress::Settled));
             }
             if results.len() < batch.len() {
                 // The set may be down.
@@ -93,6 +98,21 @@ async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotS
         }
     }
     Ok(unsettled)
+}
+
+/// Postpones an intent whose recovery has failed, so that it does not hold up the others. Fails only
+/// if this replica is no longer primary.
+fn or_postponed(
+    set: &impl LocalSet,
+    progress: Result<Progress, NotServed>,
+) -> Result<Progress, NotServed> {
+    match progress {
+        Err(NotServed { reason, .. }) if set.is_primary() => {
+            debug!(reason, "cannot settle a cross-set operation; will retry");
+            Ok(Progress::Postponed)
+        }
+        other => other,
+    }
 }
 
 /// Sends `notices` to replica set `to`, then makes their effects durable with a single fsync. A

@@ -59,9 +59,13 @@ pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
     for _ in 0..ACTIONS {
         let tree = world.walk().tree;
         let action = tree.random_action(&world, "n", client.new_gfid(world.any_set()));
+        let set_of = |path: &str| world.layout.home_of(tree.parent_of(path));
         let is_tracked = |action: &Action| match action {
-            // A replace may remove a file that the client has not seen.
-            Action::Rename(_, _, RenameMode::RenameReplace) | Action::Append(_) => false,
+            Action::Append(_) => false,
+            // Within one set, a replace may remove a file that the client has not seen.
+            Action::Rename(from, to, RenameMode::RenameReplace) if set_of(from) == set_of(to) => {
+                false
+            }
             // Mounts prevent directory cycles with a lock that is not simulated.
             Action::Rename(from, to, _) => {
                 tree.0[from].kind != Kind::Directory || is_shared(split(to).0)

@@ -29,6 +29,7 @@ use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::plan::{
     ForwardingAction, Redirect, RemoteObject, hidden_pointer_removal, pointer_dir_of,
 };
+use crate::steps::step_info;
 
 /// The durable record of unfinished work that involves another replica set.
 #[derive(Clone, Debug)]
@@ -132,29 +133,33 @@ impl Notice {
         }
     }
 
-    /// Removes the intent if the other set's durable `result` allows it. Returns whether it did.
+    /// Removes the intent if the other set's durable `result` allows it.
     pub(super) async fn conclude(
         &self,
         set: &impl LocalSet,
         result: &data::Result,
-    ) -> Result<bool, NotServed> {
+    ) -> Result<Progress, NotServed> {
         let removal = match (&self.change, result.errno) {
             // The target has migrated again. This set will soon learn its new home.
-            (RemoteChange::Unlink(..), _) if has_migrated(result) => return Ok(false),
-            (RemoteChange::Unlink(..), libc::EAGAIN) => return Ok(false),
+            (RemoteChange::Unlink(..), _) if has_migrated(result) => {
+                return Ok(Progress::Postponed);
+            }
+            (RemoteChange::Unlink(..), libc::EAGAIN) => return Ok(Progress::Postponed),
             (RemoteChange::Unlink(pointer_id, sent), 0 | libc::ENOENT | libc::ESTALE) => {
                 // The pointer may have been redirected while the notice was in flight.
                 if load_pointer(set, *pointer_id).is_some_and(|now| now != *sent) {
-                    return Ok(false);
+                    return Ok(Progress::Postponed);
                 }
-                return free_pointer(set, *pointer_id).await.map(|()| true);
+                return free_pointer(set, *pointer_id)
+                    .await
+                    .map(|()| Progress::Settled);
             }
             (RemoteChange::Unlink(_, pointer), errno) => {
                 let name = String::from_utf8_lossy(&pointer.remote_name);
                 warn!(errno, %name, "a deleted directory entry linked to a file in another \
                     replica set, and that set failed to unlink the file: its space stays in use; \
                     will retry");
-                return Ok(false);
+                return Ok(Progress::Postponed);
             }
             (RemoteChange::Redirect(redirect), 0) => &redirect.keep_copy,
             // A missing entry does not prove that the file was deleted: its set may have been lost.
@@ -172,10 +177,12 @@ impl Notice {
                     "another replica set failed to update a directory entry with the new location \
                      of a migrated file; will retry"
                 );
-                return Ok(false);
+                return Ok(Progress::Postponed);
             }
         };
-        order_if(set, removal.clone(), || true).await.map(|()| true)
+        remove_record(set, removal.clone())
+            .await
+            .map(|()| Progress::Settled)
     }
 }
 
@@ -247,7 +254,7 @@ async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, No
         None => Ok(Progress::Settled),
         Some(ForwardingAction::Abort(pointer, removal)) => {
             release_aborted_copy(set, &pointer).await?;
-            order_if(set, *removal, || true).await?;
+            remove_record(set, *removal).await?;
             Ok(Progress::Settled)
         }
         Some(ForwardingAction::Redirect(redirect)) => Ok(Progress::Notify(Notice {
@@ -255,6 +262,13 @@ async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, No
             change: RemoteChange::Redirect(redirect),
         })),
     }
+}
+
+/// Orders the `removal` of a forwarding record, unless a rename has removed the record meanwhile.
+async fn remove_record(set: &impl LocalSet, removal: Step) -> Result<(), NotServed> {
+    let record = step_info(&removal).outcome.and_then(|outcome| outcome.gfid);
+    let is_linked = || record.is_some_and(|id| set.store().object(id).is_ok_and(|it| it.nlink > 0));
+    order_if(set, removal, is_linked).await
 }
 
 async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progress, NotServed> {

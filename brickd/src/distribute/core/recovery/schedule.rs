@@ -1,6 +1,7 @@
 //! Tracks which kinds of intent need a recovery pass, so that an idle set never lists them.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 /// The kinds of intent. Each has its own passes, so a long scan or a set that is down does not delay
 /// the other kinds.
@@ -34,6 +35,7 @@ pub struct Schedule([Passes; IntentKind::ALL.len()]);
 struct Passes {
     is_requested: AtomicBool,
     is_running: AtomicBool,
+    paused_until_ms: AtomicU64,
 }
 
 impl Schedule {
@@ -51,12 +53,19 @@ impl Schedule {
 
     /// Marks a pass as running if one is requested and none is running. Returns whether it did. Only
     /// one thread may call this.
-    pub(super) fn begin(&self, kind: IntentKind) -> bool {
+    pub(super) fn begin(&self, kind: IntentKind, now: Duration) -> bool {
         let passes = self.of(kind);
         let begins = !passes.is_running.load(Ordering::Acquire)
+            && now.as_millis() as u64 >= passes.paused_until_ms.load(Ordering::Acquire)
             && passes.is_requested.swap(false, Ordering::AcqRel);
         passes.is_running.fetch_or(begins, Ordering::AcqRel);
         begins
+    }
+
+    /// Keeps the next pass over `kind` from beginning before `until`.
+    pub(super) fn pause(&self, kind: IntentKind, until: Duration) {
+        let paused_until_ms = &self.of(kind).paused_until_ms;
+        paused_until_ms.store(until.as_millis() as u64, Ordering::Release);
     }
 
     pub(super) fn end(&self, kind: IntentKind) {

@@ -12,10 +12,13 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Arrive, CreateStep, Rename, RenameMode, UnlinkStep};
 
 use super::context::{METADATA_BYTES, S_IFLNK, lookup};
-use super::remote::{Dentry, PointerEntry, Prerequisite, is_dir_mode, is_internal};
+use super::remote::{
+    Dentry, PointerEntry, Prerequisite, hidden_pointer_removal, is_dir_mode, is_internal,
+};
 use super::remote_request::{RemoteObject, RemoteRequest};
 use super::rename_pointer::move_pointer;
-use super::{Context, Plan, PlanError, Planned, PlannedReply, Work};
+use super::{Context, Plan, PlanError, Planned, PlannedReply, Work, more_keys};
+use crate::replica::keys::{Key, Keys, Mode};
 
 /// Plans the destination half of a rename between replica sets: creates the new directory entry in
 /// this set. If the rename is refused, undoes its preparation. Fails with EAGAIN instead of waiting
@@ -34,9 +37,9 @@ pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Pla
         Err(PlanError::Prerequisite(first))
             if matches!(*first, Prerequisite::CompleteRename(_)) =>
         {
-            abort_rename(FsError::Again, staged.as_ref(), context)?
+            abort_rename(op, FsError::Again, staged.as_ref(), context)?
         }
-        Err(PlanError::Refused(error)) => abort_rename(error, staged.as_ref(), context)?,
+        Err(PlanError::Refused(error)) => abort_rename(op, error, staged.as_ref(), context)?,
         other => return other,
     };
     planned.touched.retain(|gfid| !is_internal(*gfid));
@@ -63,6 +66,7 @@ fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsEr
 /// removed synchronously. A background unlink would leave `staged` on disk, where a retry would
 /// mistake it for a completed rename.
 fn abort_rename(
+    op: &Arrive,
     error: FsError,
     staged: Option<&PointerEntry>,
     context: &Context<'_>,
@@ -70,6 +74,14 @@ fn abort_rename(
     let Some(staged) = staged else {
         return Err(error.into());
     };
+    let parent = op.parent.unwrap_or_default();
+    let behind_target = context.pointer_at(parent, &op.name)?;
+    if behind_target.is_some_and(|at| at.pointer_id == staged.pointer_id)
+        && let Some(removal) = hidden_pointer_removal(parent, &op.name, context)?
+    {
+        // A retry would mistake this second link of the pointer for a completed rename.
+        return Err(Prerequisite::Local(Box::new(removal)).into());
+    }
     if staged.needs_deferred_unlink() {
         match context.remote_reply(RemoteRequest::Unlink(staged.pointer.clone())) {
             Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => {}
@@ -113,13 +125,27 @@ fn rename_local_object(
         }
         // ESTALE if the object has migrated and the source set does not know yet.
         context.object(object)?;
-        // Either the rename is already done, or an earlier one has yet to move the object to
-        // `REMOTE`.
-        context.check_no_pending_rename(object)?;
+        // Either the rename is already done, or the one that created the source's pointer has yet
+        // to move the object to `REMOTE`. Refusing a rename that is done would keep its old name.
+        let pending = context.rename_intent(object)?;
+        if pending.is_some_and(|intent| Some(intent.new_pointer()) == op.pointer) {
+            return Err(Prerequisite::CompleteRename(object).into());
+        }
         return Ok(Planned::nothing(vec![object]).created().into());
     }
     let dentry = context.dentry(context.gfid_or_previous(op.parent)?, &op.name)?;
     check_replaced_object(op, dentry.object())?;
+    if let Some(record) = context.forwarding_record(object)? {
+        // Abort the file's migration. Otherwise a later deletion would look like its cutover. The
+        // file's key excludes a cutover that has begun.
+        let mut file = Keys::none();
+        file.add(Key::Object(object), Mode::Change);
+        if let Some(more_keys) = more_keys(&file, context) {
+            return Ok(more_keys);
+        }
+        let removal = record.hidden_unlink_step(&object.to_string().into());
+        return Err(Prerequisite::Local(Box::new(removal)).into());
+    }
     let rename = Rename {
         from_parent: Some(Gfid::REMOTE),
         from_name: op.away.clone(),
@@ -242,7 +268,7 @@ fn replace_with_staged(
     };
     if planned.work == Work::Nothing {
         // The destination name has just become a link to the same object.
-        let mut planned = abort_rename(FsError::Exists, Some(staged), context)?;
+        let mut planned = abort_rename(op, FsError::Exists, Some(staged), context)?;
         planned.reply = Planned::nothing(Vec::new()).reply;
         return Ok(planned.into());
     }

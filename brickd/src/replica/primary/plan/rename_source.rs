@@ -90,6 +90,11 @@ impl RenameIntent {
         self.rename.gfid.unwrap_or_default()
     }
 
+    /// Returns the gfid of the pointer that the destination set creates, unless it reuses the old one.
+    pub(super) fn new_pointer(&self) -> Gfid {
+        self.object().pointer(self.origin.stable_hash())
+    }
+
     /// Returns the gfid of the symlink in which this rename intent is stored on the brick.
     fn record_gfid(&self) -> Gfid {
         self.object().pointer(!self.origin.stable_hash())
@@ -255,7 +260,7 @@ fn destination_request(
     let to_parent = op.to_parent.unwrap_or_default();
     let layout = context.others.as_ref().ok_or(FsError::Stale)?.layout;
     let SetIndex(to_set) = layout.home_of(to_parent);
-    let new = object.pointer(intent.origin.stable_hash());
+    let new = intent.new_pointer();
     let target_home = |at: &PointerEntry| RemoteObject::of(&at.pointer).home_set(layout);
     let (file_type, (pointer, remote_name)) = match dentry {
         // If the destination is the object's home set, it renames the object from its current name

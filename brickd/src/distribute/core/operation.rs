@@ -110,7 +110,6 @@ async fn resolve_and_apply(
             }
             Attempt::NeedsReply(request) => {
                 let reply = ask_other_set(set, layout, &request).await?;
-                replies.retain(|(earlier, _)| !request.undoes(earlier));
                 replies.push((request, reply));
             }
             Attempt::Cached(recorded) => return replay(set, layout, operation, &recorded).await,

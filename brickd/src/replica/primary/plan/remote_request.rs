@@ -91,16 +91,6 @@ impl RemoteRequest {
         }
     }
 
-    /// Returns whether this request reverts the `earlier` one, whose reply is then out of date. A
-    /// rename removes its new link when it is refused, and adds it again if the refusal does not last.
-    pub fn undoes(&self, earlier: &RemoteRequest) -> bool {
-        matches!(
-            (self, earlier),
-            (RemoteRequest::Unlink(_), RemoteRequest::Link { .. })
-                | (RemoteRequest::Link { .. }, RemoteRequest::Unlink(_))
-        )
-    }
-
     /// Returns the wire operations that implement this request, including any fsync.
     pub fn ops(&self) -> Vec<Op> {
         let fsync = OpKind::Fsync(Fsync {

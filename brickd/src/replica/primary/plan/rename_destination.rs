@@ -31,7 +31,13 @@ pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Pla
         true => rename_local_object(op, object, context),
         false => create_pointer(op, object, pointer_id, staged.as_ref(), context),
     };
+    let is_aborting = staged.as_ref().is_some_and(|it| has_unlinked(it, context));
     let mut planned = match plan {
+        Err(PlanError::Refused(error)) => abort_rename(op, error, staged.as_ref(), context)?,
+        // The obstacle is gone, but so is the staged pointer's link. The source set starts over.
+        Ok(_) | Err(PlanError::Prerequisite(_)) if is_aborting => {
+            abort_rename(op, FsError::Again, staged.as_ref(), context)?
+        }
         Ok(Plan::Ready(planned)) => *planned,
         // Two opposing cross-set renames would deadlock, so make the source set retry.
         Err(PlanError::Prerequisite(first))
@@ -39,11 +45,17 @@ pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Pla
         {
             abort_rename(op, FsError::Again, staged.as_ref(), context)?
         }
-        Err(PlanError::Refused(error)) => abort_rename(op, error, staged.as_ref(), context)?,
         other => return other,
     };
     planned.touched.retain(|gfid| !is_internal(*gfid));
     Ok(planned.into())
+}
+
+/// Returns whether this operation has asked another set to remove the link of the pointer `staged`.
+fn has_unlinked(staged: &PointerEntry, context: &Context<'_>) -> bool {
+    let unlink = RemoteRequest::Unlink(staged.pointer.clone());
+    let mut replies = context.others.iter().flat_map(|others| others.replies);
+    replies.any(|(sent, _)| *sent == unlink)
 }
 
 /// Fails with ESTALE if the rename would overwrite an object other than `op.replaces`, which the

@@ -136,6 +136,9 @@ impl Fs {
                 self.inodes.forget(entry.node, 1);
                 match error {
                     FsError::Stale if !result.created => Ok(None),
+                    // The new file was removed while this mount was evicted. On ESTALE the kernel
+                    // would repeat a create that has taken effect.
+                    FsError::Stale => Err(FsError::Io),
                     error => Err(error),
                 }
             }

@@ -23,7 +23,8 @@ use super::types::{Metrics, PoolMeta, Raft, Snapshot};
 /// Raft timeouts, in milliseconds, and compaction thresholds, in log entries.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// Interval between the leader's heartbeats.
+    /// Interval between the leader's heartbeats. Raft on every peer also wakes five times per
+    /// interval, so this determines the CPU use of an idle brickd.
     pub heartbeat_ms: u64,
     /// Minimum time a follower waits, after the leader's lease expires, before starting an
     /// election.
@@ -43,7 +44,7 @@ impl Default for Timing {
     /// `election_min_ms`.
     fn default() -> Self {
         Timing {
-            heartbeat_ms: 50,
+            heartbeat_ms: 100,
             election_min_ms: 150,
             election_max_ms: 300,
             snapshot_every: 1000,

@@ -122,7 +122,7 @@ fn check_postgres_consistency(bricks: BrickFault) {
     let prelude = postgres_prelude(&socket);
     let text = format!(
         "{prelude} chmod 755 .; install -d -o postgres -g postgres -m 700 pg; \
-         pg initdb -k -D pg -A trust >/dev/null; start; \
+         pg initdb -k --no-sync -D pg -A trust >/dev/null; start; \
          pg pgbench -h $sock -i -s 1 -q postgres 2>/dev/null; : >\"$MIDDLE\"; \
          pg pgbench -h $sock -n -c 3 -T {seconds} postgres 2>/dev/null \
          | sed -n 's/^number of transactions actually processed: //p'"
@@ -149,14 +149,16 @@ fn check_postgres_consistency(bricks: BrickFault) {
 }
 
 /// Kills all PostgreSQL server processes with SIGKILL under load, then restarts the server and
-/// checks that it ran crash recovery.
+/// checks that it ran crash recovery. The postmaster is stopped first, so that it neither starts
+/// nor reaps a process while they are listed.
 fn crash_and_recover(cluster: &Cluster, mount: &Mount, prelude: &str) {
     let text = format!(
         "{prelude} pg pgbench -h $sock -n -c 3 -T 60 postgres >/dev/null 2>&1 & \
          bench=$!; before=$(pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history'); \
          until [ $(pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history') -gt $before ]; \
          do sleep 0.1; done; \
-         main=$(head -n 1 pg/postmaster.pid); all=\"$main $(ps -o pid= --ppid $main)\"; \
+         main=$(head -n 1 pg/postmaster.pid); kill -STOP $main; \
+         all=\"$main $(ps -o pid= --ppid $main)\"; \
          kill -9 $all; wait $bench || true; \
          for pid in $all; do while kill -0 $pid 2>/dev/null; do sleep 0.1; done; done; \
          start; grep -q 'automatic recovery in progress' pg/log"
@@ -164,12 +166,12 @@ fn crash_and_recover(cluster: &Cluster, mount: &Mount, prelude: &str) {
     run(script(cluster, mount.path(), &text), workload_timeout()).ok();
 }
 
-#[test(requires("pg_ctlcluster"))]
+#[test(requires("pg_ctlcluster"), long)]
 fn postgresql_recovers_from_a_crash() {
     check_postgres_consistency(BrickFault::None);
 }
 
-#[test(requires("pg_ctlcluster"))]
+#[test(requires("pg_ctlcluster"), long)]
 fn postgresql_recovers_from_a_crash_after_a_brick_failure() {
     check_postgres_consistency(BrickFault::Kill("gfs01"));
 }

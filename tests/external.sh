@@ -20,9 +20,11 @@ if [ "${1:-}" = --no-install ]; then
     shift
 else
     export DEBIAN_FRONTEND=noninteractive
+    # Both suites spend their time in system calls, so the quicker debug build is enough.
+    cargo install --quiet --locked --debug $CRATES &
+    crates=$!
     apt-get update -qq
     apt-get install -y -qq --no-install-recommends $PACKAGES >/dev/null
-    # Both suites spend their time in system calls, so the quicker debug build is enough.
-    cargo install --quiet --locked --debug $CRATES
+    wait "$crates"
 fi
 exec cargo test --workspace --no-fail-fast --test cluster -- --ignored "$@"

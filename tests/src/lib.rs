@@ -11,6 +11,7 @@ pub mod locks;
 pub mod mapping;
 pub mod model;
 pub mod outage;
+pub mod pattern;
 pub mod power;
 pub mod raw_client;
 pub mod report;

@@ -37,7 +37,7 @@ pub fn wait_until(timeout: Duration, what: &str, mut condition: impl FnMut() -> 
             "timed out after {timeout:?} waiting until: {what}"
         );
         // Back off, so that an expensive condition does not starve the work it waits for.
-        std::thread::sleep((2 * checked.elapsed()).clamp(POLL, POLL_MAX));
+        std::thread::sleep((5 * checked.elapsed()).clamp(POLL, POLL_MAX));
     }
 }
 

@@ -141,8 +141,12 @@ impl Case {
         self.test.network == Network::Host
     }
 
+    /// Returns the CPU demand. Third-party programs are assumed to keep a core busy.
     pub fn load(&self) -> Load {
-        self.test.load
+        match self.test.load {
+            Load::Light if self.is_external() => Load::Busy,
+            load => load,
+        }
     }
 
     /// Returns the sort key for the start order: long tests first, timed tests last and together.

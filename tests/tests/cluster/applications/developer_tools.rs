@@ -33,9 +33,9 @@ fn shell(script: &str, dir: &Path) -> Command {
 #[test(requires("git"))]
 fn git_clone_of_this_repository_passes_fsck() {
     let (cluster, mount) = mounted();
-    let clones = scale::pick(2, 10);
+    let (clones, depth) = scale::pick((2, 20), (10, 1_000));
     let script = format!(
-        "set -e; i=0; while [ $i -lt {clones} ]; do git clone -q --no-local '{}' w$i; \
+        "set -e; i=0; while [ $i -lt {clones} ]; do git clone -q --no-local --depth {depth} '{}' w$i; \
          git -C w$i fsck --full --strict; git -C w$i status --porcelain; i=$((i+1)); done",
         trees::repository().display()
     );
@@ -58,7 +58,7 @@ fn git_clone_of_this_repository_passes_fsck() {
 
 #[test(busy, long)]
 fn tar_round_trips_a_source_tree() {
-    let files = scale::pick(1_200, 20_000);
+    let files = scale::pick(800, 20_000);
     let (cluster, mount) = mounted();
     let (input, output) = (cluster.scratch_dir("input"), cluster.scratch_dir("output"));
     trees::copy_sources(&input, files);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tests::cluster::{CLI_TIMEOUT, Cluster, Host, Mount, VOLUME, run, wait_until};
+use tests::pattern;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
@@ -18,7 +19,7 @@ const FILE_BYTES: usize = 2 * MIB + 1000;
 const CORRUPT: [u64; 2] = [MIB as u64 / 2, 2 * MIB as u64 + 7];
 
 fn content() -> Vec<u8> {
-    (0..FILE_BYTES).map(|at| (at % 251) as u8).collect()
+    pattern::bytes(0, FILE_BYTES)
 }
 
 /// Simulates bit rot in the brick file `stored`: changes bytes but preserves the file's version.

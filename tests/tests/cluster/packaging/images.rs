@@ -29,8 +29,16 @@ const WRITE: &str = "
     until [ -e /tmp/enough ]; do
         echo $i | dd of=/data/lines oflag=append conv=notrunc,fsync 2>/tmp/why || cat /tmp/why
         i=$((i+1))
+        usleep 50000
     done
     echo $i
+";
+
+/// Script that exits once twenty more lines have been written.
+const WAIT_FOR_LINES: &str = "
+    count() { cat /data/lines | wc -l; }
+    enough=$(($(count) + 20))
+    until [ $(count) -gt $enough ]; do usleep 200000; done
 ";
 
 /// A dockerd in the network namespace of a dedicated host. Dropping it stops the daemon and its
@@ -173,7 +181,7 @@ fn socket_of(dir: &Path) -> String {
     format!("unix://{}", dir.join("sock").display())
 }
 
-#[test(requires("dockerd", "docker-compose", "busybox"))]
+#[test(requires("dockerd", "docker-compose", "busybox"), long)]
 fn compose_pool_keeps_its_data_across_a_container_kill_and_a_restart() {
     let cluster = Cluster::new(&["engine"]);
     let engine = Engine::start(&cluster);
@@ -184,21 +192,13 @@ fn compose_pool_keeps_its_data_across_a_container_kill_and_a_restart() {
 
     let writer = RunningCommand::start(engine.sh("client", WRITE));
     let in_client = |script: &str| run(engine.sh("client", script), WITHIN).ok();
-    let count = || {
-        in_client("cat /data/lines | wc -l")
-            .trim()
-            .parse()
-            .unwrap_or(0)
-    };
-    let wait_for_progress = |from: usize| {
-        wait_until(WITHIN, "lines are written", || count() > from + 20);
-    };
-    wait_for_progress(0);
+    let wait_for_progress = || in_client(WAIT_FOR_LINES);
+    wait_for_progress();
     engine.run("kill gfs01").ok();
-    wait_for_progress(count());
+    wait_for_progress();
     // The same command as at the start: it finds the existing pool and leaves it unchanged.
     engine.run("up --detach").ok();
-    wait_for_progress(count());
+    wait_for_progress();
     in_client("touch /tmp/enough");
     let output = writer.finish(WITHIN).ok();
     let written: usize = output

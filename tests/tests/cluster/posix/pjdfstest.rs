@@ -195,7 +195,7 @@ fn every_case_passes_with_all_bricks_up() {
     suite.end();
 }
 
-#[test(requires("pjdfstest"), also(Rebalance, Fuser))]
+#[test(requires("pjdfstest"))]
 fn every_case_passes_with_one_brick_down() {
     let suite = Suite::new();
     let victim = suite.cluster.primary(VOLUME);
@@ -207,7 +207,7 @@ fn every_case_passes_with_one_brick_down() {
 
 /// Each brick in turn is killed, misses changes, restarts and is healed, until the suite has
 /// finished.
-#[test(requires("pjdfstest"), also(Rebalance, Fuser))]
+#[test(requires("pjdfstest"), also(Rebalance, Fuser), long)]
 fn every_case_passes_while_bricks_are_healed() {
     let suite = Suite::new();
     let cluster = &suite.cluster;

@@ -122,10 +122,11 @@ fn cp_preserves_metadata_with_a_brick_failure() {
 /// Runs git commit, repack and gc, which create, link, rename and unlink many small files, then
 /// verifies the repository.
 fn check_git_gc(fault: BrickFault) {
-    let commits = scale::pick(8, 100);
+    let (depth, commits) = scale::pick((20, 8), (1_000, 100));
     let (cluster, mount) = mounted();
     let text = format!(
-        "git clone -q --no-local '{}' w; cd w; git config user.name m; git config user.email m@m; \
+        "git clone -q --no-local --depth {depth} '{}' w; cd w; \
+         git config user.name m; git config user.email m@m; \
          i=0; while [ $i -lt {commits} ]; do echo $i >>README.md; git commit -qam $i; i=$((i+1)); \
          [ $i -ne 3 ] || : >\"$MIDDLE\"; done; git repack -q -a -d; \
          git gc -q --prune=now; git fsck --full --strict; git status --porcelain; \

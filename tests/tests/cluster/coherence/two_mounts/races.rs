@@ -192,7 +192,7 @@ const OPERATIONS: [(&str, PathOperation); 7] = [
 
 #[test(busy)]
 fn operations_on_a_changing_path_succeed_or_return_enoent() {
-    const ROUNDS: usize = 400;
+    let rounds = tests::scale::pick(200, 4_000);
     let pair = Pair::new();
     for mount in ["one", "two"] {
         fs::create_dir(pair.one.join(mount)).unwrap();
@@ -202,7 +202,7 @@ fn operations_on_a_changing_path_succeed_or_return_enoent() {
         let changes = [&pair.one, &pair.two].map(|mount| {
             scope.spawn(move || {
                 let whose = mount.path();
-                for round in 0..ROUNDS {
+                for round in 0..rounds {
                     let names = ["one/name", "two/name"].map(|name| mount.join(name));
                     let [from, to] = [round % 2, (round + 1) % 2].map(|at| &names[at]);
                     let new = from

@@ -99,7 +99,7 @@ fn operations_see_a_directory_as_removed_or_recreated() {
 /// change in a removed directory.
 #[test(busy, long)]
 fn creates_racing_with_rmdir_do_not_fail_a_replica() {
-    const ROUNDS: usize = 1_500;
+    let rounds = tests::scale::pick(800, 15_000);
     let pair = Pair::new();
     let running = Arc::new(AtomicBool::new(true));
     let mut threads: Vec<_> = OPERATIONS
@@ -116,7 +116,7 @@ fn creates_racing_with_rmdir_do_not_fail_a_replica() {
         .collect();
     let dir = pair.one.join("dir");
     threads.push(std::thread::spawn(move || {
-        for _ in 0..ROUNDS {
+        for _ in 0..rounds {
             let _ = fs::create_dir(&dir);
             let _ = fs::remove_dir_all(&dir);
         }

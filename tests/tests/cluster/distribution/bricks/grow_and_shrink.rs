@@ -32,13 +32,9 @@ struct ExpectedFile {
     blocks: Vec<u32>,
 }
 
-fn block(number: usize, at: usize, version: u32) -> [u8; BLOCK_BYTES] {
+fn block(number: usize, at: usize, version: u32) -> Vec<u8> {
     let mark = (number as u64) << 40 | (at as u64) << 24 | u64::from(version & 0xff_ffff);
-    let mut block = [0; BLOCK_BYTES];
-    block
-        .chunks_exact_mut(8)
-        .for_each(|place| place.copy_from_slice(&mark.to_le_bytes()));
-    block
+    mark.to_le_bytes().repeat(BLOCK_BYTES / size_of::<u64>())
 }
 
 impl ExpectedFile {
@@ -48,9 +44,8 @@ impl ExpectedFile {
 
     fn content(&self) -> Vec<u8> {
         let blocks = self.blocks.iter().enumerate();
-        blocks
-            .flat_map(|(at, version)| block(self.number, at, *version))
-            .collect()
+        let blocks = blocks.map(|(at, version)| block(self.number, at, *version));
+        blocks.collect::<Vec<_>>().concat()
     }
 
     /// Describes the first difference from the expected content in the mount at `root`, or returns
@@ -62,14 +57,16 @@ impl ExpectedFile {
             Err(error) => return Some(format!("{}: {error}", path.display())),
         };
         let expected = self.content();
+        if actual == expected {
+            return None;
+        }
         let differs = actual.iter().zip(&expected).position(|(a, b)| a != b);
         let mark = |of: &[u8], at: usize| of.get(at..at + 8).map(|it| format!("{it:02x?}"));
         let lens = (actual.len(), expected.len());
-        (differs.is_some() || lens.0 != lens.1).then(|| {
-            let at = differs.unwrap_or(lens.0.min(lens.1)) / 8 * 8;
-            let markers = (mark(&actual, at), mark(&expected, at));
-            format!("{} at {at}: {markers:?} of {lens:?} bytes", path.display())
-        })
+        let at = differs.unwrap_or(lens.0.min(lens.1)) / 8 * 8;
+        let markers = (mark(&actual, at), mark(&expected, at));
+        let path = path.display();
+        Some(format!("{path} at {at}: {markers:?} of {lens:?} bytes"))
     }
 
     fn assert_matches_in(&self, root: &Path) {

@@ -11,6 +11,7 @@ use tests::cluster::{Cluster, VOLUME, wait_until};
 use tests::locks::range;
 use tests::mapping::{Access, Mapping};
 use tests::outage::StopWhenDropped;
+use tests::pattern;
 use tests::runner::Variant;
 use tests::scale;
 use tests::simulator::Random;
@@ -34,10 +35,6 @@ const BLOCK: usize = 4096;
 /// Maximum write latency while the file migrates. An idle machine needs a few milliseconds.
 const WRITE_LATENCY_MAX: Duration = Duration::from_secs(2);
 
-fn content(number: usize, len: usize) -> Vec<u8> {
-    (0..len).map(|at| (at / BLOCK + number * 7) as u8).collect()
-}
-
 fn open(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
 }
@@ -45,7 +42,7 @@ fn open(path: &Path) -> File {
 /// Writes and verifies random blocks through one descriptor until `stop` is set. Returns the
 /// expected content and the highest write latency.
 fn random_io(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
-    let mut expected = content(0, BYTES);
+    let mut expected = pattern::blocks(0, BYTES);
     let mut random = Random::of_this_run();
     let mut longest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed) {
@@ -74,7 +71,7 @@ fn random_io(file: &File, stop: &AtomicBool) -> (Vec<u8>, Duration) {
 /// set. Truncated data must not reappear.
 fn truncate_and_verify(file: &File, stop: &AtomicBool) {
     let mut random = Random::of_this_run();
-    let mut expected = content(NAMES.len() - 1, BYTES);
+    let mut expected = pattern::blocks(NAMES.len() - 1, BYTES);
     while !stop.load(Ordering::Relaxed) {
         // Keep it large enough to migrate.
         let end = BYTES / 2 + random.below(BYTES / 2);
@@ -157,7 +154,7 @@ fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) 
     let [one, two] = [mounts[0].join("tree"), mounts[1].join("tree")];
     fs::create_dir(&one).unwrap();
     for (number, name) in NAMES.iter().enumerate() {
-        fs::write(one.join(name), content(number, BYTES)).unwrap();
+        fs::write(one.join(name), pattern::blocks(number, BYTES)).unwrap();
     }
     fs::write(one.join("log"), []).unwrap();
     // The initial lines have the same length as the appended ones.
@@ -166,7 +163,7 @@ fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) 
     drop(log);
     for number in 0..OTHERS {
         let other = one.join(format!("other{number}"));
-        fs::write(other, content(number, OTHER_BYTES)).unwrap();
+        fs::write(other, pattern::blocks(number, OTHER_BYTES)).unwrap();
     }
     let database = Variant::Sqlite.is_active().then(|| one.join(DATABASE));
     if let Some(database) = &database {
@@ -280,7 +277,7 @@ fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) 
         let number = NAMES.iter().position(|it| *it == name).unwrap();
         let mut actual = Vec::new();
         (&*file).read_to_end(&mut actual).unwrap();
-        assert!(actual == content(number, BYTES), "{name}");
+        assert!(actual == pattern::blocks(number, BYTES), "{name}");
         file.write_all_at(b"end", BYTES as u64).unwrap();
         file.sync_all().unwrap();
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::{XattrFlags, setxattr};
 use tests::cluster::{Cluster, FileSystem, Host, PowerCutSymptom, VOLUME, cut_power, wait_until};
 use tests::outage::StopWhenDropped;
+use tests::pattern;
 use tests::simulator::Random;
 
 use super::writer::{TIMEOUT, Writer, brick_dir, create_dir_per_set};
@@ -23,9 +24,7 @@ const MODIFIED_FILES: usize = 10;
 const MIGRATED_BEFORE_KILL: usize = 5;
 
 fn content(number: usize) -> Vec<u8> {
-    (0..FILE_BYTES)
-        .map(|at| (at / 4096 + number * 7) as u8)
-        .collect()
+    pattern::blocks(number, FILE_BYTES)
 }
 
 fn path_of(root: &Path, number: usize) -> std::path::PathBuf {

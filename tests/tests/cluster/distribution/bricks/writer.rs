@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tests::cluster::wait_until;
+use tests::pattern;
 
 /// Size of the single large file.
 const BIG_BYTES: usize = 24 << 20;
@@ -131,8 +132,7 @@ pub fn populate(mount: &Path, files: usize) {
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join(format!("f{number}")), record(number as u64)).unwrap();
     }
-    let pattern: Vec<u8> = (0..BIG_BYTES).map(|at| (at / 4096) as u8).collect();
-    fs::write(mount.join("big"), pattern).unwrap();
+    fs::write(mount.join("big"), pattern::blocks(0, BIG_BYTES)).unwrap();
 }
 
 /// Returns the directory of a brick given as HOST:/PATH.

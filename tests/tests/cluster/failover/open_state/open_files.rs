@@ -1,3 +1,5 @@
+use tests::pattern;
+
 use super::*;
 
 const PIECE: usize = 4 << 10;
@@ -41,13 +43,17 @@ impl OpenFiles {
             options.open(dir.join(name)).unwrap()
         };
         let content = create("content");
-        content.write_all_at(&pattern(0, 64 * PIECE), 0).unwrap();
+        content
+            .write_all_at(&pattern::bytes(0, 64 * PIECE), 0)
+            .unwrap();
         let [flocked, ranges, ofd] = ["flocked", "ranges", "ofd"].map(create);
         flock(&flocked, FlockOperation::NonBlockingLockExclusive).unwrap();
         locks::range(&ranges, libc::F_SETLK, libc::F_WRLCK, 0, LOCK_BYTES).unwrap();
         locks::range(&ofd, libc::F_OFD_SETLK, libc::F_WRLCK, 50, LOCK_BYTES).unwrap();
         let [orphan, mapped, nameless] = ["orphan", "mapped", "nameless"].map(create);
-        orphan.write_all_at(&pattern(7, ORPHAN_BYTES), 0).unwrap();
+        orphan
+            .write_all_at(&pattern::bytes(7, ORPHAN_BYTES), 0)
+            .unwrap();
         fs::remove_file(dir.join("orphan")).unwrap();
         // A mapping keeps its file open without a descriptor, even after an unlink.
         let [mapped, nameless] = [mapped, nameless].map(|file| {
@@ -82,11 +88,11 @@ impl OpenFiles {
         let mut piece = vec![0; PIECE];
         self.reader.read_exact(&mut piece).unwrap();
         assert!(
-            piece == pattern(step * PIECE, PIECE),
+            piece == pattern::bytes(step * PIECE, PIECE),
             "wrong data read in step {step}"
         );
 
-        let written = pattern(3 * step, PIECE);
+        let written = pattern::bytes(3 * step, PIECE);
         self.writer.write_all(&written).unwrap();
         self.writer.read_exact_at(&mut piece, at).unwrap();
         assert!(piece == written, "wrong data read back in step {step}");
@@ -103,7 +109,7 @@ impl OpenFiles {
         let mut whole = vec![0; ORPHAN_BYTES];
         self.orphan.read_exact_at(&mut whole, 0).unwrap();
         assert!(
-            whole == pattern(7, ORPHAN_BYTES),
+            whole == pattern::bytes(7, ORPHAN_BYTES),
             "wrong data in the orphan in step {step}"
         );
         let tail = ORPHAN_BYTES as u64 + at;
@@ -120,9 +126,12 @@ impl OpenFiles {
             for before in 0..step {
                 let at = before * PIECE;
                 let stored = mapping.load(at, PIECE);
-                assert!(stored == pattern(at, PIECE), "page {before}, step {step}");
+                assert!(
+                    stored == pattern::bytes(at, PIECE),
+                    "page {before}, step {step}"
+                );
             }
-            mapping.store(step * PIECE, &pattern(step * PIECE, PIECE));
+            mapping.store(step * PIECE, &pattern::bytes(step * PIECE, PIECE));
             // Every other step leaves its page dirty, so some pages are dirty when a brick is
             // killed.
             if step.is_multiple_of(2) {
@@ -182,13 +191,13 @@ impl OpenFiles {
         drop(self);
         let [written, mapped] = ["written", "mapped"].map(|file| fs::read(dir.join(file)));
         let expected: Vec<u8> = (0..steps)
-            .flat_map(|step| pattern(3 * step, PIECE))
+            .flat_map(|step| pattern::bytes(3 * step, PIECE))
             .collect();
         assert!(
             written.unwrap() == expected,
             "{name}: wrong content in the written file"
         );
-        let mut expected = pattern(0, steps * PIECE);
+        let mut expected = pattern::bytes(0, steps * PIECE);
         expected.resize(64 * PIECE, 0);
         assert!(
             mapped.unwrap() == expected,
@@ -292,8 +301,4 @@ fn line(step: usize) -> String {
 
 fn open(path: &Path) -> File {
     File::options().read(true).write(true).open(path).unwrap()
-}
-
-fn pattern(from: usize, len: usize) -> Vec<u8> {
-    (from..from + len).map(|at| (at % 251) as u8).collect()
 }

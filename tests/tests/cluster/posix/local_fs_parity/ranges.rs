@@ -1,5 +1,7 @@
 use tests::mapping::{Access, Mapping};
 
+use tests::pattern;
+
 use super::*;
 
 const KIB: u64 = 1 << 10;
@@ -12,7 +14,7 @@ fn file(dir: &Path, name: &str) -> File {
 }
 
 fn numbers(from: u64, len: u64) -> Vec<u8> {
-    (from..from + len).map(|at| (at % 251) as u8).collect()
+    pattern::bytes(from as usize, len as usize)
 }
 
 #[test]

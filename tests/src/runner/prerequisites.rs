@@ -7,7 +7,7 @@ use std::process::Command;
 use libtest_mimic::Arguments;
 
 use super::test::Case;
-use crate::trees;
+use crate::{scale, trees};
 
 /// Command prefix that runs the tests as root with the caller's Rust toolchain.
 const AS_ROOT: &str = r#"sudo env "PATH=$PATH" "HOME=$HOME""#;
@@ -46,6 +46,10 @@ impl Machine {
             let programs = programs.join(", ");
             format!("needs {programs}; run: {AS_ROOT} tests/external.sh")
         };
+        if case.needs_full_scale() && !scale::is_full() {
+            let command = format!("{AS_ROOT} MORTAR_TEST_SCALE=full tests/external.sh");
+            return Verdict::Ignore(format!("runs only at full scale; run: {command}"));
+        }
         if case.is_external() && !self.runs_external {
             return Verdict::Ignore(external(&programs));
         }

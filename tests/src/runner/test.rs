@@ -15,6 +15,7 @@ pub struct Test {
     load: Load,
     length: Length,
     network: Network,
+    scale: Scale,
 }
 
 inventory::collect!(Test);
@@ -31,6 +32,12 @@ enum Network {
     Host,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scale {
+    Any,
+    Full,
+}
+
 impl Test {
     /// Declares a test with the defaults: it mostly waits, and needs only the base system.
     pub const fn new(path: &'static str, body: fn()) -> Self {
@@ -43,6 +50,7 @@ impl Test {
             load: Load::Light,
             length: Length::Short,
             network: Network::Private,
+            scale: Scale::Any,
         }
     }
 
@@ -85,6 +93,13 @@ impl Test {
     pub const fn downloads(self) -> Self {
         let network = Network::Host;
         Test { network, ..self }
+    }
+
+    /// Declares that the test runs only at full scale, because another one runs the same workload
+    /// with a fault.
+    pub const fn full_scale(self) -> Self {
+        let scale = Scale::Full;
+        Test { scale, ..self }
     }
 }
 
@@ -135,6 +150,10 @@ impl Case {
 
     pub fn environment(&self) -> &'static [(&'static str, &'static str)] {
         self.variant.map_or(&[], Variant::environment)
+    }
+
+    pub fn needs_full_scale(&self) -> bool {
+        self.test.scale == Scale::Full
     }
 
     pub fn needs_host_network(&self) -> bool {

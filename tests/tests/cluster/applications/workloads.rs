@@ -1,5 +1,7 @@
 //! Runs common applications on a mount, once with all bricks online and once with a brick killed
 //! and restarted midway. The applications' own checkers verify the results.
+//!
+//! For third-party programs, the run without a failure needs `MORTAR_TEST_SCALE=full`.
 
 mod archives;
 mod databases;

@@ -89,7 +89,7 @@ const TAR: &str = "tar -C \"$from\" --acls --xattrs --xattrs-include='*' --spars
 const RSYNC: &str = "rsync -aAXHS --modify-window=-1 \"$from/\" $to/";
 const CP: &str = "cp -a --sparse=always \"$from/.\" $to/";
 
-#[test(requires("setfacl", "setfattr"))]
+#[test(requires("setfacl", "setfattr"), full_scale)]
 fn tar_preserves_metadata() {
     check_copy_preserves_metadata(BrickFault::None, TAR);
 }
@@ -99,7 +99,7 @@ fn tar_preserves_metadata_with_a_brick_failure() {
     check_copy_preserves_metadata(BrickFault::Kill("gfs02"), TAR);
 }
 
-#[test(requires("rsync", "setfacl", "setfattr"))]
+#[test(requires("rsync", "setfacl", "setfattr"), full_scale)]
 fn rsync_preserves_metadata() {
     check_copy_preserves_metadata(BrickFault::None, RSYNC);
 }
@@ -109,7 +109,7 @@ fn rsync_preserves_metadata_with_a_brick_failure() {
     check_copy_preserves_metadata(BrickFault::Kill("gfs01"), RSYNC);
 }
 
-#[test(requires("setfacl", "setfattr"))]
+#[test(requires("setfacl", "setfattr"), full_scale)]
 fn cp_preserves_metadata() {
     check_copy_preserves_metadata(BrickFault::None, CP);
 }
@@ -145,7 +145,7 @@ fn check_git_gc(fault: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("git"))]
+#[test(requires("git"), full_scale)]
 fn git_gc_keeps_the_repository_intact() {
     check_git_gc(BrickFault::None);
 }

@@ -56,7 +56,7 @@ fn write_ahead_log_of_two_processes(bricks: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("sqlite3"))]
+#[test(requires("sqlite3"), full_scale)]
 fn sqlite_with_a_write_ahead_log_by_two_processes() {
     write_ahead_log_of_two_processes(BrickFault::None);
 }
@@ -85,7 +85,7 @@ fn rollback_journal_from_two_mounts(bricks: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("sqlite3"))]
+#[test(requires("sqlite3"), full_scale)]
 fn sqlite_with_a_rollback_journal_from_two_mounts() {
     rollback_journal_from_two_mounts(BrickFault::None);
 }
@@ -166,7 +166,7 @@ fn crash_and_recover(cluster: &Cluster, mount: &Mount, prelude: &str) {
     run(script(cluster, mount.path(), &text), workload_timeout()).ok();
 }
 
-#[test(requires("pg_ctlcluster"), long)]
+#[test(requires("pg_ctlcluster"), long, full_scale)]
 fn postgresql_recovers_from_a_crash() {
     check_postgres_consistency(BrickFault::None);
 }

@@ -74,7 +74,7 @@ fn fio_verifies(fault: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("fio"))]
+#[test(requires("fio"), full_scale)]
 fn fio_reads_back_what_it_wrote() {
     fio_verifies(BrickFault::None);
 }
@@ -99,7 +99,7 @@ fn dbench_runs(fault: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("dbench"))]
+#[test(requires("dbench"), full_scale)]
 fn dbench_with_four_clients() {
     dbench_runs(BrickFault::None);
 }
@@ -127,7 +127,7 @@ fn stress(fault: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("stress-ng"))]
+#[test(requires("stress-ng"), full_scale)]
 fn stress_ng_filesystem_stressors_pass() {
     stress(BrickFault::None);
 }

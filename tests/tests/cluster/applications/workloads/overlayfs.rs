@@ -100,7 +100,7 @@ fn assert_same(cluster: &Cluster, one: &Path, other: &Path) {
     );
 }
 
-#[test(requires("setfattr"))]
+#[test(requires("setfattr"), full_scale)]
 fn two_containers_share_a_base() {
     two_containers(BrickFault::None);
 }

@@ -108,7 +108,7 @@ fn check_put_and_get(fault: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
-#[test(requires("smbd", "smbclient"))]
+#[test(requires("smbd", "smbclient"), full_scale)]
 fn samba_returns_uploaded_files() {
     check_put_and_get(BrickFault::None);
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 use tests::{report, scale};
 
 const MIB: u64 = 1 << 20;
@@ -31,16 +31,20 @@ fn write_big(path: &Path, bytes: u64) {
     file.sync_all().unwrap();
 }
 
-/// Waits until both replicas have recorded that all writes so far are durable, which they do after
-/// three idle seconds.
-fn wait_durable(cluster: &Cluster) {
-    let quiet = SystemTime::now() + Duration::from_secs(2);
-    wait_until(Duration::from_secs(60), "both replicas have synced", || {
-        ["gfs01", "gfs02"].iter().all(|host| {
-            let noted = cluster.brick(host).join(".mortar/volume");
-            fs::metadata(noted).unwrap().modified().unwrap() > quiet
-        })
-    });
+/// Waits until the primary knows that both replicas have synced all writes so far. A replica syncs
+/// after three idle seconds, records that in a file, and only then confirms it.
+fn wait_durable(cluster: &Cluster, mount: &Mount) {
+    // The first sync may have begun too early. The third shows that the second was confirmed.
+    for round in 0..3 {
+        fs::write(mount.join("marker"), [round]).unwrap();
+        let quiet = SystemTime::now() + Duration::from_secs(2);
+        wait_until(Duration::from_secs(60), "both replicas have synced", || {
+            ["gfs01", "gfs02"].iter().all(|host| {
+                let noted = cluster.brick(host).join(".mortar/volume");
+                fs::metadata(noted).unwrap().modified().unwrap() > quiet
+            })
+        });
+    }
 }
 
 #[test]
@@ -55,7 +59,7 @@ fn heal_transfers_only_what_changed() {
     }
     write_big(&mount.join("big"), big);
     cluster.wait_in_sync(VOLUME);
-    wait_durable(&cluster);
+    wait_durable(&cluster, &mount);
 
     cluster.host("gfs02").kill_brickd();
     for number in 0..changed {

@@ -51,7 +51,7 @@ impl Origin {
 /// Why a change did not complete on this primary.
 #[derive(Debug)]
 pub enum ChangeError {
-    /// The change was not ordered and had no effect.
+    /// The change had no effect.
     NotNow(NotServing),
     /// The change was ordered, but this replica may no longer report its outcome. The client
     /// retries with the next primary, which knows it.
@@ -213,7 +213,13 @@ impl Replica {
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), ChangeError> {
         if self.wait_for_stage(waiter, Stage::MayApply) == Stage::Abandoned {
-            return Err(ChangeError::Abandoned);
+            let core = self.lock_core();
+            let is_this_epoch = numbered.change.epoch == Some(core.epoch_ref());
+            return Err(match is_this_epoch && core.is_fenced_sole_member() {
+                // No other member has the change, and the merge reads only what was applied.
+                true => ChangeError::NotNow(NotServing::NotPrimary(None)),
+                false => ChangeError::Abandoned,
+            });
         }
         self.apply_as_primary(numbered)?;
         let number = numbered.change.number;

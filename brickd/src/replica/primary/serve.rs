@@ -36,6 +36,7 @@ pub use change::Attempt;
 pub use keyed_mutex::KeyedMutex;
 pub use not_served::NotServed;
 use not_served::RequestEffect;
+use operation::Progress;
 pub use operation::{Executed, Lease, Operation, error_result};
 
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
@@ -280,18 +281,23 @@ impl Replica {
         } else {
             None
         };
-        let (mut results, lease) = self.execute_ops(request, failed_at, input, execute)?;
+        let (mut results, progress) = self.execute_ops(request, failed_at, input, execute)?;
         finish(&mut results);
-        if lease == Lease::Unconfirmed {
+        if progress.needs_lease() {
             // Check the lease just before replying, to ensure that the data read is not stale.
-            self.lock_core().may_read(now_ms())?;
+            let lease = self.lock_core().may_read(now_ms());
+            // A split-brain merge preserves what a fenced replica has done.
+            if let Err(lost) = lease
+                && !(progress.has_changed() && self.merge_will_include_change())
+            {
+                return Err(progress.ended_by(NotServed::from(lost).without_effect()));
+            }
         }
         Ok(results)
     }
 
     /// Executes the operations of a request in order, stopping at the first failure. Returns the
-    /// results, and whether the primary must check its lease before replying, to rule out a stale
-    /// read.
+    /// results, and what the operations have done.
     ///
     /// `failed_at` holds the operation index and errno with which an earlier transmission of this
     /// request failed. That operation returns the same errno without running again.
@@ -301,12 +307,12 @@ impl Replica {
         failed_at: Option<(u32, i32)>,
         mut input: Bytes,
         mut execute: impl FnMut(&Operation<'_>) -> Result<Executed, NotServed>,
-    ) -> Result<(Vec<data::Result>, Lease), NotServed> {
+    ) -> Result<(Vec<data::Result>, Progress), NotServed> {
         let session = SessionId(request.session);
         let changes = !request.ops.iter().all(plan::is_read);
         let mut results: Vec<data::Result> = Vec::with_capacity(request.ops.len());
         let mut previous: Option<Gfid> = None;
-        let mut lease = Lease::Confirmed;
+        let mut progress = Progress::default();
         for (index, op) in (0..).zip(&request.ops) {
             let result = if let Some(errno) = failed_at.filter(|stop| stop.0 == index) {
                 debug!(%session, slot = request.slot, seq = request.seq, "retransmitted request: returning the same error as for its first execution");
@@ -320,13 +326,8 @@ impl Replica {
                     payload: take_payload(op, &mut input)?,
                     ..Operation::of_request(op, request, index)
                 };
-                let executed = execute(&operation).map_err(|it| match index {
-                    0 => it,
-                    _ => it.with_partial_effect(),
-                })?;
-                if executed.lease == Lease::Unconfirmed {
-                    lease = Lease::Unconfirmed;
-                }
+                let executed = execute(&operation).map_err(|it| progress.ended_by(it))?;
+                progress.record(executed.lease);
                 executed.result
             };
             let failed = result.errno != 0;
@@ -339,7 +340,7 @@ impl Replica {
                 break;
             }
         }
-        Ok((results, lease))
+        Ok((results, progress))
     }
 
     /// Helps a backup to tell a dead primary from a network partition, by recording when a client

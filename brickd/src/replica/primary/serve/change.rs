@@ -231,14 +231,16 @@ impl Replica {
             planned.step().cloned()
         };
         let ordered = self.order(&mut step_at, payload, first_origin, wait, READY_TIMEOUT);
-        let (numbered, waiter) = ordered.map_err(|error| match error {
+        let not_served = |error| match error {
             ChangeError::NotNow(why) if is_first_effect => NotServed::from(why).without_effect(),
-            error => error.into(),
-        })?;
+            error => NotServed::from(error),
+        };
+        let (numbered, waiter) = ordered.map_err(not_served)?;
         self.space
             .charge(planned.space_bytes, planned.space_objects);
         let (mut guard, last) = (Some(guard), planned.next_steps.len());
-        self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0))?;
+        self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0))
+            .map_err(not_served)?;
         for (at, step) in (1..).zip(&planned.next_steps) {
             let origin = planned.origin_of_step(at, origin);
             self.order_step(step.clone(), origin, guard.take_if(|_| at == last))?;

@@ -66,6 +66,42 @@ pub enum Lease {
     Unconfirmed,
 }
 
+/// What the executed operations of one request have done.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Progress {
+    has_changed: bool,
+    has_read: bool,
+}
+
+impl Progress {
+    /// Records an operation that was executed with `lease`.
+    pub fn record(&mut self, lease: Lease) {
+        match lease {
+            Lease::Confirmed => self.has_changed = true,
+            Lease::Unconfirmed => self.has_read = true,
+        }
+    }
+
+    /// Returns whether a change was applied that must not be repeated in another session. Opens and
+    /// releases do not count: they end with their session.
+    pub fn has_changed(self) -> bool {
+        self.has_changed
+    }
+
+    /// Returns whether the lease must be checked before the reply.
+    pub fn needs_lease(self) -> bool {
+        self.has_read
+    }
+
+    /// Returns the status of the request if it cannot continue because of `failure`.
+    pub fn ended_by(self, failure: NotServed) -> NotServed {
+        match self.has_changed {
+            true => failure.with_partial_effect(),
+            false => failure,
+        }
+    }
+}
+
 /// The result of an operation.
 #[derive(Debug)]
 pub struct Executed {
@@ -93,5 +129,26 @@ pub fn error_result(error: PlanError) -> Result<data::Result, NotServed> {
         PlanError::Refused(_) | PlanError::Prerequisite(_) => {
             Ok(plan::error_reply(error.fs_error()))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::not_served::RequestEffect;
+    use super::*;
+
+    /// The client fails a request with a partial effect with EIO if a split-brain merge follows.
+    #[test]
+    fn only_a_replicated_change_is_a_partial_effect() {
+        let effect_after = |leases: &[Lease]| {
+            let mut progress = Progress::default();
+            leases.iter().for_each(|lease| progress.record(*lease));
+            let fenced = NotServed::not_ready("fenced").without_effect();
+            progress.ended_by(fenced).effect
+        };
+        assert_eq!(effect_after(&[]), RequestEffect::Nothing);
+        assert_eq!(effect_after(&[Lease::Unconfirmed]), RequestEffect::Nothing);
+        let change_and_read = [Lease::Confirmed, Lease::Unconfirmed];
+        assert_eq!(effect_after(&change_and_read), RequestEffect::MaybePartial);
     }
 }

@@ -19,7 +19,7 @@ use tracing::debug;
 use self::intent::Notice;
 pub(super) use self::intent::{Intent, Progress};
 pub use self::schedule::{IntentKind, Schedule};
-use super::{LocalSet, fsync_op, order_if, request_one};
+use super::{LocalSet, fsync_op, order_if};
 use crate::replica::NotServed;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::primary::plan::INTERNAL_DIR_MODE;
@@ -139,8 +139,14 @@ async fn deliver_durably(
     let Some(object) = to_sync.next() else {
         return results;
     };
-    match request_one(set, to, fsync_op(object), REMOTE_TIMEOUT).await {
-        Some(synced) if synced.errno == 0 => results,
+    // The set may have lost power since it replied. Its fsync would then succeed without the changes.
+    let delivered = notices.iter().zip(&results);
+    let to_repeat = delivered.filter(|(notice, result)| notice.must_be_confirmed(result));
+    let mut ops: Vec<_> = to_repeat.map(|(notice, _)| notice.op()).collect();
+    ops.push(fsync_op(object));
+    let count = ops.len();
+    match set.request(to, ops, &[], REMOTE_TIMEOUT).await {
+        Some(done) if done.len() == count && done.iter().all(|it| it.errno == 0) => results,
         reply => {
             debug!(
                 ?reply,

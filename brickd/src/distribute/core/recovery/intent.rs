@@ -82,7 +82,8 @@ impl Intent {
             IntentKind::UnlinkTarget => {
                 let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
                 // A power loss must not resurrect an entry whose target is gone. An fsync of any
-                // symlink makes all earlier changes durable.
+                // symlink makes all earlier changes durable, also the data of a file that has
+                // replaced the entry.
                 let exists = |id: &&Gfid| set.store().object(**id).is_ok();
                 if let Some(any) = deleted.iter().find(exists) {
                     make_durable(set, *any).await?;
@@ -130,6 +131,15 @@ impl Notice {
             (RemoteChange::Unlink(..), 0) => Some(Gfid::REMOTE),
             (RemoteChange::Redirect(redirect), 0) => redirect.repoint.pointer,
             (RemoteChange::Unlink(..) | RemoteChange::Redirect(_), _) => None,
+        }
+    }
+
+    /// Returns whether the notice, which had `result`, must be repeated in the request that syncs it.
+    /// A lost redirect makes a file unreachable, whereas a lost unlink only leaks space.
+    pub(super) fn must_be_confirmed(&self, result: &data::Result) -> bool {
+        match self.change {
+            RemoteChange::Redirect(_) => result.errno == 0,
+            RemoteChange::Unlink(..) => false,
         }
     }
 

@@ -6,6 +6,7 @@
 pub mod frame;
 mod latency;
 pub mod layout;
+mod rebalance;
 mod results;
 pub mod wire;
 

@@ -356,12 +356,12 @@ pub enum VolumeCommand {
     /// Migrate files from full replica sets to those with more free space, while the volume is in
     /// use
     #[command(
-        override_usage = "mortar volume rebalance <NAME> {start|status [--watch]|pause|stop}"
+        override_usage = "mortar volume rebalance <NAME> {start [force]|fix-layout start|status [--watch]|pause|stop}"
     )]
     Rebalance {
         /// Volume name
         name: String,
-        /// start, status, pause or stop
+        /// start [force], fix-layout start, status, pause or stop
         #[arg(value_name = "WORDS", required = true)]
         words: Vec<String>,
         /// With 'status': refresh every 2 seconds until the rebalance completes

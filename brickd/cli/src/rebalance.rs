@@ -34,12 +34,17 @@ pub async fn run(
             )));
         }
         [word] if word == "start" => RebalanceStatus::RebalanceRuns,
+        // In GlusterFS, `force` also migrates files to fuller bricks, which Mortar never needs.
+        [word, force] if word == "start" && force == "force" => RebalanceStatus::RebalanceRuns,
+        [word, start] if word == "fix-layout" && start == "start" => {
+            return fix_layout(&what, name, session).await;
+        }
         [word] if word == "pause" => RebalanceStatus::RebalancePaused,
         [word] if word == "stop" => RebalanceStatus::RebalanceStopped,
         _ => {
             return Err(Failure(format!(
                 "{what}: failed: expected an action: volume rebalance <NAME> \
-                 {{start|status|pause|stop}}"
+                 {{start [force]|fix-layout start|status|pause|stop}}"
             )));
         }
     };
@@ -51,20 +56,30 @@ pub async fn run(
     report_outcome(&what, session.call(client.volume_rebalance(request)).await?)
 }
 
-async fn show_status(name: String, watch: bool, session: &Session<'_>) -> Result<Report, Failure> {
+/// Accepts GlusterFS's `fix-layout start`, which has no work to do.
+async fn fix_layout(what: &str, name: String, session: &Session<'_>) -> Result<Report, Failure> {
+    query_status(name, session).await?;
+    Ok(Report::message(format!(
+        "{what}: success: the layout needs no fix: add-brick has already updated it"
+    )))
+}
+
+async fn query_status(
+    name: String,
+    session: &Session<'_>,
+) -> Result<(Volume, VolumeStatusReply), Failure> {
     let mut client = session.client().await?;
-    let request = VolumeName {
-        volume: name.clone(),
-    };
+    let request = VolumeName { volume: name };
     let reply = session.call(client.volume_status(request)).await?;
-    let problem = reply
-        .problem
-        .as_ref()
-        .map(|problem| problem.message.clone());
-    let volume = reply.volume.as_ref();
-    let Some(volume) = volume.filter(|_| problem.is_none()) else {
-        return Err(Failure(problem.unwrap_or_default()));
-    };
+    match (reply.volume.clone(), reply.problem.clone()) {
+        (Some(volume), None) => Ok((volume, reply)),
+        (_, problem) => Err(Failure(problem.unwrap_or_default().message)),
+    }
+}
+
+async fn show_status(name: String, watch: bool, session: &Session<'_>) -> Result<Report, Failure> {
+    let (volume, reply) = query_status(name.clone(), session).await?;
+    let volume = &volume;
     if volume.rebalance.is_none() {
         let why = format!("Rebalance not started for volume {name}.");
         return Err(Failure(format!("volume rebalance: {name}: failed: {why}")));
@@ -91,20 +106,20 @@ fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
     match volume.rebalance.unwrap_or_default().status() {
         RebalanceStatus::RebalanceStopped => "stopped",
         RebalanceStatus::RebalancePaused => "paused",
-        RebalanceStatus::RebalanceRuns if relocations.is_done => "completed",
+        RebalanceStatus::RebalanceRuns if relocations.has_completed(volume) => "completed",
         RebalanceStatus::RebalanceRuns => IN_PROGRESS,
     }
 }
 
 /// Returns the rebalance status of the whole volume: "in progress", "paused" or "completed".
-/// "Completed" means that no brick in `reply` reports unfinished work. Returns `None` if a
+/// "Completed" means that every replica set reports so in `reply`. Returns `None` if a
 /// rebalance was never started or was stopped.
 pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'static str> {
     match volume.rebalance?.status() {
         RebalanceStatus::RebalanceStopped => None,
         RebalanceStatus::RebalancePaused => Some("paused"),
         RebalanceStatus::RebalanceRuns => {
-            let is_done = migration_sources(reply).all(|(_, relocations)| relocations.is_done);
+            let is_done = volume.is_rebalanced(&reply.bricks);
             Some(if is_done { "completed" } else { IN_PROGRESS })
         }
     }
@@ -176,6 +191,15 @@ fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {
         if !relocations.detail.is_empty() {
             let brick = brick_name(&brick.host, &brick.path);
             let _ = writeln!(notes, "{brick}: {}", relocations.detail);
+        }
+    }
+    for set in &volume.sets {
+        if !migration_sources(reply).any(|(brick, _)| volume.set_of(brick.id) == set.index) {
+            let _ = writeln!(
+                notes,
+                "replica set {} has no primary: its progress is unknown",
+                set.index
+            );
         }
     }
     text.push_str(&of("total", "", &total, longest));

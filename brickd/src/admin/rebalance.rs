@@ -1,10 +1,8 @@
 //! `volume rebalance V start|pause|stop`: controls the migration of files from fuller replica sets
 //! to those with more free space.
 
-use std::collections::HashMap;
-
 use mortar_common::ids::random_id;
-use mortar_proto::control::{BrickState, VolumeRebalanceRequest};
+use mortar_proto::control::VolumeRebalanceRequest;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Rebalance, RebalanceStatus, SetRebalance, VolumeStatus};
 
@@ -29,7 +27,7 @@ impl AdminService {
         match (wanted, now.status()) {
             (RebalanceStatus::RebalanceRuns, _) => {
                 let states = self.brick_states(&self.registry.view(), name).await;
-                if runs && has_work(&states) {
+                if runs && !volume.is_rebalanced(states.values()) {
                     return Err(Refusal(format!("Rebalance on {name} is already started")));
                 }
                 check_client_releases(states.values())?;
@@ -39,9 +37,11 @@ impl AdminService {
             }
             (RebalanceStatus::RebalanceStopped | RebalanceStatus::RebalancePaused, _) => {}
         }
-        let is_new = now.status() == RebalanceStatus::RebalanceStopped;
+        let is_start = wanted == RebalanceStatus::RebalanceRuns;
+        let is_new = is_start && now.status() != RebalanceStatus::RebalancePaused;
         let rebalance = Rebalance {
-            id: if is_new { random_id() } else { now.id },
+            // A new id invalidates the bricks' earlier reports of completion.
+            id: if is_start { random_id() } else { now.id },
             status: wanted.into(),
             since_secs: if is_new { now_secs() } else { now.since_secs },
         };
@@ -67,12 +67,4 @@ impl AdminService {
             }
         })
     }
-}
-
-/// Returns whether a rebalance is unfinished according to the brick `states`: a replica set reports
-/// that it is not done, or no set has reported progress yet.
-fn has_work(states: &HashMap<u64, BrickState>) -> bool {
-    let sources = states.values().filter_map(|it| it.relocations.as_ref());
-    let mut done = sources.map(|relocations| relocations.is_done).peekable();
-    done.peek().is_none() || !done.all(|is_done| is_done)
 }

@@ -41,6 +41,8 @@ const PAUSE_MAX_MS: u64 = 60_000;
 /// The rebalance settings of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rebalance {
+    /// Identifies the `rebalance start` command.
+    pub run_id: u64,
     /// How much migration is throttled in favour of applications.
     pub pace: RebalanceThrottle,
     /// Files smaller than this are not migrated.
@@ -122,6 +124,11 @@ impl Distributor {
         self.in_background("rebalance", |this| {
             let state = &this.rebalancer;
             let settings = *lock(&state.settings);
+            let mut progress = lock(&state.progress);
+            let run_id = settings.map_or(progress.run_id, |settings| settings.run_id);
+            progress.is_done &= progress.run_id == run_id;
+            progress.run_id = run_id;
+            drop(progress);
             let pause_ms = this.run_rebalance_round();
             let current = lock(&state.settings);
             if *current == settings {
@@ -163,7 +170,9 @@ impl Distributor {
             }
             Some(Share::Fair) => {
                 *lock(&self.rebalancer.logged_target) = None;
-                self.report_rebalance_done("");
+                self.report_rebalance_done(
+                    "nothing to migrate: this replica set is not fuller than the others",
+                );
                 return PAUSE_MIN_MS;
             }
             Some(Share::Surplus { bytes, to }) => (bytes, to),

@@ -28,6 +28,7 @@ pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
     let rebalance = volume.rebalance.as_ref()?;
     let options = Options::of(volume);
     (rebalance.status() == RebalanceStatus::RebalanceRuns).then_some(Rebalance {
+        run_id: rebalance.id,
         pace: options.rebalance_pace,
         file_bytes_min: options.rebalance_file_bytes_min,
     })

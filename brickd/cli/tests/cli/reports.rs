@@ -125,6 +125,7 @@ fn volume_rebalance_reports_migration_progress() {
         is_done: false,
         bytes_left: 3 << 28,
         bytes_per_s: 1 << 20,
+        run_id: 0,
     };
     let reply = |status: RebalanceStatus| {
         let mut reply = status_reply();
@@ -162,12 +163,38 @@ fn volume_rebalance_reports_migration_progress() {
         "{output}"
     );
     let output = fake.run("volume rebalance gv0 now").failed();
-    assert!(output.contains("{start|status|pause|stop}"), "{output}");
-    assert!(
-        fake.run("volume rebalance gv0 start")
-            .ok()
-            .contains("success")
-    );
+    assert!(output.contains("|status|pause|stop}"), "{output}");
+    for action in ["start", "start force", "fix-layout start"] {
+        let output = fake.run(&format!("volume rebalance gv0 {action}")).ok();
+        assert!(output.contains("success"), "{output}");
+    }
+}
+
+#[test]
+fn rebalance_is_completed_only_when_every_set_has_completed_this_run() {
+    let status_with = |run_id: Option<u64>| {
+        let fake = MockBrickd::start(|script| {
+            script.status = status_reply();
+            script.status.bricks[0].relocations = run_id.map(|run_id| Relocations {
+                is_done: true,
+                run_id,
+                ..Relocations::default()
+            });
+            script.status.volume.as_mut().unwrap().rebalance = Some(Rebalance {
+                id: 7,
+                status: RebalanceStatus::RebalanceRuns.into(),
+                ..Rebalance::default()
+            });
+        });
+        fake.run("volume status gv0").ok()
+    };
+    // An older release reports no id.
+    for run_id in [7, 0] {
+        assert!(status_with(Some(run_id)).contains(": completed"));
+    }
+    for report in [Some(6), None] {
+        assert!(status_with(report).contains(": in progress"), "{report:?}");
+    }
 }
 
 #[test]

@@ -202,6 +202,37 @@ fn a_rebalance_skips_no_file_after_a_failover() {
     cluster.assert_logs_clean(&[]);
 }
 
+#[test]
+fn a_second_rebalance_is_not_reported_as_completed_before_it_has_run() {
+    let hosts = ["gfs01", "gfs02"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let bricks = hosts.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
+    cluster.bootstrap_with_bricks(&hosts, &bricks, 1);
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let mortar = |words: &str| cluster.mortar("gfs02", &format!("volume {words}")).ok();
+    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive"));
+    let rebalance = || {
+        mortar(&format!("rebalance {VOLUME} start"));
+        let mut status = String::new();
+        wait_until(TIMEOUT, "the rebalance completes", || {
+            status = mortar(&format!("rebalance {VOLUME} status"));
+            !status.contains("in progress")
+        });
+        mortar(&format!("rebalance {VOLUME} stop"));
+        status
+    };
+    let idle = rebalance();
+    let [first, _] = create_dir_per_set(mount.path(), &brick_dir(&bricks[0]));
+    for number in 0..FILES / 2 {
+        fs::write(mount.join(format!("{first}/f{number}")), content(number)).unwrap();
+    }
+    let status = rebalance();
+    assert!(count_migrated(&bricks[1]) >= FILES / 6, "{status}");
+    assert!(idle.contains("not fuller than the others"), "{idle}");
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
+}
+
 /// The source set is also full, which is the usual reason for adding a set.
 #[test]
 fn files_also_migrate_from_a_full_set_without_the_root_directory() {

@@ -325,6 +325,7 @@ impl Drop for Brick {
 
 fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, Errno> {
     let ordered_journal = prepare::has_ordered_journal(&opened.root)?;
+    let has_journal = prepare::is_xfs(&opened.root)? || durable::has_ext4_journal(&opened.root);
     let disk = SharedDisk {
         device: rustix::fs::fstat(&opened.root)?.st_dev,
         sets: AtomicU32::new(1),
@@ -350,6 +351,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
         dirty_spans: Mutex::new(DirtySpanFile::default()),
         reserve,
         ordered_journal,
+        has_journal,
         ballast: Ballast::default(),
         disk: Arc::new(disk),
         crashes: file.crashes.clone(),

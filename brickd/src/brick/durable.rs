@@ -2,8 +2,9 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 
-use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
 use super::inner::is_full;
@@ -20,6 +21,34 @@ pub(super) const OPEN_DIR: OFlags = OPEN.union(OFlags::DIRECTORY);
 /// must not be retried.
 pub(super) fn sync_file(fd: BorrowedFd<'_>) -> Result<(), Errno> {
     rustix::fs::fsync(fd)
+}
+
+/// Returns whether `dir` is on ext4 with a journal. Returns `false` if sysfs does not say.
+pub(super) fn has_ext4_journal(dir: &OwnedFd) -> bool {
+    let journal_task = || {
+        let device = rustix::fs::fstat(dir).ok()?.st_dev;
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let device = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+        let settings = Path::new("/sys/fs/ext4").join(device.file_name()?);
+        std::fs::read_to_string(settings.join("journal_task")).ok()
+    };
+    journal_task().is_some_and(|task| task.trim() != "<none>")
+}
+
+/// Makes all earlier metadata changes on XFS or journaled ext4 durable, without flushing file
+/// data. This covers symlinks and special files, which cannot be opened for fsync(2). Touches the
+/// directory `dir` first, so that its fsync must commit the newest transaction.
+pub(super) fn commit_journal(dir: BorrowedFd<'_>) -> Result<(), Errno> {
+    let now = Timespec {
+        tv_sec: 0,
+        tv_nsec: rustix::fs::UTIME_NOW,
+    };
+    let times = Timestamps {
+        last_access: now,
+        last_modification: now,
+    };
+    rustix::fs::futimens(dir, &times)?;
+    sync_file(dir)
 }
 
 /// Flushes a file's data, and the metadata needed to read it back, with fdatasync(2).

@@ -66,6 +66,8 @@ pub(super) struct Inner {
     /// True on ext4 and XFS, where the fsync of an object also commits its earlier directory entry
     /// and handle.
     pub ordered_journal: bool,
+    /// True if the file system is known to be XFS, or ext4 with a journal.
+    pub has_journal: bool,
     pub ballast: Ballast,
     pub disk: Arc<SharedDisk>,
     /// Time windows in which a crash may have lost change counters.

@@ -139,13 +139,16 @@ impl Inner {
     /// Makes the object `gfid` durable, including its data, inode, directory entries and handle.
     /// With `data_only`, uses fdatasync if only file data has changed since the last fsync.
     ///
-    /// Falls back to syncing the whole file system if the object is a symlink or special file, or
-    /// if the file system is neither ext4 nor XFS.
+    /// Falls back to syncing the whole file system if it is neither ext4 nor XFS, or if the object
+    /// is a symlink or special file. For those, `data_only` is satisfied by a journal commit.
     pub fn sync_object(&self, gfid: Gfid, data_only: bool) -> Result<(), Errno> {
         let inode = self.cached_inode(gfid)?;
         if !self.ordered_journal || !(inode.is_dir() || inode.is_file()) {
             self.write_back(&inode)?;
-            return self.sync_disk();
+            return match data_only && self.has_journal {
+                true => durable::commit_journal(self.txn.as_fd()).map_err(|_| Errno::IO),
+                false => self.sync_disk(),
+            };
         }
         let fd = self.descriptor(&inode)?;
         {

@@ -10,7 +10,7 @@ use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{EndMove, Object, Op, Recorded, Request};
+use mortar_proto::data::{EndMove, Fsync, Object, Op, Recorded, Request};
 
 use super::recovery::IntentKind;
 use super::{
@@ -250,8 +250,13 @@ async fn sync_pointers(set: &impl LocalSet, file: Gfid) -> Result<(), NotServed>
         return Ok(());
     }
     for (pointer, entry_set) in unsynced {
+        // A full fsync of a symlink would flush the whole disk.
+        let fsync = op(OpKind::Fsync(Fsync {
+            gfid: Some(pointer),
+            data_only: true,
+        }));
         // An errno means that the pointer is gone.
-        let reply = request_one(set, entry_set, fsync_op(pointer), OTHER_SET_TIMEOUT).await;
+        let reply = request_one(set, entry_set, fsync, OTHER_SET_TIMEOUT).await;
         reply.ok_or_else(|| {
             NotServed::not_ready(
                 "cannot fsync the file's directory entry: the replica set that holds it did not \

@@ -3,11 +3,13 @@
 
 use bytes::Bytes;
 use mortar_common::FsError;
+use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::LEVEL_SETS;
 
-use super::core::{invalidation, location, operation, other_sets};
+use super::core::{LocalSet, invalidation, location, operation, other_sets};
 use super::{Distributor, run};
+use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::primary::plan;
 use crate::replica::{Executed, NotServed, Operation, RequestHandler};
 
@@ -64,7 +66,42 @@ impl Distributor {
         run(invalidation::receive(self, operation.op))?;
         let layout = self.layout.get();
         let others = other_sets(self, layout.as_deref(), operation.origin, &[]);
-        let result = self.replica.execute_read(operation, others, output)?;
+        let mut result = self.replica.execute_read(operation, others, output)?;
+        if layout.is_some()
+            && let Some(keys) = self.keys_to_repeat_under(operation, &result)
+        {
+            let _guard = self.replica.lock_keys(keys);
+            result = self.replica.execute_read(operation, others, output)?;
+        }
         Ok(Executed::unconfirmed(result))
+    }
+
+    /// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`
+    /// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
+    /// local object replaces in between.
+    fn keys_to_repeat_under(
+        &self,
+        operation: &Operation<'_>,
+        result: &data::Result,
+    ) -> Option<Keys> {
+        let (directory, keys) = match &operation.op.op {
+            Some(OpKind::Lookup(lookup)) if result.errno == libc::ENOENT => {
+                let parent = lookup.parent.or(operation.previous)?;
+                (parent, Keys::for_entry(parent, &lookup.name))
+            }
+            Some(OpKind::Readdir(_)) => {
+                let before = result.objects.first()?;
+                let directory = before.gfid?;
+                if self.store().object(directory).ok()?.data_counter == before.data_counter {
+                    return None;
+                }
+                let mut keys = Keys::none();
+                keys.add(Key::Object(directory), Mode::Change);
+                (directory, keys)
+            }
+            _ => return None,
+        };
+        let pointers = plan::pointer_dir_of(directory);
+        (!plan::is_internal(directory) && self.store().object(pointers).is_ok()).then_some(keys)
     }
 }

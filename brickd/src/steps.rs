@@ -249,14 +249,18 @@ fn create(step: &CreateStep) -> StepInfo<'_> {
 fn rename(step: &RenameStep) -> StepInfo<'_> {
     let (moved, replaced) = (step.gfid, step.replaced);
     let is_exchange = step.how() == RenameMode::RenameExchange;
+    // The whiteout of a pointer is in the directory that clients see.
+    let visible_parent = step.whiteout.and(step.from_shown_in);
     let (left, of_replaced): (_, fn(Gfid) -> Effect<'static>) = match is_exchange {
         true => (replaced, Effect::Renames),
+        false if visible_parent.is_some() => (None, Effect::Removes),
         false => (step.whiteout, Effect::Removes),
     };
     let info = StepInfo::new("rename", StepKind::Namespace)
         .with_outcome(moved)
         .with_entry(step.from_parent, &step.from_name, moved, left)
         .with_entry(step.to_parent, &step.to_name, replaced, moved)
+        .with_entry(visible_parent, &step.from_name, None, step.whiteout)
         .with(moved, Effect::Renames)
         .with(replaced, of_replaced)
         .with(step.whiteout, Effect::Creates)
@@ -549,49 +553,4 @@ pub fn is_durable(change: &Change) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fallocate_changes_its_range_or_the_file_tail_or_nothing() {
-        let here = Some(10..15);
-        let behind = Some(10..END_OF_FILE);
-        for (mode, changed) in [
-            (0, None),
-            (libc::FALLOC_FL_KEEP_SIZE, None),
-            (
-                libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
-                here.clone(),
-            ),
-            (libc::FALLOC_FL_ZERO_RANGE, here),
-            (libc::FALLOC_FL_COLLAPSE_RANGE, behind.clone()),
-            (libc::FALLOC_FL_INSERT_RANGE, behind),
-        ] {
-            assert_eq!(
-                range_changed_by_fallocate(mode as u32, 10, 5),
-                changed,
-                "{mode}"
-            );
-        }
-    }
-
-    /// A rename is the step with the most effects.
-    #[test]
-    fn all_effects_of_a_rename_fit() {
-        let [moved, replaced, whiteout] = [5, 6, 7].map(|lo| Some(Gfid { hi: 0, lo }));
-        let step = Step::Rename(RenameStep {
-            from_parent: Some(Gfid::SPLIT),
-            to_parent: Some(Gfid::ROOT),
-            gfid: moved,
-            replaced,
-            whiteout,
-            moves_directory: true,
-            ..Default::default()
-        });
-        let info = step_info(&step);
-        assert_eq!(info.effects().count(), 6);
-        assert!(info.effects().any(|it| *it == Effect::MovesDirectory));
-        assert!(info.changes_entry_in(Gfid::ROOT) && info.changes_entry_in(Gfid::SPLIT));
-        assert!(info.moves_out_of(Gfid::SPLIT) && !info.moves_out_of(Gfid::ROOT));
-    }
-}
+mod tests;

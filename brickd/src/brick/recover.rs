@@ -73,8 +73,7 @@ impl Inner {
             if bytes.starts_with(FREE_PREFIX.as_bytes()) {
                 lock(&self.wake_lock).free = true;
             } else if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
-                let text = rustix::fs::readlinkat(&self.txn, &*name, Vec::new())?;
-                self.finish_pending(text.as_bytes())?;
+                self.finish_pending(&name)?;
                 rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
             } else if let Some(gfid) = gfid_of_name(&name) {
                 // A staged directory that was never renamed into place. It is empty.

@@ -182,7 +182,12 @@ impl Replica {
                 Ok(loses.then_some(FsError::ChangedByBoth))
             }
             SplitWork::SplitNone => {
-                for gfid in affected_objects(step) {
+                // Steps before the commit only prepare it.
+                let steps = planned.next_steps.iter().take(planned.commit_step);
+                for gfid in std::iter::once(step)
+                    .chain(steps)
+                    .flat_map(affected_objects)
+                {
                     // An administrator may remove the leftover of a merge that never resumes.
                     let is_staged = !matches!(step, Step::Unlink(_))
                         && self.conflicts.is_staged(&*self.store, gfid)?;

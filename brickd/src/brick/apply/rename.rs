@@ -1,24 +1,29 @@
 //! Applies renames: plain, no-replace, exchange and whiteout.
 
+use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use mortar_common::Gfid;
 use mortar_proto::data::{Change, RenameMode, RenameStep, change::Step};
 use prost::Message;
-use rustix::fs::{AtFlags, RenameFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::create::NewObject;
 use super::unlink::OnLastUnlink;
 use super::{ChangeStamp, Occupant, required_gfid};
 use crate::brick::disk_format::{EntryName, HandleName};
+use crate::brick::durable::{self, OPEN};
 use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
 
 /// Name prefix of a pending change in `txn/`, which crash recovery completes. The entry is a
-/// symlink whose target is the hex-encoded change.
+/// symlink whose target is the hex-encoded change, or a file with that content if it is too long.
 pub(in crate::brick) const PENDING_PREFIX: &str = "change-";
+
+/// Upper bound on the length of a pending change.
+const PENDING_BYTES_MAX: usize = 4096;
 
 /// The source or destination of a rename.
 struct RenameEnd {
@@ -194,6 +199,9 @@ impl Inner {
         moved: Gfid,
     ) -> Result<(), Errno> {
         let whiteout = required_gfid(step.whiteout)?;
+        // The whiteout of a pointer belongs in the directory that clients see.
+        let visible_parent = step.from_shown_in.or(step.from_parent);
+        let left = RenameEnd::open(self, visible_parent, &step.from_name)?;
         let pending = format!("{PENDING_PREFIX}{}", stamp.number);
         let change = Change {
             number: stamp.number,
@@ -207,6 +215,13 @@ impl Inner {
         }
         match rustix::fs::symlinkat(&*text, &self.txn, &*pending) {
             Ok(()) | Err(Errno::EXIST) => {}
+            // XFS limits a target to 1 KiB.
+            Err(Errno::NAMETOOLONG) => {
+                let flags = OPEN | OFlags::WRONLY | OFlags::CREATE;
+                let file = rustix::fs::openat(&self.txn, &*pending, flags, Mode::RUSR)?;
+                durable::write_all(&file, 0, text.as_bytes())?;
+                durable::sync_data(file.as_fd())?;
+            }
             Err(error) => return Err(error),
         }
         let done = self
@@ -214,8 +229,8 @@ impl Inner {
             .and_then(|inode| {
                 self.rename_one(stamp, step, from, to, moved)?;
                 let handle = HandleName::of(whiteout);
-                self.create_entry(from.parent, from.dir.as_fd(), &from.name, whiteout, || {
-                    let (dir, name) = (&from.dir, from.name.c_str());
+                self.create_entry(left.parent, left.dir.as_fd(), &left.name, whiteout, || {
+                    let (dir, name) = (&left.dir, left.name.c_str());
                     rustix::fs::linkat(&self.handle, handle.c_str(), dir, name, AtFlags::empty())
                 })?;
                 Ok(inode)
@@ -225,7 +240,7 @@ impl Inner {
             self.insert_new(inode);
         }
         self.listings
-            .add_entry(from.parent, from.name.bytes(), libc::S_IFCHR);
+            .add_entry(left.parent, left.name.bytes(), libc::S_IFCHR);
         Ok(())
     }
 
@@ -258,10 +273,20 @@ impl Inner {
         }
     }
 
-    /// Replays a RENAME_WHITEOUT rename that a crash interrupted. `text` is the hex-encoded change,
-    /// as logged in `.mortar/txn`. Succeeds without renaming if `text` cannot be decoded or the
-    /// directory entries no longer match the change.
-    pub(in crate::brick) fn finish_pending(&self, text: &[u8]) -> Result<(), Errno> {
+    /// Replays a RENAME_WHITEOUT rename that a crash interrupted. `name` is its record in
+    /// `.mortar/txn`. Succeeds without renaming if the record cannot be decoded or the directory
+    /// entries no longer match the change.
+    pub(in crate::brick) fn finish_pending(&self, name: &CStr) -> Result<(), Errno> {
+        let text = match rustix::fs::readlinkat(&self.txn, name, Vec::new()) {
+            Err(Errno::INVAL) => {
+                let file = rustix::fs::openat(&self.txn, name, OPEN, Mode::empty())?;
+                let mut text = vec![0; PENDING_BYTES_MAX];
+                let len = rustix::io::read(&file, &mut text[..])?;
+                text.truncate(len);
+                text
+            }
+            target => target?.into_bytes(),
+        };
         let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
         let bytes: Option<Vec<u8>> = text
             .chunks_exact(2)

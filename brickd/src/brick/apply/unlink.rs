@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 use mortar_common::Gfid;
-use mortar_proto::data::{RmDirStep, UnlinkStep};
+use mortar_proto::data::{RmDirStep, Time, UnlinkStep};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -49,7 +49,13 @@ impl Inner {
         match self.occupant(dir.as_fd(), &name)? {
             Occupant::Object(there) if there == gfid => {
                 let last = OnLastUnlink::of(step.orphan);
-                self.remove_entry(stamp, gfid, last, || {
+                // A ctime never decreases.
+                let time = if step.keeps_ctime {
+                    Time::default()
+                } else {
+                    stamp.time
+                };
+                self.remove_entry(ChangeStamp { time, ..stamp }, gfid, last, || {
                     rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::empty())
                 })?;
             }

@@ -6,20 +6,21 @@
 //! other mount opens the file through a stale dentry. If the home set cannot be notified, the reply
 //! waits until all cached dentries have expired.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::{Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, LeaveAway, LostName, Op, Recorded, SettledStep};
+use mortar_proto::data::{self, LeaveAway, LostName, Op, Recorded, SetAttrStep, SettledStep};
 
 use super::operation::OTHER_SET_TIMEOUT;
 use super::{LocalSet, has_migrated, op, request_one};
 use crate::replica::NotServed;
 use crate::replica::clients::invalidated_dentries::DENTRY_TTL_MS;
 use crate::replica::keys::keys_of;
-use crate::replica::primary::plan::{Planned, RemoteObject, read_pointer};
+use crate::replica::primary::plan::{Planned, RemoteObject, pointer_dir_of, read_pointer};
 
 const DENTRY_TTL: Duration = Duration::from_millis(DENTRY_TTL_MS);
 /// Maximum number of invalidations resent after a failover. With more, none is sent.
@@ -91,8 +92,8 @@ pub(super) async fn resend(set: &impl LocalSet, op: &Op, recorded: &Recorded, by
     let mut all_notified = deleted.len() <= RESEND_MAX;
     let load = |pointer_id| load_pointer(set, pointer_id);
     let removed = deleted.into_iter().filter_map(load);
-    let renamed = recorded.gfid.filter(|gfid| gfid.is_pointer());
-    let renamed = renamed.and_then(load).as_ref().map(RemoteObject::of);
+    let renamed = renamed_pointers(set, op, recorded).into_iter();
+    let renamed = renamed.filter_map(load).map(|it| RemoteObject::of(&it));
     let mut invalidations = removed
         .map(Invalidation::removed)
         .chain(renamed.map(Invalidation::renamed));
@@ -102,6 +103,21 @@ pub(super) async fn resend(set: &impl LocalSet, op: &Op, recorded: &Recorded, by
     if !all_notified {
         set.sleep(expiry.saturating_sub(set.now())).await;
     }
+}
+
+/// Returns the pointers that the completed operation `op` may have renamed. The cached result
+/// `recorded` names only one object, but an exchange moves two.
+fn renamed_pointers(set: &impl LocalSet, op: &Op, recorded: &Recorded) -> BTreeSet<Gfid> {
+    let mut pointers = BTreeSet::from_iter(recorded.gfid.filter(|gfid| gfid.is_pointer()));
+    if let Some(OpKind::Rename(rename)) = &op.op {
+        let visible_pointer = |parent: Option<Gfid>, name: &Bytes| {
+            let parent = parent.filter(|it| set.store().lookup(*it, name).is_err())?;
+            set.store().lookup(pointer_dir_of(parent), name).ok()?.gfid
+        };
+        pointers.extend(visible_pointer(rename.from_parent, &rename.from_name));
+        pointers.extend(visible_pointer(rename.to_parent, &rename.to_name));
+    }
+    pointers
 }
 
 /// Sends one invalidation. Follows a migrated file to its new set, for up to the dentry TTL.
@@ -146,7 +162,8 @@ pub(super) fn load_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Option<Poin
     read_pointer(set.store(), pointer_id).ok()?
 }
 
-/// If `op` is another set's invalidation of a local file, replicates it to all in-sync replicas.
+/// If `op` is another set's invalidation of a local file, updates the file's ctime and
+/// replicates the invalidation to all in-sync replicas.
 ///
 /// # Errors
 /// The status with which the other set is told to retry.
@@ -170,11 +187,22 @@ pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
         })
     };
     let keys = keys_of(&step(notice.name.clone()), SessionId(0));
+    let touch = Step::Setattr(SetAttrStep {
+        gfid: Some(gfid),
+        ..SetAttrStep::default()
+    });
+    let keys = keys.union(&keys_of(&touch, SessionId(0)));
     let guard = set.lock_keys(keys).await;
     let is_linked = !notice.name.is_empty() && {
         let linked = set.store().lookup(Gfid::REMOTE, &notice.name);
         linked.is_ok_and(|linked| linked.gfid == Some(gfid))
     };
+    // A file that has lost its only name gets its ctime from the deferred unlink.
+    let keeps_a_name = |file: data::Object| notice.name.is_empty() || (is_linked && file.nlink > 1);
+    let is_repeated = set.sessions(|sessions| sessions.has_pending_unlink(gfid, &notice.name));
+    if !is_repeated && set.store().object(gfid).is_ok_and(keeps_a_name) {
+        set.order(touch, None).await?;
+    }
     match (is_linked, by) {
         (true, _) => set.order(step(notice.name.clone()), Some(guard)).await,
         (false, Some(_)) => set.order(step(Bytes::new()), Some(guard)).await,

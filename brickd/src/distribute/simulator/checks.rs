@@ -62,9 +62,13 @@ impl World {
                     walk.dangling.push(gfid);
                     continue;
                 };
-                let (path, mut kind) = (format!("{path}/{name}"), Kind::File(object.size));
-                if object.mode & libc::S_IFMT == libc::S_IFDIR {
-                    kind = Kind::Directory;
+                let path = format!("{path}/{name}");
+                let kind = match object.mode & libc::S_IFMT {
+                    libc::S_IFDIR => Kind::Directory,
+                    libc::S_IFCHR => Kind::Whiteout,
+                    _ => Kind::File(object.size),
+                };
+                if kind == Kind::Directory {
                     pending.push((path.clone(), gfid));
                 }
                 walk.homes.insert(gfid, home);
@@ -92,7 +96,7 @@ impl World {
         }
         for (path, node) in &walk.tree.0 {
             let Kind::File(len) = node.kind else {
-                assert_eq!(walk.names_of(node.gfid), 1, "names of directory {path}");
+                assert_eq!(walk.names_of(node.gfid), 1, "names of {path}");
                 continue;
             };
             let (store, mut bytes) = (&self.set(walk.homes[&node.gfid]).store, Vec::new());

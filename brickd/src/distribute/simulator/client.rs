@@ -6,7 +6,9 @@ use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Create, Link, Lookup, Op, Rename, Request, RmDir, Unlink, Write};
+use mortar_proto::data::{
+    self, Create, Link, Lookup, Op, Rename, RenameMode, Request, RmDir, Unlink, Write,
+};
 
 use super::model::{Action, Kind, Tree, content, split};
 use super::{World, suspend};
@@ -46,6 +48,16 @@ impl Client {
         let name = |path: &str| Bytes::copy_from_slice(split(path).1.as_bytes());
         let parent = |path: &str| Some(tree.parent_of(path));
         let gfid = |path: &String| tree.0.get(path).map(|node| node.gfid);
+        let rename = |from: &String, to: &String, mode: RenameMode| Rename {
+            from_parent: parent(from),
+            from_name: name(from),
+            gfid: gfid(from),
+            to_parent: parent(to),
+            to_name: name(to),
+            how: mode.into(),
+            replaces: Some(gfid(to).unwrap_or_default()),
+            ..Rename::default()
+        };
         let (path, kind) = match action {
             Action::Create(path, node) => {
                 let create = Create {
@@ -55,6 +67,7 @@ impl Client {
                     mode: match node.kind {
                         Kind::Directory => libc::S_IFDIR | 0o755,
                         Kind::File(_) => libc::S_IFREG | 0o644,
+                        Kind::Whiteout => libc::S_IFCHR,
                     },
                     exclusive: true,
                     ..Create::default()
@@ -69,16 +82,18 @@ impl Client {
                 let (parent, name, gfid) = (parent(path), name(path), gfid(path));
                 (path, OpKind::Rmdir(RmDir { parent, name, gfid }))
             }
-            Action::Rename(from, to, mode) => {
+            Action::Rename(from, to, mode) => (from, OpKind::Rename(rename(from, to, *mode))),
+            Action::Exchange(from, to) => {
+                let exchange = Rename {
+                    to_gfid: gfid(to),
+                    ..rename(from, to, RenameMode::RenameExchange)
+                };
+                (from, OpKind::Rename(exchange))
+            }
+            Action::Whiteout(from, to, whiteout) => {
                 let rename = Rename {
-                    from_parent: parent(from),
-                    from_name: name(from),
-                    gfid: gfid(from),
-                    to_parent: parent(to),
-                    to_name: name(to),
-                    how: (*mode).into(),
-                    replaces: Some(gfid(to).unwrap_or_default()),
-                    ..Rename::default()
+                    whiteout: Some(whiteout.gfid),
+                    ..rename(from, to, RenameMode::RenameWhiteout)
                 };
                 (from, OpKind::Rename(rename))
             }

@@ -181,7 +181,8 @@ impl History {
             for (name, gfid) in world.entries(set, parent) {
                 match store.object(gfid).unwrap().mode & libc::S_IFMT {
                     libc::S_IFDIR => directories.push(gfid),
-                    _ => files.push((parent, name, gfid)),
+                    libc::S_IFREG => files.push((parent, name, gfid)),
+                    _ => {}
                 }
             }
         }

@@ -87,11 +87,12 @@ impl Ledger {
         };
         match action {
             Action::Link(path, _) => promise(path, |it| it.links += 1),
-            Action::Unlink(path) | Action::Rename(_, path, _) => {
+            Action::Unlink(path) | Action::Rename(_, path, _) | Action::Whiteout(_, path, _) => {
                 promise(path, |it| it.may_be_removed = true);
             }
             Action::Create(..)
             | Action::Rmdir(_)
+            | Action::Exchange(..)
             | Action::Append(_)
             | Action::Fsync(_)
             | Action::Stat(_) => {}

@@ -6,6 +6,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::RenameMode;
 
 use super::World;
+use super::client::Client;
 
 /// The types of object that clients create.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,6 +14,7 @@ pub(super) enum Kind {
     Directory,
     /// A file that holds the first so many bytes of [`content`].
     File(u64),
+    Whiteout,
 }
 
 /// An object as a client sees it.
@@ -35,6 +37,9 @@ pub(super) enum Action {
     Unlink(String),
     Rmdir(String),
     Rename(String, String, RenameMode),
+    Exchange(String, String),
+    /// A replacing rename that leaves this whiteout.
+    Whiteout(String, String, Node),
     Append(String),
     Fsync(String),
     Stat(String),
@@ -76,16 +81,26 @@ impl Tree {
     }
 
     /// Draws an action on names that begin with `prefix`. The kernel may refuse it.
-    pub fn random_action(&self, world: &World, prefix: &str, new_gfid: Gfid) -> Option<Action> {
+    pub fn random_action(&self, world: &World, prefix: &str, client: &Client) -> Option<Action> {
         let directories = self.0.iter().filter(|(_, it)| it.kind == Kind::Directory);
         let directory = world.pick(directories.map(|(path, _)| path.as_str()).chain([""]))?;
         let any = format!("{directory}/{prefix}{}", world.draw(0..2));
         let existing = || world.pick(self.0.keys().filter(|it| !is_shared(it)).cloned());
         let new = |kind| Node {
-            gfid: new_gfid,
+            gfid: client.new_gfid(world.any_set()),
             kind,
         };
-        Some(match world.draw(0..22) {
+        // Exchanges and whiteouts need both directories in one set.
+        let set_of = |path: &str| world.layout.home_of(self.parent_of(path));
+        let beside = |path: &str| {
+            let is_beside = |it: &&String| !is_shared(it) && set_of(it) == set_of(path);
+            world.pick(self.0.keys().filter(is_beside).cloned())
+        };
+        let whiteout = |to: String| {
+            let (gfid, kind) = (client.new_gfid(set_of(&to)), Kind::Whiteout);
+            Some(Action::Whiteout(beside(&to)?, to, Node { gfid, kind }))
+        };
+        Some(match world.draw(0..27) {
             0..3 => Action::Create(any, new(Kind::File(0))),
             3 => Action::Create(any, new(Kind::Directory)),
             4 => Action::Link(existing()?, any),
@@ -96,6 +111,12 @@ impl Tree {
             11 | 12 => Action::Rename(existing()?, any, RenameMode::RenameNoreplace),
             13..17 => Action::Append(existing()?),
             17..21 => Action::Fsync(existing()?),
+            21..24 => {
+                let from = existing()?;
+                Action::Exchange(beside(&from)?, from)
+            }
+            24 => whiteout(any)?,
+            25 => whiteout(existing()?)?,
             _ => Action::Stat(existing()?),
         })
     }
@@ -106,7 +127,12 @@ impl Tree {
         let mut tree = self.clone();
         let file = |path: &String| match self.0.get(path)?.kind {
             Kind::File(len) => Some((self.0[path].gfid, len)),
-            Kind::Directory => None,
+            Kind::Directory | Kind::Whiteout => None,
+        };
+        let is_directory = |path: &String| {
+            self.0
+                .get(path)
+                .is_some_and(|it| it.kind == Kind::Directory)
         };
         let is_occupied = |directory: &str| self.0.keys().any(|it| is_below(it, directory));
         match action {
@@ -116,16 +142,35 @@ impl Tree {
                 let node = self.0[from];
                 tree.0.insert(to.clone(), node).xor(Some(node))
             }
-            Action::Unlink(path) => file(path).and(tree.0.remove(path)),
-            Action::Rmdir(path) if file(path).is_some() => None,
+            Action::Unlink(path) if is_directory(path) => None,
+            Action::Unlink(path) => tree.0.remove(path),
+            Action::Rmdir(path) if !is_directory(path) => None,
             Action::Rmdir(path) if is_occupied(path) => {
                 return Some((Err(FsError::NotEmpty), tree));
             }
             Action::Rmdir(path) => tree.0.remove(path),
-            Action::Rename(from, to, _) if is_below(to, from) || is_below(from, to) => None,
+            Action::Rename(from, to, _) | Action::Exchange(from, to)
+                if is_below(to, from) || is_below(from, to) =>
+            {
+                None
+            }
+            Action::Exchange(from, to) if self.0[from].gfid == self.0[to].gfid => None,
+            Action::Exchange(from, to) => {
+                let (one, other) = (tree.take_subtree(from), tree.take_subtree(to));
+                tree.put_subtree(to, one);
+                tree.put_subtree(from, other);
+                Some(self.0[from])
+            }
+            Action::Whiteout(from, to, whiteout) => {
+                let rename = Action::Rename(from.clone(), to.clone(), RenameMode::RenameReplace);
+                let (result, mut tree) = self.after(&rename)?;
+                tree.0
+                    .extend(result.ok().map(|()| (from.clone(), *whiteout)));
+                return Some((result, tree));
+            }
             Action::Rename(from, to, mode) => {
                 if let Some(old) = self.0.get(to) {
-                    let is_same_type = file(from).is_some() == file(to).is_some();
+                    let is_same_type = is_directory(from) == is_directory(to);
                     let is_same = old.gfid == self.0[from].gfid;
                     if is_same || !is_same_type || *mode == RenameMode::RenameNoreplace {
                         return None;

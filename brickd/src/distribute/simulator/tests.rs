@@ -58,6 +58,12 @@ fn synced_files_survive_a_power_loss_at_any_step() {
     run_seeds(Scenario::PowerLoss);
 }
 
+/// The set with the pointer loses power between a redirect and its fsync.
+#[test]
+fn a_redirect_is_confirmed_in_the_request_that_syncs_it() {
+    History::run(478, Scenario::PowerLoss, None, false);
+}
+
 #[test]
 fn a_lost_set_costs_no_file_of_another_set() {
     run_seeds(Scenario::LostSet);

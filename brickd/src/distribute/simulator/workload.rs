@@ -19,13 +19,13 @@ pub(super) async fn verify(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
     let (world, prefix) = (Rc::clone(&client.world), format!("c{}-", client.session));
     let mut tree = world.walk().tree.owned_by(&prefix);
     for _ in 0..ACTIONS {
-        let action = tree.random_action(&world, &prefix, client.new_gfid(world.any_set()));
+        let action = tree.random_action(&world, &prefix, &client);
         let Some(((expected, after), action)) = action.and_then(|it| Some((tree.after(&it)?, it)))
         else {
             continue;
         };
         let mut possible = vec![tree.clone(), after.clone()];
-        if let Action::Rename(_, to, _) = &action {
+        if let Action::Rename(_, to, _) | Action::Whiteout(_, to, _) = &action {
             // A replaced directory is removed in its home set first.
             possible.extend(tree.after(&Action::Rmdir(to.clone())).map(|it| it.1));
         }
@@ -58,17 +58,21 @@ pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
     let world = Rc::clone(&client.world);
     for _ in 0..ACTIONS {
         let tree = world.walk().tree;
-        let action = tree.random_action(&world, "n", client.new_gfid(world.any_set()));
+        let action = tree.random_action(&world, "n", &client);
         let set_of = |path: &str| world.layout.home_of(tree.parent_of(path));
+        let makes_no_cycle = |from: &String, to: &String| {
+            tree.0[from].kind != Kind::Directory || is_shared(split(to).0)
+        };
         let is_tracked = |action: &Action| match action {
-            Action::Append(_) => false,
+            Action::Append(_) | Action::Whiteout(..) => false,
             // Within one set, a replace may remove a file that the client has not seen.
             Action::Rename(from, to, RenameMode::RenameReplace) if set_of(from) == set_of(to) => {
                 false
             }
             // Mounts prevent directory cycles with a lock that is not simulated.
-            Action::Rename(from, to, _) => {
-                tree.0[from].kind != Kind::Directory || is_shared(split(to).0)
+            Action::Rename(from, to, _) => makes_no_cycle(from, to),
+            Action::Exchange(one, other) => {
+                makes_no_cycle(one, other) && makes_no_cycle(other, one)
             }
             _ => true,
         };

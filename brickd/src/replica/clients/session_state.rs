@@ -362,6 +362,11 @@ impl SessionTable {
         self.pointers.pending_unlinks(object, now_ms)
     }
 
+    /// Returns whether the deferred unlink of the link `name` of `object` is pending.
+    pub fn has_pending_unlink(&self, object: Gfid, name: &[u8]) -> bool {
+        self.pointers.has_pending_unlink(object, name)
+    }
+
     /// Returns how many deferred unlinks have completed in this replica set. A deferred unlink
     /// removes a link on this brick after another set has removed its directory entry.
     ///
@@ -374,9 +379,6 @@ impl SessionTable {
     /// Returns whether a deferred unlink of `object` has completed since
     /// [`Self::completed_unlink_count`] returned `count`. If so, a link count read in the meantime
     /// may be stale. Also returns `true` if `count` is too old to check.
-    ///
-    /// A deferred unlink removes a link on this brick after another replica set has removed its
-    /// directory entry.
     pub fn unlink_completed_since(&self, object: Gfid, count: u64) -> bool {
         self.pointers.completed_since(object, count)
     }

@@ -27,6 +27,7 @@ mod remote;
 mod remote_request;
 mod rename;
 mod rename_destination;
+mod rename_exchange;
 mod rename_pointer;
 mod rename_source;
 mod reply;
@@ -36,6 +37,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 mod unlink;
+mod whiteout;
 mod write;
 mod xattr;
 
@@ -171,8 +173,9 @@ pub struct Planned {
     pub space_objects: u64,
     /// Steps to order after the first, in sequence, before the conflict keys are released.
     pub next_steps: Vec<Step>,
-    /// The step that is recorded in the reply cache for retransmissions.
-    pub commit_point: CommitPoint,
+    /// The index of the step that is recorded in the reply cache. Until it is applied, a
+    /// retransmitted operation is planned again. Later steps only clean up.
+    pub commit_step: usize,
     /// The origin to use in the reply cache, if the step completes an operation other than the
     /// planned one.
     pub recorded_as: Option<Origin>,
@@ -188,15 +191,6 @@ pub struct Planned {
     /// The last attributes of the object that the step frees, if any.
     freed: Option<Object>,
     stamp: Stamp,
-}
-
-/// Selects the step at which a multi-step operation counts as complete.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommitPoint {
-    /// The first step; the remaining steps only clean up.
-    First,
-    /// The last step; until it is applied, a retransmitted operation is planned again.
-    Last,
 }
 
 /// The step that an operation needs to have ordered, if any.
@@ -273,12 +267,8 @@ impl Planned {
     /// deciding step has one, so that duplicates are served from its result. A refusal stays out of
     /// the reply cache.
     pub fn origin_of_step(&self, at: usize, origin: Origin) -> Origin {
-        let deciding = match self.commit_point {
-            CommitPoint::First => 0,
-            CommitPoint::Last => self.next_steps.len(),
-        };
         let own = matches!(self.reply, PlannedReply::Done { .. }).then_some(origin);
-        let origin = self.recorded_as.or(own).filter(|_| at == deciding);
+        let origin = self.recorded_as.or(own).filter(|_| at == self.commit_step);
         origin.unwrap_or_default()
     }
 
@@ -294,7 +284,7 @@ impl Planned {
             space_bytes: 0,
             space_objects: 0,
             next_steps: Vec::new(),
-            commit_point: CommitPoint::First,
+            commit_step: 0,
             recorded_as: None,
             dir_to_sync: None,
             removed_pointers: Vec::new(),

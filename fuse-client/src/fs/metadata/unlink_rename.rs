@@ -121,7 +121,10 @@ impl Fs {
             outcome => outcome?,
         };
         let was_guessed = moved.is_none();
-        let moved = moved.or_else(|| result.objects.first().and_then(|object| object.gfid));
+        // A replayed reply may list the other object of an exchange, or the whiteout, first.
+        let is_plain = !leaves_whiteout && how != RenameMode::RenameExchange;
+        let reported = result.objects.first().filter(|_| is_plain);
+        let moved = moved.or_else(|| reported?.gfid);
         self.rename_cached_dentries((from_gfid, from.1), (to_gfid, to.1), how, moved, replaced);
         self.update_dir_location(moved, to);
         if how == RenameMode::RenameExchange {

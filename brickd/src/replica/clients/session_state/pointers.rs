@@ -172,6 +172,12 @@ impl Pointers {
         pending.insert(name.to_vec(), now_ms);
     }
 
+    /// Returns whether the unlink of `name` was announced and has not been applied yet.
+    pub fn has_pending_unlink(&self, object: Gfid, name: &[u8]) -> bool {
+        let pending = self.pending_unlinks.get(&object);
+        pending.is_some_and(|names| names.contains_key(name))
+    }
+
     /// Returns how much to subtract from the link count of the local `object` before reporting it
     /// to clients. This is the number of its links whose directory entry in another replica set is
     /// already removed. A link stops being subtracted after `PENDING_UNLINK_TTL_MS`.

@@ -390,7 +390,8 @@ fn rename(nodes: &mut HashMap<Gfid, Node>, step: &RenameStep) -> Result<(), Bric
                 ..Default::default()
             },
         );
-        add_entry(nodes, step.from_parent, &step.from_name, gfid)?;
+        let parent = step.from_shown_in.or(step.from_parent);
+        add_entry(nodes, parent, &step.from_name, gfid)?;
     }
     Ok(())
 }

@@ -5,11 +5,13 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitWork};
 
-use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS, check_name, group_of_new, is_dir};
+use super::context::{check_name, is_dir};
 use super::remote::{Dentry, PointerEntry};
-use super::rename_pointer::{check_cross_set_mode, check_replaced, move_pointer};
+use super::rename_exchange::{End, exchange};
+use super::rename_pointer::{check_mode_supported, check_replaced, move_pointer};
 use super::rename_source::plan_source;
 use super::unlink::{check_empty, without_links};
+use super::whiteout::Whiteout;
 use super::{Context, Plan, PlanError, Planned};
 use crate::replica::keys::{Key, Keys, Mode};
 
@@ -21,7 +23,6 @@ struct ResolvedRename<'a> {
     op: &'a Rename,
     how: RenameMode,
     from_parent: Gfid,
-    from_directory: Object,
     to_parent: Gfid,
     to_directory: Object,
     gfid: Gfid,
@@ -39,36 +40,21 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     }
     let resolved = resolve(op, context)?;
     if let Some(old) = &resolved.pointer {
-        check_cross_set_mode(resolved.how)?;
+        // Fail before a replaced directory is removed.
+        Whiteout::of(op, resolved.from_parent, context)?;
         check_replaced(op, resolved.how, old, is_dir(&resolved.source), context)?;
     }
-    let touched = vec![resolved.gfid, resolved.from_parent, resolved.to_parent];
-    let points_to_source = |old: &PointerEntry| old.pointer.object == resolved.gfid;
-    if resolved.pointer.as_ref().is_some_and(points_to_source) {
-        return Ok(Planned::nothing(touched).into());
-    }
-    let target = resolved.target.as_ref();
-    match (resolved.how, target) {
-        (RenameMode::RenameNoreplace | RenameMode::RenameWhiteoutNoreplace, Some(_)) => {
-            return Err(FsError::Exists.into());
-        }
-        (RenameMode::RenameExchange, None) => return Err(FsError::NotFound.into()),
-        _ => {}
-    }
-    if resolved.moves_directory() {
-        let mut tree = Keys::none();
-        tree.add(Key::Tree, Mode::Change);
-        if !context.held_keys.covers(&tree) {
-            return Ok(Plan::MoreKeys(context.held_keys.clone().union(&tree)));
-        }
-    }
-    resolved.check_ancestors(context)?;
-    if target.is_some_and(|(gfid, _)| *gfid == resolved.gfid) {
-        // Both names link to the same object: POSIX requires a no-op.
-        return Ok(Planned::nothing(touched).into());
-    }
-    resolved.check_types(context)?;
-    resolved.build_plan(touched, context)
+    resolved.plan(context)
+}
+
+/// Plans the rename of a local object to the name of a pointer, which it then hides. Leaves the
+/// pointer in place.
+pub(super) fn rename_onto_pointer(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
+    let resolved = ResolvedRename {
+        pointer: None,
+        ..resolve(op, context)?
+    };
+    resolved.plan(context)
 }
 
 /// Plans a rename whose source object or destination directory is in another replica set. Returns
@@ -89,10 +75,26 @@ fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, Pl
     context.check_new_name(to_parent, &op.to_name)?;
     context.directory(to_parent)?;
     let dentry = context.dentry(from_parent, &op.from_name)?;
-    for dentry in [&dentry, &context.dentry(to_parent, &op.to_name)?] {
+    let target = context.dentry(to_parent, &op.to_name)?;
+    for dentry in [&dentry, &target] {
         dentry
             .object()
             .map_or(Ok(()), |it| context.check_no_pending_rename(it))?;
+        if let Dentry::Remote(_) = dentry {
+            check_mode_supported(how, context)?;
+        }
+    }
+    if how == RenameMode::RenameExchange {
+        let end = |parent, name, dentry| End {
+            parent,
+            name,
+            dentry,
+        };
+        let from = end(from_parent, &op.from_name, &dentry);
+        let to = end(to_parent, &op.to_name, &target);
+        if let Some(plan) = exchange(op, &from, &to, context)? {
+            return Ok(Some(plan));
+        }
     }
     match dentry {
         // A client renames an entry onto itself to verify it. That must not block on the home set.
@@ -111,7 +113,7 @@ fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, Pl
         }
         Dentry::Local(..) => {
             context.clear_hidden_pointer(from_parent, &op.from_name)?;
-            if let Dentry::Local(..) = context.dentry(to_parent, &op.to_name)? {
+            if let Dentry::Local(..) = target {
                 context.clear_hidden_pointer(to_parent, &op.to_name)?;
             }
             Ok(None)
@@ -130,7 +132,7 @@ fn resolve<'a>(op: &'a Rename, context: &Context<'_>) -> Result<ResolvedRename<'
     let to_parent = context.gfid_or_previous(op.to_parent)?;
     check_name(from_parent, &op.from_name)?;
     context.check_new_name(to_parent, &op.to_name)?;
-    let from_directory = context.directory(from_parent)?;
+    context.directory(from_parent)?;
     let to_directory = context.directory(to_parent)?;
     let (gfid, source) = context.local_entry(from_parent, &op.from_name, op.gfid)?;
     let (target, pointer) = match context.dentry(to_parent, &op.to_name)? {
@@ -146,7 +148,6 @@ fn resolve<'a>(op: &'a Rename, context: &Context<'_>) -> Result<ResolvedRename<'
         op,
         how,
         from_parent,
-        from_directory,
         to_parent,
         to_directory,
         gfid,
@@ -157,6 +158,36 @@ fn resolve<'a>(op: &'a Rename, context: &Context<'_>) -> Result<ResolvedRename<'
 }
 
 impl ResolvedRename<'_> {
+    fn plan(&self, context: &Context<'_>) -> Result<Plan, PlanError> {
+        let touched = vec![self.gfid, self.from_parent, self.to_parent];
+        let points_to_source = |old: &PointerEntry| old.pointer.object == self.gfid;
+        if self.pointer.as_ref().is_some_and(points_to_source) {
+            return Ok(Planned::nothing(touched).into());
+        }
+        let target = self.target.as_ref();
+        match (self.how, target) {
+            (RenameMode::RenameNoreplace | RenameMode::RenameWhiteoutNoreplace, Some(_)) => {
+                return Err(FsError::Exists.into());
+            }
+            (RenameMode::RenameExchange, None) => return Err(FsError::NotFound.into()),
+            _ => {}
+        }
+        if self.moves_directory() {
+            let mut tree = Keys::none();
+            tree.add(Key::Tree, Mode::Change);
+            if !context.held_keys.covers(&tree) {
+                return Ok(Plan::MoreKeys(context.held_keys.clone().union(&tree)));
+            }
+        }
+        self.check_ancestors(context)?;
+        if target.is_some_and(|(gfid, _)| *gfid == self.gfid) {
+            // Both names link to the same object: POSIX requires a no-op.
+            return Ok(Planned::nothing(touched).into());
+        }
+        self.check_types(context)?;
+        self.build_plan(touched, context)
+    }
+
     /// Returns whether the rename moves a directory to a different parent. In an exchange, the
     /// directory may be the source or the target.
     fn moves_directory(&self) -> bool {
@@ -219,22 +250,7 @@ impl ResolvedRename<'_> {
     }
 
     fn build_plan(&self, mut touched: Vec<Gfid>, context: &Context<'_>) -> Result<Plan, PlanError> {
-        let (mut bytes, mut objects) = (0, 0);
-        // The destination name is known to be unused by now.
-        let how = match self.how {
-            RenameMode::RenameWhiteoutNoreplace => RenameMode::RenameWhiteout,
-            how => how,
-        };
-        let whiteout = match how {
-            RenameMode::RenameWhiteout => {
-                let gfid = self.op.whiteout.ok_or(FsError::Invalid)?;
-                context.check_new_gfid(gfid, self.from_parent, &self.op.from_name)?;
-                (bytes, objects) = (METADATA_BYTES, WHITEOUT_OBJECTS);
-                context.check_space(bytes, objects)?;
-                Some(gfid)
-            }
-            _ => None,
-        };
+        let whiteout = Whiteout::of(self.op, self.from_parent, context)?;
         let mut freed = None;
         let mut replaced_orphan = false;
         if let Some((gfid, target)) = self.target
@@ -249,7 +265,7 @@ impl ResolvedRename<'_> {
         }
         let replaced = self.target.as_ref().map(|(gfid, _)| *gfid);
         touched.extend(replaced);
-        let step = RenameStep {
+        let mut step = RenameStep {
             from_parent: Some(self.from_parent),
             from_name: self.op.from_name.clone(),
             gfid: Some(self.gfid),
@@ -257,15 +273,15 @@ impl ResolvedRename<'_> {
             to_name: self.op.to_name.clone(),
             replaced,
             replaced_orphan,
-            how: how.into(),
-            whiteout,
-            whiteout_uid: context.caller.uid,
-            whiteout_gid: group_of_new(&self.from_directory, context.caller),
+            how: self.how.into(),
             moves_directory: self.moves_directory(),
             ..Default::default()
         };
+        if let Some(whiteout) = &whiteout {
+            whiteout.add_to(&mut step);
+        }
         let planned = Planned::disk(Step::Rename(step), touched);
-        let mut planned = planned.using_bytes(bytes).using_inodes(objects);
+        let mut planned = planned.using_space_of(whiteout.as_ref());
         planned.freed = freed;
         // The renamed object now hides the replaced pointer. The pointer's target is unlinked once
         // its removal is durable.

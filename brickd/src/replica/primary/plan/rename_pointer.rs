@@ -1,18 +1,21 @@
 //! Plans renames of pointers, which are directory entries whose object is in another replica set.
 
+use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{LinkStep, Object, Rename, RenameMode, RenameStep, UnlinkStep};
+use mortar_proto::wire::LEVEL_REMOTE_ENTRIES;
 
 use super::context::is_dir;
 use super::remote::{Dentry, PointerEntry, Prerequisite};
 use super::remote_request::RemoteObject;
 use super::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local};
-use super::{CommitPoint, Context, Plan, PlanError, Planned, Work};
+use super::whiteout::Whiteout;
+use super::{Context, Plan, PlanError, Planned, Work};
 
 /// Plans renaming the entry `at`. The entry and both directories are in this replica set; the
 /// object is in another. Replaces an existing destination if `how` allows it, and changes nothing
-/// if both names link to the same object. Fails with EXDEV for exchange and whiteout renames.
+/// if both names link to the same object.
 pub(super) fn move_pointer(
     op: &Rename,
     how: RenameMode,
@@ -26,18 +29,22 @@ pub(super) fn move_pointer(
     {
         return Err(FsError::Stale.into());
     }
-    check_cross_set_mode(how)?;
+    let whiteout = Whiteout::of(op, from_parent, context)?;
+    let whiteout = whiteout.as_ref();
     let is_same_name = (from_parent, &op.from_name) == (to_parent, &op.to_name);
     let mut planned = match context.dentry(to_parent, &op.to_name)? {
         Dentry::Remote(_) if is_same_name => Planned::nothing(Vec::new()),
         Dentry::Absent => {
             let to = (to_parent, context.ensure_pointer_dir(to_parent)?);
-            rename(op, at, to, None, context)
+            rename(op, at, to, None, whiteout, context)
         }
         Dentry::Remote(old) if old.pointer_id == at.pointer_id => {
             // An interrupted rename already replaced a local object; only the old entry is left to
             // remove.
-            Planned::disk(unlink_old_name(op, at), Vec::new())
+            let (removal, cleanup) = remove_old_name(op, at, whiteout);
+            let mut planned = Planned::disk(removal, Vec::new());
+            planned.next_steps.extend(cleanup);
+            planned
         }
         Dentry::Remote(old) => {
             check_replaced(op, how, &old, at.is_dir(), context)?;
@@ -45,19 +52,18 @@ pub(super) fn move_pointer(
                 // Both names link to the same object: POSIX requires a no-op.
                 Planned::nothing(Vec::new())
             } else {
-                let mut planned = rename(op, at, (to_parent, old.dir), Some(&old), context);
+                let to = (to_parent, old.dir);
+                let mut planned = rename(op, at, to, Some(&old), whiteout, context);
                 planned.removed_pointers.extend(old.deferred_unlink());
                 planned
             }
         }
+        Dentry::Local(..) if is_noreplace(how) => return Err(FsError::Exists.into()),
         // Both names link to the same object. The pointer dates from when it was in another set.
-        Dentry::Local(gfid, _) if gfid == at.pointer.object => match how {
-            RenameMode::RenameNoreplace => return Err(FsError::Exists.into()),
-            _ => Planned::nothing(Vec::new()),
-        },
+        Dentry::Local(gfid, _) if gfid == at.pointer.object => Planned::nothing(Vec::new()),
         Dentry::Local(gfid, object) => {
             let to = (to_parent, gfid, object);
-            replace_local(op, how, at, to, context)?
+            replace_local(op, at, to, whiteout, context)?
         }
     };
     let is_renamed = planned.work != Work::Nothing && !at.is_dir();
@@ -66,17 +72,36 @@ pub(super) fn move_pointer(
         .extend(is_renamed.then(|| RemoteObject::of(&at.pointer)));
     planned.touched.extend([from_parent, to_parent]);
     planned.remote_objects.insert(0, at.object());
-    Ok(planned.into())
+    Ok(planned.using_space_of(whiteout).into())
 }
 
-/// Fails with EXDEV for exchange and whiteout renames, which are unsupported if another replica set
-/// is involved.
-pub(super) fn check_cross_set_mode(how: RenameMode) -> Result<(), PlanError> {
+/// Fails with EXDEV for an exchange or a whiteout rename of a pointer, until all peers support them.
+pub(super) fn check_mode_supported(how: RenameMode, context: &Context<'_>) -> Result<(), FsError> {
+    let has_level = context
+        .others
+        .is_some_and(|it| it.level >= LEVEL_REMOTE_ENTRIES);
+    match is_plain(how) || has_level {
+        true => Ok(()),
+        false => Err(FsError::CrossDevice),
+    }
+}
+
+/// Returns whether a rename in mode `how` leaves nothing at the old name.
+pub(super) fn is_plain(how: RenameMode) -> bool {
     match how {
-        RenameMode::RenameReplace | RenameMode::RenameNoreplace => Ok(()),
+        RenameMode::RenameReplace | RenameMode::RenameNoreplace => true,
         RenameMode::RenameExchange
         | RenameMode::RenameWhiteout
-        | RenameMode::RenameWhiteoutNoreplace => Err(FsError::CrossDevice.into()),
+        | RenameMode::RenameWhiteoutNoreplace => false,
+    }
+}
+
+fn is_noreplace(how: RenameMode) -> bool {
+    match how {
+        RenameMode::RenameNoreplace | RenameMode::RenameWhiteoutNoreplace => true,
+        RenameMode::RenameReplace | RenameMode::RenameExchange | RenameMode::RenameWhiteout => {
+            false
+        }
     }
 }
 
@@ -93,7 +118,7 @@ pub(super) fn check_replaced(
     source_is_dir: bool,
     context: &Context<'_>,
 ) -> Result<(), PlanError> {
-    if how == RenameMode::RenameNoreplace {
+    if is_noreplace(how) {
         context.clear_if_dangling(old, &op.to_name)?;
         return Err(FsError::Exists.into());
     }
@@ -117,9 +142,10 @@ fn rename(
     at: &PointerEntry,
     (to_parent, to): (Gfid, Gfid),
     replaced: Option<&PointerEntry>,
+    whiteout: Option<&Whiteout>,
     context: &Context<'_>,
 ) -> Planned {
-    let step = RenameStep {
+    let mut step = RenameStep {
         from_parent: Some(at.dir),
         from_name: op.from_name.clone(),
         gfid: Some(at.pointer_id),
@@ -133,19 +159,30 @@ fn rename(
         to_shown_in: context.directory_to_timestamp(to_parent),
         ..RenameStep::default()
     };
+    if let Some(whiteout) = whiteout {
+        whiteout.add_to(&mut step);
+    }
     Planned::disk(Step::Rename(step), Vec::new())
 }
 
-/// Returns the step that removes the old name of the entry `at`, once a rename has linked it under
-/// the new name. The entry is in this replica set; its object is in another.
-fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
-    Step::Unlink(UnlinkStep {
+/// Returns the step that takes the old name from the pointer `at`, once a rename has linked it under
+/// the new name, and any step that must follow. A `whiteout` hides the old link before it is removed.
+fn remove_old_name(
+    op: &Rename,
+    at: &PointerEntry,
+    whiteout: Option<&Whiteout>,
+) -> (Step, Option<Step>) {
+    let unlink = Step::Unlink(UnlinkStep {
         parent: Some(at.dir),
         name: op.from_name.clone(),
         gfid: Some(at.pointer_id),
         shown_in: at.shown_in,
         ..UnlinkStep::default()
-    })
+    });
+    match whiteout {
+        Some(whiteout) => (whiteout.create_step(&op.from_name), Some(unlink)),
+        None => (unlink, None),
+    }
 }
 
 /// Plans a rename whose source file or directory is stored in another replica set, and whose
@@ -158,40 +195,49 @@ fn unlink_old_name(op: &Rename, at: &PointerEntry) -> Step {
 /// 3. Remove the source's old name.
 fn replace_local(
     op: &Rename,
-    how: RenameMode,
     at: &PointerEntry,
     (to_parent, gfid, object): (Gfid, Gfid, Object),
+    whiteout: Option<&Whiteout>,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    if how == RenameMode::RenameNoreplace {
-        return Err(FsError::Exists.into());
-    }
     check_types(at.is_dir(), is_dir(&object))?;
     if is_dir(&object) {
         check_empty(gfid, context)?;
     }
-    match context.pointer_at(to_parent, &op.to_name)? {
-        Some(behind) if behind.pointer_id == at.pointer_id => {}
-        Some(other) => {
-            return Err(
-                Prerequisite::Local(Box::new(other.hidden_unlink_step(&op.to_name))).into(),
-            );
-        }
-        None => {
-            let link = LinkStep {
-                gfid: Some(at.pointer_id),
-                parent: Some(context.ensure_pointer_dir(to_parent)?),
-                name: op.to_name.clone(),
-                ..LinkStep::default()
-            };
-            return Err(Prerequisite::Local(Box::new(Step::Link(link))).into());
-        }
+    if let Some(link) = context.missing_hidden_link(at, to_parent, &op.to_name)? {
+        return Err(Prerequisite::Local(Box::new(link)).into());
     }
     let mut planned = match is_dir(&object) {
         true => rmdir_local(to_parent, &op.to_name, gfid, object),
         false => unlink_local(to_parent, &op.to_name, gfid, object, context),
     };
-    planned.next_steps.push(unlink_old_name(op, at));
-    planned.commit_point = CommitPoint::Last;
+    let (removal, cleanup) = remove_old_name(op, at, whiteout);
+    planned.next_steps.push(removal);
+    planned.commit_step = planned.next_steps.len();
+    planned.next_steps.extend(cleanup);
     Ok(planned)
+}
+
+impl Context<'_> {
+    /// Returns the step that links the pointer `at` behind the local object `name` in `parent`, or
+    /// `None` if that link exists. Another pointer in its place is a `Prerequisite` to remove.
+    pub(super) fn missing_hidden_link(
+        &self,
+        at: &PointerEntry,
+        parent: Gfid,
+        name: &Bytes,
+    ) -> Result<Option<Step>, PlanError> {
+        match self.pointer_at(parent, name)? {
+            Some(hidden) if hidden.pointer_id == at.pointer_id => Ok(None),
+            Some(other) => {
+                Err(Prerequisite::Local(Box::new(other.hidden_unlink_step(name))).into())
+            }
+            None => Ok(Some(Step::Link(LinkStep {
+                gfid: Some(at.pointer_id),
+                parent: Some(self.ensure_pointer_dir(parent)?),
+                name: name.clone(),
+                ..LinkStep::default()
+            }))),
+        }
+    }
 }

@@ -26,7 +26,7 @@ use mortar_proto::data::{
 use super::context::{METADATA_BYTES, S_IFLNK, is_dir, lookup};
 use super::remote::{Dentry, PointerEntry, Prerequisite};
 use super::remote_request::{RemoteObject, RemoteRequest};
-use super::rename_pointer::check_cross_set_mode;
+use super::rename_pointer::is_plain;
 use super::unlink::unlink_local;
 use super::{Context, Plan, PlanError, Planned, PlannedReply};
 use crate::replica::primary::order::Origin;
@@ -155,7 +155,9 @@ impl Context<'_> {
 /// - write the intent record, which allows this rename to be completed after an interruption.
 pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
-    check_cross_set_mode(how)?;
+    if !is_plain(how) {
+        return Err(FsError::CrossDevice.into());
+    }
     let from_parent = context.gfid_or_previous(op.from_parent)?;
     let dentry = context.dentry(from_parent, &op.from_name)?;
     let object = dentry.object().ok_or(FsError::NotFound)?;

@@ -5,6 +5,7 @@ use mortar_common::name::SPLIT_TEMP_SUFFIX;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
+use mortar_proto::wire::LEVEL_REMOTE_ENTRIES;
 
 use super::context::{check_name, is_dir};
 use super::remote::{
@@ -58,11 +59,21 @@ pub(super) fn unlink_local(
         name: name.clone(),
         gfid: Some(gfid),
         orphan,
+        keeps_ctime: !is_last && parent == Gfid::REMOTE && is_announced(gfid, name, context),
         ..Default::default()
     };
     let mut planned = Planned::disk(Step::Unlink(step), vec![gfid, parent]);
     planned.freed = (is_last && !orphan).then(|| without_links(object));
     planned
+}
+
+/// Returns whether another replica set has announced the unlink of `name`. The ctime of `file` was
+/// updated then.
+fn is_announced(file: Gfid, name: &[u8], context: &Context<'_>) -> bool {
+    context
+        .others
+        .is_some_and(|it| it.level >= LEVEL_REMOTE_ENTRIES)
+        && context.query_state(|sessions| sessions.has_pending_unlink(file, name))
 }
 
 pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanError> {

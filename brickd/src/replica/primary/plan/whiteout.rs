@@ -1,0 +1,70 @@
+//! The whiteout device that `RENAME_WHITEOUT` leaves at the old name, for overlayfs.
+
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{CreateStep, Rename, RenameMode, RenameStep};
+
+use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS, group_of_new};
+use super::{Context, PlanError, Planned};
+
+/// A whiteout that a rename will create. It is always stored in its directory's replica set.
+pub(super) struct Whiteout {
+    gfid: Gfid,
+    parent: Gfid,
+    uid: u32,
+    gid: u32,
+}
+
+impl Whiteout {
+    /// Validates the whiteout that `op` leaves in `parent`. Returns `None` if it leaves none.
+    pub fn of(op: &Rename, parent: Gfid, context: &Context<'_>) -> Result<Option<Self>, PlanError> {
+        match op.how() {
+            RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace => {}
+            RenameMode::RenameReplace
+            | RenameMode::RenameNoreplace
+            | RenameMode::RenameExchange => return Ok(None),
+        }
+        let gfid = op.whiteout.ok_or(FsError::Invalid)?;
+        context.check_new_gfid(gfid, parent, &op.from_name)?;
+        context.check_space(METADATA_BYTES, WHITEOUT_OBJECTS)?;
+        Ok(Some(Whiteout {
+            gfid,
+            parent,
+            uid: context.caller.uid,
+            gid: group_of_new(&context.directory(parent)?, context.caller),
+        }))
+    }
+
+    /// Makes the rename `step` create this whiteout.
+    pub fn add_to(&self, step: &mut RenameStep) {
+        step.how = RenameMode::RenameWhiteout.into();
+        step.whiteout = Some(self.gfid);
+        (step.whiteout_uid, step.whiteout_gid) = (self.uid, self.gid);
+    }
+
+    /// Returns a step of its own that creates this whiteout as `name`.
+    pub fn create_step(&self, name: &Bytes) -> Step {
+        Step::Create(CreateStep {
+            parent: Some(self.parent),
+            name: name.clone(),
+            gfid: Some(self.gfid),
+            mode: libc::S_IFCHR,
+            uid: self.uid,
+            gid: self.gid,
+            ..CreateStep::default()
+        })
+    }
+}
+
+impl Planned {
+    /// Charges the disk space of `whiteout`, if there is one.
+    pub(super) fn using_space_of(self, whiteout: Option<&Whiteout>) -> Self {
+        match whiteout {
+            Some(_) => self
+                .using_bytes(METADATA_BYTES)
+                .using_inodes(WHITEOUT_OBJECTS),
+            None => self,
+        }
+    }
+}

@@ -1,0 +1,62 @@
+use super::*;
+
+#[test]
+fn fallocate_changes_its_range_or_the_file_tail_or_nothing() {
+    let here = Some(10..15);
+    let behind = Some(10..END_OF_FILE);
+    for (mode, changed) in [
+        (0, None),
+        (libc::FALLOC_FL_KEEP_SIZE, None),
+        (
+            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+            here.clone(),
+        ),
+        (libc::FALLOC_FL_ZERO_RANGE, here),
+        (libc::FALLOC_FL_COLLAPSE_RANGE, behind.clone()),
+        (libc::FALLOC_FL_INSERT_RANGE, behind),
+    ] {
+        assert_eq!(
+            range_changed_by_fallocate(mode as u32, 10, 5),
+            changed,
+            "{mode}"
+        );
+    }
+}
+
+/// A rename is the step with the most effects.
+#[test]
+fn all_effects_of_a_rename_fit() {
+    let [moved, replaced, whiteout] = [5, 6, 7].map(|lo| Some(Gfid { hi: 0, lo }));
+    let step = Step::Rename(RenameStep {
+        from_parent: Some(Gfid::SPLIT),
+        to_parent: Some(Gfid::ROOT),
+        gfid: moved,
+        replaced,
+        whiteout,
+        moves_directory: true,
+        ..Default::default()
+    });
+    let info = step_info(&step);
+    assert_eq!(info.effects().count(), 6);
+    assert!(info.effects().any(|it| *it == Effect::MovesDirectory));
+    assert!(info.changes_entry_in(Gfid::ROOT) && info.changes_entry_in(Gfid::SPLIT));
+    assert!(info.moves_out_of(Gfid::SPLIT) && !info.moves_out_of(Gfid::ROOT));
+}
+
+#[test]
+fn whiteout_of_a_pointer_changes_an_entry_of_the_visible_directory() {
+    let [pointers, moved, replaced, whiteout] = [4, 5, 6, 7].map(|lo| Some(Gfid { hi: 9, lo }));
+    let step = Step::Rename(RenameStep {
+        from_parent: pointers,
+        to_parent: pointers,
+        gfid: moved,
+        replaced,
+        whiteout,
+        from_shown_in: Some(Gfid::ROOT),
+        to_shown_in: Some(Gfid::ROOT),
+        ..Default::default()
+    });
+    let info = step_info(&step);
+    assert_eq!(info.effects().count(), 8);
+    assert!(info.changes_entry_in(Gfid::ROOT));
+}

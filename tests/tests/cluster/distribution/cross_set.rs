@@ -1,6 +1,7 @@
 //! Cross-set operations: objects that are stored in one replica set and have their directory entry
 //! in another.
 
+mod durability;
 mod parity;
 mod renames;
 

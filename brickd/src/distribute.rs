@@ -4,7 +4,8 @@
 //! one set and never contacts another. This layer does everything that involves two sets.
 //!
 //! [`core`] holds the protocols, without threads, clock or network. `driver` executes their
-//! commands on a real replica, and `simulator` executes them in tests.
+//! commands on a real replica, and `brickd/tests/distribute_simulator` executes them on simulated
+//! sets.
 
 pub mod core;
 mod driver;
@@ -15,8 +16,6 @@ mod ports;
 mod quarantine;
 mod rebalance;
 mod serve;
-#[cfg(test)]
-mod simulator;
 
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 use std::time::{Duration, Instant};

@@ -38,4 +38,4 @@ pub use query::serve_query;
 pub use unsynced::UnsyncedChanges;
 
 #[cfg(test)]
-pub(crate) mod tests;
+pub(crate) mod fixture;

@@ -373,8 +373,8 @@ fn each_gfid(change: &Change, each: &mut dyn FnMut(Gfid)) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::heal::tests::mem_brick::MemBrick;
-    use crate::heal::tests::tree::Tree;
+    use crate::heal::fixture::mem_brick::MemBrick;
+    use crate::heal::fixture::tree::Tree;
     use mortar_common::placement::Slot;
     use mortar_proto::data::WriteStep;
     use mortar_proto::data::change::Step;

@@ -10,8 +10,8 @@ use mortar_proto::data::WriteStep;
 use mortar_proto::data::change::Step;
 
 use super::*;
-use crate::heal::tests::mem_brick::MemBrick;
-use crate::heal::tests::tree::Tree;
+use crate::heal::fixture::mem_brick::MemBrick;
+use crate::heal::fixture::tree::Tree;
 
 const ME: BrickId = BrickId(1);
 const OTHER: BrickId = BrickId(2);

@@ -120,7 +120,6 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
 
     /// Returns whether the request `ticket` has been granted all its locks and has not released
     /// them yet.
-    #[cfg(test)]
     pub fn is_running(&self, ticket: &T) -> bool {
         self.tickets
             .get(ticket)

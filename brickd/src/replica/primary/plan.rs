@@ -15,8 +15,7 @@ mod acl;
 mod context;
 mod copy_range;
 mod create;
-#[cfg(test)]
-pub(crate) mod fake_store;
+pub mod fake_store;
 mod fallocate;
 mod forwarding;
 mod link;

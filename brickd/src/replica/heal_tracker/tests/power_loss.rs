@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::*;
-use crate::heal::tests::mem_brick::MemBrick;
-use crate::heal::tests::tree::Tree;
+use crate::heal::fixture::mem_brick::MemBrick;
+use crate::heal::fixture::tree::Tree;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{FsyncStep, WriteStep};

@@ -1,5 +1,5 @@
-//! An in-memory store for the planner's tests and the simulator. It applies steps strictly, so a step that could fail on a
-//! replica fails the test.
+//! An in-memory store for the planner's tests and the simulator. It applies steps strictly, so a
+//! step that could fail on a replica fails the test. The server does not use it.
 
 mod heal_source;
 
@@ -30,7 +30,7 @@ struct Node {
 }
 
 /// An in-memory implementation of [`Store`].
-pub(crate) struct FakeStore(Mutex<HashMap<Gfid, Node>>);
+pub struct FakeStore(Mutex<HashMap<Gfid, Node>>);
 
 fn refusal(error: FsError) -> BrickError {
     BrickError::Refused {
@@ -49,9 +49,15 @@ fn is_dir(object: &Object) -> bool {
     object.mode & libc::S_IFMT == libc::S_IFDIR
 }
 
+impl Default for FakeStore {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl FakeStore {
     /// Creates a store with an empty root directory, owned by root, with mode 0755.
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let root = Node {
             object: Object {
                 gfid: Some(Gfid::ROOT),
@@ -66,12 +72,12 @@ impl FakeStore {
     }
 
     /// Modifies an object's attributes directly, bypassing the planner.
-    pub(crate) fn edit(&self, gfid: Gfid, edit: impl FnOnce(&mut Object)) {
+    pub fn edit(&self, gfid: Gfid, edit: impl FnOnce(&mut Object)) {
         edit(&mut self.nodes().get_mut(&gfid).unwrap().object);
     }
 
     /// Returns a debug dump of every object by gfid, for comparing two stores.
-    pub(crate) fn dump(&self) -> BTreeMap<Gfid, String> {
+    pub fn dump(&self) -> BTreeMap<Gfid, String> {
         self.nodes()
             .iter()
             .map(|(gfid, node)| (*gfid, format!("{node:?}")))
@@ -79,17 +85,17 @@ impl FakeStore {
     }
 
     /// Returns an independent copy of the store.
-    pub(crate) fn snapshot(&self) -> FakeStore {
+    pub fn snapshot(&self) -> FakeStore {
         FakeStore(Mutex::new(self.nodes().clone()))
     }
 
     /// Replaces the contents of the store with those of `snapshot`.
-    pub(crate) fn restore(&self, snapshot: &FakeStore) {
+    pub fn restore(&self, snapshot: &FakeStore) {
         self.nodes().clone_from(&snapshot.nodes());
     }
 
     /// Returns the gfids of all objects, sorted.
-    pub(crate) fn gfids(&self) -> Vec<Gfid> {
+    pub fn gfids(&self) -> Vec<Gfid> {
         let mut gfids: Vec<Gfid> = self.nodes().keys().copied().collect();
         gfids.sort();
         gfids
@@ -97,7 +103,7 @@ impl FakeStore {
 
     /// Sets a file's size attribute to `size` and its block count to 0, as if it were one large
     /// hole.
-    pub(crate) fn make_sparse(&self, gfid: Gfid, size: u64) {
+    pub fn make_sparse(&self, gfid: Gfid, size: u64) {
         self.edit(gfid, |object| (object.size, object.blocks) = (size, 0));
     }
 

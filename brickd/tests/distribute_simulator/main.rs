@@ -1,4 +1,4 @@
-//! Runs the real planner and [`super::core`] on several simulated replica sets.
+//! Runs the real planner and [`brickd::distribute::core`] on several simulated replica sets.
 //!
 //! A seeded scheduler interleaves clients, requests between sets, migrations and recovery at every
 //! command. It stalls tasks, times out requests that execute later, fails primaries over, kills
@@ -22,6 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use brickd::distribute::core::recovery::IntentKind;
 use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::data::{self, Request};
@@ -29,7 +30,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use self::set::{Primary, SimSet};
-use super::core::recovery::IntentKind;
 
 /// A fault planted in the commands, to prove that the checks detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -13,9 +13,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::changes::Random;
 use super::generators::StepWithPayload;
 use super::rig::{EPOCH, PARTNER, writer};
-use crate::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
-use crate::heal::query::{file_type, if_exists};
-use crate::heal::{
+use brickd::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
+use brickd::heal::query::{file_type, if_exists};
+use brickd::heal::{
     DirtyRecords, HealControl, HealError, HealLog, HealPort, Healer, Key, Progress, TargetLost,
     Verdict, serve_query,
 };

@@ -15,11 +15,11 @@ use super::model::{Action, Kind, Node, Tree};
 use super::set::CLIENT_SESSIONS;
 use super::workload::{race, verify};
 use super::{Bug, Owner, Scheduler, World};
-use crate::brick::Store;
-use crate::distribute::core::LocalSet;
-use crate::distribute::core::migration::{Migration, SkipReason, migrate};
-use crate::distribute::core::recovery::{IntentKind, begin_if_due, recover};
-use crate::replica::clients::session_state::Reclaim;
+use brickd::brick::Store;
+use brickd::distribute::core::LocalSet;
+use brickd::distribute::core::migration::{Migration, SkipReason, migrate};
+use brickd::distribute::core::recovery::{IntentKind, begin_if_due, recover};
+use brickd::replica::clients::session_state::Reclaim;
 
 /// Maximum length of a history. A longer one has a deadlock or a livelock.
 pub(super) const HISTORY_MAX_MS: u64 = 400_000;
@@ -162,7 +162,7 @@ impl History {
             let (primary, gfid) = (self.scheduler.primary(set), Some(gfid));
             self.scheduler.spawn(Owner::Primary(set), async move {
                 let free = Step::Free(FreeStep { gfid });
-                let keys = crate::replica::keys::keys_of(&free, Default::default());
+                let keys = brickd::replica::keys::keys_of(&free, Default::default());
                 let guard = primary.lock_keys(keys).await;
                 primary.order(free, Some(guard)).await.unwrap();
             });

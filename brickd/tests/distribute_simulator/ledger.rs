@@ -8,7 +8,7 @@ use mortar_common::placement::SetIndex;
 use super::World;
 use super::client::Client;
 use super::model::{Action, Kind, Node, Tree};
-use crate::brick::Store;
+use brickd::brick::Store;
 
 /// What a client has been promised about a file.
 #[derive(Clone, Copy, Default, Debug)]

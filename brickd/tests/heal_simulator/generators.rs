@@ -12,8 +12,8 @@ use mortar_proto::data::{
 };
 
 use super::changes::Random;
-use crate::brick::{Brick, HealSource, Store};
-use crate::heal::query::file_type;
+use brickd::brick::{Brick, HealSource, Store};
+use brickd::heal::query::file_type;
 
 /// A step and its payload.
 pub type StepWithPayload = (Step, Vec<u8>);

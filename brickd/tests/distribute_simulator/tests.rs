@@ -7,7 +7,7 @@ use std::panic::catch_unwind;
 use super::Bug;
 use super::history::{History, Scenario};
 use super::ledger::Totals;
-use crate::distribute::core::recovery::IntentKind;
+use brickd::distribute::core::recovery::IntentKind;
 
 const SEEDS: u64 = 400;
 
@@ -35,7 +35,7 @@ fn run_seeds(scenario: Scenario) {
     let thread = std::thread::current();
     assert!(
         failed.is_empty(),
-        "the seeds {failed:?} failed; to reproduce: MORTAR_TEST_SEED={} cargo test --workspace --lib {}",
+        "the seeds {failed:?} failed; to reproduce: MORTAR_TEST_SEED={} cargo test --workspace --test distribute_simulator {}",
         failed[0],
         thread.name().unwrap_or_default()
     );

@@ -12,7 +12,7 @@ use mortar_proto::data::{
 
 use super::model::{Action, Kind, Tree, content, split};
 use super::{World, suspend};
-use crate::distribute::core::{fsync_op, getattr_op, op};
+use brickd::distribute::core::{fsync_op, getattr_op, op};
 
 /// Maximum number of times that a client looks up a migrating file.
 const LOOKUPS_MAX: u32 = 100;

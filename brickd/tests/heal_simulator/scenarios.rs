@@ -12,9 +12,9 @@ use mortar_proto::data::{
 
 use super::rig::{Rig, gfid};
 use super::tree::Tree;
-use crate::heal::CompareScope;
-use crate::heal::progress::report;
-use crate::heal::{HealControl, HealError, Healer, Progress};
+use brickd::heal::CompareScope;
+use brickd::heal::progress::report;
+use brickd::heal::{HealControl, HealError, Healer, Progress};
 
 const FILE: u32 = libc::S_IFREG | 0o644;
 const DIR: u32 = libc::S_IFDIR | 0o755;

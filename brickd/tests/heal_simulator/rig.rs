@@ -13,8 +13,8 @@ use mortar_proto::data::{self, Change, CreateStep, EpochRef, Op, Time, UnlinkSte
 use super::changes::{Random, random_step};
 use super::mem_brick::MemBrick;
 use super::tree::Tree;
-use crate::brick::Store;
-use crate::heal::{
+use brickd::brick::Store;
+use brickd::heal::{
     HealControl, HealError, HealLog, HealPort, Healer, Key, PageCacheId, Progress, TargetLost,
     UnsyncedChanges, Verdict, serve_query,
 };
@@ -87,7 +87,7 @@ impl Rig {
             PARTNER,
             EPOCH,
             &writer(),
-            crate::heal::DirtyRecords::new(),
+            brickd::heal::DirtyRecords::new(),
         )
         .unwrap();
         let line = Stream {
@@ -122,7 +122,7 @@ impl Rig {
         self.line.lock().unwrap().synced = tree.clone();
         *self.target.tree.lock().unwrap() = tree;
         self.heal_log
-            .edit_in_memory(|dirty| *dirty = crate::heal::DirtyRecords::new());
+            .edit_in_memory(|dirty| *dirty = brickd::heal::DirtyRecords::new());
     }
 
     /// Applies a change to the source while the target is offline, and logs it as dirty. Fails if
@@ -315,7 +315,7 @@ thread_local! {
 }
 
 impl HealPort for Rig {
-    fn source(&self) -> &dyn crate::brick::HealSource {
+    fn source(&self) -> &dyn brickd::brick::HealSource {
         &*self.source
     }
     fn heal_log(&self) -> &HealLog {

@@ -10,7 +10,7 @@ use mortar_proto::data::{Change, SetAttrStep};
 use super::mem_brick::MemBrick;
 use super::rig::{EPOCH, PARTNER, Rig, WAITS, writer};
 use super::tree::Tree;
-use crate::heal::{CompareScope, DirtyRecords, HealLog};
+use brickd::heal::{CompareScope, DirtyRecords, HealLog};
 
 /// Returns the extra bytes and objects that a target needs during a heal, because a new file is
 /// written before the old one is freed.

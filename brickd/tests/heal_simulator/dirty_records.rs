@@ -7,11 +7,11 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, FreeStep};
 
 use super::changes::Random;
-use crate::heal::dirty::{CompareScope, DirtyRecords, DirtyState};
-use crate::heal::footprint::{END_OF_FILE, Footprint, StaleMetadata};
-use crate::heal::links::EntryBinding;
-use crate::heal::ranges::RangeValue;
-use crate::heal::record::DirtyBatch;
+use brickd::heal::dirty::{CompareScope, DirtyRecords, DirtyState};
+use brickd::heal::footprint::{END_OF_FILE, Footprint, StaleMetadata};
+use brickd::heal::links::EntryBinding;
+use brickd::heal::ranges::RangeValue;
+use brickd::heal::record::DirtyBatch;
 
 const NAMES: [&[u8]; 3] = [b"a", b"b", b"c"];
 

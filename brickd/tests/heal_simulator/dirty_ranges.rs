@@ -2,9 +2,9 @@
 
 use mortar_common::Gfid;
 
-use super::super::dirty::DirtyRecords;
-use super::super::footprint::Footprint;
-use super::super::record::DirtyBatch;
+use brickd::heal::dirty::DirtyRecords;
+use brickd::heal::footprint::Footprint;
+use brickd::heal::record::DirtyBatch;
 
 const BLOCK: u64 = 256 << 10;
 const FILE: Gfid = Gfid { hi: 0, lo: 7 };

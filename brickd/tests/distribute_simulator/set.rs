@@ -12,16 +12,16 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Change, Op, Request, SessionOpenStep, Time};
 
 use super::{Bug, Message, World, suspend};
-use crate::brick::{HealSource, Store};
-use crate::distribute::core::recovery::Schedule;
-use crate::distribute::core::{LocalSet, invalidation, location, operation, other_sets};
-use crate::replica::clients::session_state::{CacheLookup, SessionTable};
-use crate::replica::keys::{KeyQueue, Keys, keys_of_op};
-use crate::replica::primary::order::Origin;
-use crate::replica::primary::plan::fake_store::FakeStore;
-use crate::replica::primary::plan::{self, Context, OtherSets, Plan, Prerequisite, Space};
-use crate::replica::write_tracker::WriteTracker;
-use crate::replica::{Attempt, Lease, NotServed, Operation, error_result};
+use brickd::brick::{HealSource, Store};
+use brickd::distribute::core::recovery::Schedule;
+use brickd::distribute::core::{LocalSet, invalidation, location, operation, other_sets};
+use brickd::replica::clients::session_state::{CacheLookup, SessionTable};
+use brickd::replica::keys::{KeyQueue, Keys, keys_of_op};
+use brickd::replica::primary::order::Origin;
+use brickd::replica::primary::plan::fake_store::FakeStore;
+use brickd::replica::primary::plan::{self, Context, OtherSets, Plan, Prerequisite, Space};
+use brickd::replica::write_tracker::WriteTracker;
+use brickd::replica::{Attempt, Lease, NotServed, Operation, error_result};
 
 /// The sessions of the simulated clients.
 pub(super) const CLIENT_SESSIONS: [u64; 3] = [1, 2, 3];

@@ -11,13 +11,13 @@ use super::changes::{Random, random_step};
 use super::mem_brick::MemBrick;
 use super::rig::{EPOCH, PARTNER, Rig, writer};
 use super::tree::Tree;
-use crate::brick::Store;
-use crate::heal::CompareScope;
-use crate::heal::dirty::{DIRTY_RECORDS_MAX, DirtyRecords, DirtyState};
-use crate::heal::footprint::{Footprint, StaleMetadata, for_each_footprint};
-use crate::heal::links::EntryBinding;
-use crate::heal::record::DirtyBatch;
-use crate::heal::{DirtySpans, HealLog, LogTrust, PageCacheId};
+use brickd::brick::Store;
+use brickd::heal::CompareScope;
+use brickd::heal::dirty::{DIRTY_RECORDS_MAX, DirtyRecords, DirtyState};
+use brickd::heal::footprint::{Footprint, StaleMetadata, for_each_footprint};
+use brickd::heal::links::EntryBinding;
+use brickd::heal::record::DirtyBatch;
+use brickd::heal::{DirtySpans, HealLog, LogTrust, PageCacheId};
 
 /// The change number in which the entry was sent (`None`: pending), and its object before the first
 /// change and after the last.

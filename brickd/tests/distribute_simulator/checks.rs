@@ -8,8 +8,8 @@ use mortar_proto::data::ReadDir;
 
 use super::World;
 use super::model::{Kind, Node, Tree, content};
-use crate::brick::{HealSource, Store};
-use crate::replica::primary::plan::{is_internal, pointer_dir_of, read_pointer};
+use brickd::brick::{HealSource, Store};
+use brickd::replica::primary::plan::{is_internal, pointer_dir_of, read_pointer};
 
 /// Maximum depth of a path. A deeper one means a directory cycle.
 const DEPTH_MAX: usize = 40;

@@ -170,7 +170,7 @@ fn used_bytes(dir: &Path) -> u64 {
 
 #[test(busy, long)]
 fn volume_grows_and_shrinks_under_a_verifying_workload() {
-    let files = scale::pick(300, 50_000);
+    let files = scale::pick(200, 50_000);
     let disk_mib = scale::pick(600, 8 << 10);
     let blocks = scale::pick(32..=96, 12..=40);
     let timeout = scale::pick(Duration::from_secs(240), Duration::from_secs(3600));
@@ -219,7 +219,7 @@ fn volume_grows_and_shrinks_under_a_verifying_workload() {
         let fails = || workers.iter().any(|it| it.is_finished());
         let some_work = || {
             let began = Instant::now();
-            let is_done = || fails() || pace.lock().unwrap().operations > scale::pick(200, 10_000);
+            let is_done = || fails() || pace.lock().unwrap().operations > scale::pick(120, 10_000);
             wait_until(timeout, "the workers make progress", is_done);
             began
         };

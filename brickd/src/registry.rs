@@ -8,8 +8,8 @@
 //! [`Registry::barrier`] brings it up to date. Any peer can submit changes through
 //! [`Registry::propose`].
 //!
-//! Raft runs on two dedicated threads and writes through a third, so that neither a busy brick nor
-//! a slow disk delays a heartbeat.
+//! Raft runs on a dedicated thread and writes through another, so that neither a busy brick nor a
+//! slow disk delays a heartbeat.
 
 mod catch_up;
 mod claims;
@@ -71,8 +71,9 @@ use state_machine::AppliedState;
 use transport::GrpcTransport;
 use types::PoolMeta;
 
-/// Number of worker threads that run Raft.
-const THREADS: usize = 2;
+/// Number of worker threads that run Raft. A second worker would be woken by every timer and
+/// message. No task may block while a Raft node runs.
+const THREADS: usize = 1;
 /// Name of the registry database in the data directory.
 const FILE: &str = "registry.redb";
 /// Names of the registry's files in the data directory.

@@ -18,17 +18,19 @@ pub mod recovery;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mortar_client::session::Requester;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, DirEntry, Fsync, FsyncStep, GetAttr, Op, ReadDir};
+use mortar_proto::data::{
+    self, DirEntry, Fsync, FsyncStep, GetAttr, Op, ReadDir, Request, SplitWork,
+};
 
 use self::recovery::Schedule;
 use crate::brick::{BrickError, HealSource};
 use crate::replica::clients::session_state::SessionTable;
 use crate::replica::keys::{Keys, keys_of};
-use crate::replica::primary::order::Origin;
 use crate::replica::primary::plan::{Context, OtherSets, RemoteRequest, RemoteResult};
 use crate::replica::write_tracker::WriteTracker;
 use crate::replica::{Attempt, NotServed, Operation};
@@ -53,6 +55,9 @@ pub trait LocalSet {
     fn pool_level(&self) -> u32;
     /// Returns whether this replica is still the primary.
     fn is_primary(&self) -> bool;
+    /// Returns whether this replica holds the primary's lease. A primary that was frozen keeps its
+    /// role until it learns of the failover, but not its lease.
+    fn holds_lease(&self) -> bool;
     /// Returns a monotonic time. It bounds waits, and never decides an outcome.
     fn now(&self) -> Duration;
     /// Returns the local brick, for reading.
@@ -106,17 +111,25 @@ pub trait LocalSet {
 }
 
 /// Collects the planner's inputs about the other sets, or `None` in a volume without a `layout`.
-/// `replies` lists the requests that operation `origin` has already sent, each with its result.
+/// `replies` lists the requests that `operation` has already sent, each with its result.
 pub fn other_sets<'a>(
     set: &impl LocalSet,
     layout: Option<&'a Layout>,
-    origin: Origin,
+    operation: &Operation<'_>,
     replies: &'a [(RemoteRequest, RemoteResult)],
 ) -> Option<OtherSets<'a>> {
+    let request = operation.request;
+    let is_internal = operation.session() == SessionId(0)
+        || request.for_set
+        || request.split_work() != SplitWork::SplitNone;
     layout.map(|layout| OtherSets {
         this: set.index().0,
         layout,
-        origin,
+        origin: operation.origin,
+        requester: match is_internal {
+            true => Requester::ReplicaSet,
+            false => Requester::Client,
+        },
         replies,
         level: set.pool_level(),
     })
@@ -125,7 +138,9 @@ pub fn other_sets<'a>(
 /// Calls `query` with the planner's inputs for an internal operation that holds the keys `held`.
 fn inspect<T>(set: &impl LocalSet, held: &Keys, query: impl FnOnce(&Context<'_>) -> T) -> T {
     let layout = set.layout();
-    let others = other_sets(set, layout.as_deref(), Origin::default(), &[]);
+    let (op, request) = (Op::default(), Request::default());
+    let operation = Operation::internal(&op, &request);
+    let others = other_sets(set, layout.as_deref(), &operation, &[]);
     set.with_planner(held, others, query)
 }
 

@@ -65,7 +65,7 @@ impl Distributor {
         }
         run(invalidation::receive(self, operation.op))?;
         let layout = self.layout.get();
-        let others = other_sets(self, layout.as_deref(), operation.origin, &[]);
+        let others = other_sets(self, layout.as_deref(), operation, &[]);
         let mut result = self.replica.execute_read(operation, others, output)?;
         if layout.is_some()
             && let Some(keys) = self.keys_to_repeat_under(operation, &result)

@@ -196,10 +196,7 @@ impl Primary {
             return Ok(operation::execute(self, layout, operation).await?.result);
         }
         invalidation::receive(self, operation.op).await?;
-        let (keys, others) = (
-            Keys::none(),
-            other_sets(self, layout, operation.origin, &[]),
-        );
+        let (keys, others) = (Keys::none(), other_sets(self, layout, operation, &[]));
         let context = self.context(operation, &keys, others);
         plan::read(operation.op, &context, &mut Vec::new()).or_else(error_result)
     }
@@ -296,6 +293,10 @@ impl LocalSet for Primary {
     }
 
     fn is_primary(&self) -> bool {
+        true
+    }
+
+    fn holds_lease(&self) -> bool {
         true
     }
 

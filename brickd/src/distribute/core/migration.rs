@@ -43,9 +43,6 @@ const LOCKS_MAX: usize = 256;
 /// Maximum number of cutover attempts for a file that new clients keep opening.
 const CUTOVER_ATTEMPTS_MAX: u32 = 5;
 
-/// The mode of the target copy until it replaces the original.
-pub(super) const INCOMPLETE_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
-
 /// A request to migrate a local file.
 pub struct Migration<'a> {
     /// The file.
@@ -239,6 +236,11 @@ async fn cut_over<S: LocalSet>(
     let mut held = keys_of_op(&commit, SessionId(0), None);
     loop {
         let _guard = set.lock_keys(held.clone()).await;
+        // A new primary aborts the migration, possibly before the copy was created. Nothing would
+        // remove that copy, so it must stay staged.
+        if !set.holds_lease() {
+            return Err(FsError::Again.into());
+        }
         let plan = inspect(set, &held, |context| plan::plan(&commit, context));
         match plan.map_err(|error| error.fs_error())? {
             Plan::MoreKeys(keys) => held = keys,

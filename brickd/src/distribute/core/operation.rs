@@ -84,7 +84,7 @@ async fn resolve_and_apply(
     let outlives_lock =
         |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(_));
     loop {
-        let others = other_sets(set, layout, operation.origin, &replies);
+        let others = other_sets(set, layout, operation, &replies);
         match set.attempt(operation, others).await? {
             Attempt::NeedsRename(object) => {
                 // The other rename may involve an object that this operation has locked.

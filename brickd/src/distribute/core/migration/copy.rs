@@ -9,7 +9,8 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{CreateStep, Fallocate, MakeAway, Op, SetAttr, Write};
 
 use super::super::{LocalSet, fsync_op, op};
-use super::{INCOMPLETE_MODE, Migration, REMOTE_TIMEOUT, SkipReason};
+use super::{Migration, REMOTE_TIMEOUT, SkipReason};
+use crate::replica::primary::plan::{STAGED_GID, STAGED_MODE};
 use crate::replica::write_tracker::DirtyRanges;
 use crate::steps::END_OF_FILE;
 
@@ -58,9 +59,9 @@ impl<S: LocalSet> Copier<'_, S> {
             step: Some(CreateStep {
                 name: remote_name.clone(),
                 gfid: Some(file),
-                mode: INCOMPLETE_MODE,
+                mode: STAGED_MODE,
                 uid: object.uid,
-                gid: object.gid,
+                gid: STAGED_GID,
                 ..CreateStep::default()
             }),
             session: 0,

@@ -16,7 +16,6 @@ use mortar_proto::data::{self, FreeStep, Lookup, Object, Op, TakeOver, Unlink};
 use tracing::{debug, warn};
 
 use super::super::invalidation::load_pointer;
-use super::super::migration::INCOMPLETE_MODE;
 use super::super::operation::complete_rename;
 use super::super::{
     LocalSet, getattr_op, has_migrated, inspect, list_entries, make_durable, op, order_if,
@@ -27,7 +26,8 @@ use crate::brick::BrickError;
 use crate::replica::NotServed;
 use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::plan::{
-    ForwardingAction, Redirect, RemoteObject, hidden_pointer_removal, pointer_dir_of,
+    ForwardingAction, Redirect, RemoteObject, STAGED_GID, STAGED_MODE, hidden_pointer_removal,
+    pointer_dir_of,
 };
 use crate::steps::step_info;
 
@@ -176,7 +176,7 @@ impl Notice {
             // Only a copy that never became the file is unlinked.
             (RemoteChange::Redirect(redirect), libc::ESTALE) => {
                 match remote_copy(set, redirect.copy).await? {
-                    Some(copy) if copy.mode != INCOMPLETE_MODE => &redirect.keep_copy,
+                    Some(copy) if copy.mode != STAGED_MODE => &redirect.keep_copy,
                     Some(_) | None => &redirect.unlink_copy,
                 }
             }
@@ -313,18 +313,23 @@ async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progres
     }))
 }
 
-/// Clears the opens and locks that an aborted migration has transferred to its copy, so that the copy
-/// is freed when it is unlinked. `pointer` leads to the copy, and must still exist: it keeps the file
-/// from migrating again.
+/// Stages the copy of an aborted migration again, and clears the opens and locks that were
+/// transferred to it, so that it is freed when it is unlinked. `pointer` leads to the copy, and must
+/// still exist: it keeps the file from migrating again.
 async fn release_aborted_copy(set: &impl LocalSet, pointer: &Pointer) -> Result<(), NotServed> {
     let target = RemoteObject::of(pointer);
     let copy = remote_copy(set, target).await?;
-    let (Some(copy), Ok(whole)) = (copy, set.store().heal_object(pointer.object)) else {
+    let (Some(copy), Ok(mut whole)) = (copy, set.store().heal_object(pointer.object)) else {
         return Ok(());
     };
-    if copy.mode == INCOMPLETE_MODE || whole.object.is_none_or(|it| is_newer(&copy, &it)) {
+    if copy.mode == STAGED_MODE || whole.object.is_none_or(|it| is_newer(&copy, &it)) {
         return Ok(());
     }
+    if let Some(object) = &mut whole.object {
+        (object.mode, object.gid) = (STAGED_MODE, STAGED_GID);
+    }
+    // An ACL would change the mode.
+    whole.xattrs.clear();
     // The lookup stops a delayed request, which could otherwise hit the file after a later migration.
     let lookup = OpKind::Lookup(Lookup {
         parent: Some(Gfid::REMOTE),
@@ -358,7 +363,7 @@ async fn remote_copy(set: &impl LocalSet, copy: RemoteObject) -> Result<Option<O
 /// Returns whether the migrated `copy` of a file is complete and was changed after `original`.
 fn is_newer(copy: &Object, original: &Object) -> bool {
     let changed = |object: &Object| object.ctime.map(|time| (time.secs, time.nanos));
-    ![copy.mode, original.mode].contains(&INCOMPLETE_MODE) && changed(copy) > changed(original)
+    ![copy.mode, original.mode].contains(&STAGED_MODE) && changed(copy) > changed(original)
 }
 
 async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotServed> {

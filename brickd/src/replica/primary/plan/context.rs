@@ -1,11 +1,13 @@
 //! Lookups and validity checks shared by the planners of all operations.
 
+use mortar_client::session::Requester;
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Presence, SplitWork};
 
 use super::remote::Dentry;
+use super::staged::is_staged;
 use super::{Context, PlanError, reserve_fits_pointer};
 use crate::brick::SpaceClass;
 use crate::brick::store::{BrickError, Store};
@@ -141,8 +143,15 @@ impl Context<'_> {
             .ok_or(PlanError::Refused(FsError::Invalid))
     }
 
+    /// Returns the attributes of `gfid`. Fails with ESTALE if it is absent, or if a client asks for
+    /// a staged copy.
     pub(super) fn object(&self, gfid: Gfid) -> Result<Object, PlanError> {
-        object_of(self.store, gfid)
+        let object = object_of(self.store, gfid)?;
+        let requester = self.others.map(|others| others.requester);
+        if is_staged(&object) && requester == Some(Requester::Client) {
+            return Err(FsError::Stale.into());
+        }
+        Ok(object)
     }
 
     /// Returns the attributes of the directory `gfid`, or ENOTDIR if it is not a directory.

@@ -15,6 +15,7 @@ use mortar_proto::data::{CreateStep, Object, Op, Repoint, SetXattrStep, UnlinkSt
 
 use super::context::{S_IFLNK, S_IFREG};
 use super::remote::{PointerEntry, read_pointer};
+use super::staged::is_staged;
 use super::{Context, PlanError, Planned, RemoteObject};
 
 /// The action that resolves a forwarding record.
@@ -131,7 +132,8 @@ impl Context<'_> {
             OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => (unlink.gfid, true),
             op => (mortar_client::routing_target(op), false),
         };
-        let object = named.filter(|named| self.object(*named).is_err())?;
+        let is_here = |gfid| self.object(gfid).is_ok_and(|object| !is_staged(&object));
+        let object = named.filter(|named| !is_here(*named))?;
         // Another set retries until its pointer is redirected, which only a forwarding record ensures.
         if !is_from_set
             && let Some(home) = self.query_state(|sessions| sessions.migrated_to(object))

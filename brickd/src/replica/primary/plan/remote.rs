@@ -31,6 +31,7 @@
 //!   restore the entry and the rename intent.
 
 use bytes::Bytes;
+use mortar_client::session::Requester;
 use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
@@ -72,6 +73,8 @@ pub struct OtherSets<'a> {
     pub layout: &'a Layout,
     /// Identifies the client operation; unchanged across retransmissions.
     pub origin: Origin,
+    /// Staged copies are hidden from clients.
+    pub requester: Requester,
     /// The requests already sent to other sets for this client request, with their replies.
     pub replies: &'a [(RemoteRequest, RemoteResult)],
     /// The pool level: see `LEVEL` in `proto/src/wire.rs`.

@@ -6,6 +6,7 @@ mod namespace;
 mod order;
 mod placement;
 mod sessions;
+mod staged;
 
 use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{FsError, Gfid, SessionId};
@@ -91,6 +92,7 @@ impl TestSet {
                     session: self.session.0,
                     ..Origin::default()
                 },
+                requester: mortar_client::session::Requester::Client,
                 replies: &[],
                 level: mortar_proto::wire::LEVEL,
             }),

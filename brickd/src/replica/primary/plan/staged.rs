@@ -1,0 +1,17 @@
+//! Staged copies: the copies of migrating files that have not replaced their originals.
+//!
+//! A staged copy has the file's gfid, but stale or missing data. Clients may still ask its set for
+//! the file, because it was there before or a migration was announced. To them it does not exist.
+//! The `TakeOver` step of the cutover replaces the marks with the file's own attributes.
+
+use mortar_proto::data::Object;
+
+/// The mode of a staged copy.
+pub const STAGED_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
+/// The group of a staged copy. The mode alone would also match a file after `chmod 1000`.
+pub const STAGED_GID: u32 = 0xfffe_4d52;
+
+/// Returns whether `object` is a staged copy.
+pub(super) fn is_staged(object: &Object) -> bool {
+    object.mode == STAGED_MODE && object.gid == STAGED_GID
+}

@@ -1,0 +1,49 @@
+//! Planner tests for the staged copies of migrating files.
+
+use mortar_proto::data::{GetAttr, Open, Read, Write};
+
+use super::*;
+
+#[test]
+fn clients_can_neither_read_nor_change_a_staged_copy() {
+    let mut set = TestSet::new();
+    let file = set.file("f", b"stale");
+    set.placement = Some((0, Layout::even(2)));
+    let gfid = Some(file);
+    let reads = [
+        OpKind::Getattr(GetAttr {
+            gfid,
+            ..GetAttr::default()
+        }),
+        OpKind::Read(Read {
+            gfid,
+            len: 5,
+            ..Read::default()
+        }),
+    ];
+    let changes = [
+        OpKind::Open(Open {
+            gfid,
+            unnamed: true,
+            ..Open::default()
+        }),
+        OpKind::Write(Write {
+            gfid,
+            len: 1,
+            ..Write::default()
+        }),
+    ];
+    let errors = |set: &TestSet| {
+        let held = Keys::none();
+        let context = set.context(&held, None);
+        let op = |kind| Op { op: Some(kind) };
+        let reads = reads
+            .clone()
+            .map(|kind| read(&op(kind), &context, &mut Vec::new()).err().map(errno));
+        [reads, changes.clone().map(|kind| set.plan(&op(kind)).err())].concat()
+    };
+    set.store.edit(file, |object| object.mode = STAGED_MODE);
+    assert_eq!(errors(&set), [None; 4], "a file after chmod 1000");
+    set.store.edit(file, |object| object.gid = STAGED_GID);
+    assert_eq!(errors(&set), [Some(FsError::Stale); 4]);
+}

@@ -62,7 +62,7 @@ pub use remote::{
 pub use remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
 pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
-pub use staged::{STAGED_GID, STAGED_MODE};
+pub use staged::{STAGED_GID, STAGED_MODE, is_staged};
 
 /// The reason why an operation could not be planned or executed.
 #[derive(Debug, thiserror::Error)]

@@ -27,7 +27,7 @@ use crate::replica::NotServed;
 use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::plan::{
     ForwardingAction, Redirect, RemoteObject, STAGED_GID, STAGED_MODE, hidden_pointer_removal,
-    pointer_dir_of,
+    is_staged, pointer_dir_of,
 };
 use crate::steps::step_info;
 
@@ -176,7 +176,7 @@ impl Notice {
             // Only a copy that never became the file is unlinked.
             (RemoteChange::Redirect(redirect), libc::ESTALE) => {
                 match remote_copy(set, redirect.copy).await? {
-                    Some(copy) if copy.mode != STAGED_MODE => &redirect.keep_copy,
+                    Some(copy) if !is_staged(&copy) => &redirect.keep_copy,
                     Some(_) | None => &redirect.unlink_copy,
                 }
             }
@@ -322,7 +322,7 @@ async fn release_aborted_copy(set: &impl LocalSet, pointer: &Pointer) -> Result<
     let (Some(copy), Ok(mut whole)) = (copy, set.store().heal_object(pointer.object)) else {
         return Ok(());
     };
-    if copy.mode == STAGED_MODE || whole.object.is_none_or(|it| is_newer(&copy, &it)) {
+    if is_staged(&copy) || whole.object.is_none_or(|it| is_newer(&copy, &it)) {
         return Ok(());
     }
     if let Some(object) = &mut whole.object {
@@ -363,7 +363,7 @@ async fn remote_copy(set: &impl LocalSet, copy: RemoteObject) -> Result<Option<O
 /// Returns whether the migrated `copy` of a file is complete and was changed after `original`.
 fn is_newer(copy: &Object, original: &Object) -> bool {
     let changed = |object: &Object| object.ctime.map(|time| (time.secs, time.nanos));
-    ![copy.mode, original.mode].contains(&STAGED_MODE) && changed(copy) > changed(original)
+    !is_staged(copy) && !is_staged(original) && changed(copy) > changed(original)
 }
 
 async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotServed> {
@@ -371,4 +371,21 @@ async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotSe
         gfid: Some(pointer_id),
     });
     order_if(set, free, || set.sessions(|it| it.may_free(pointer_id))).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_the_mode_of_a_staged_copy_can_be_newer() {
+        let file = |gid, secs| Object {
+            mode: STAGED_MODE,
+            gid,
+            ctime: Some(data::Time { secs, nanos: 0 }),
+            ..Object::default()
+        };
+        assert!(is_newer(&file(100, 2), &file(100, 1)));
+        assert!(!is_newer(&file(STAGED_GID, 2), &file(100, 1)));
+    }
 }

@@ -8,7 +8,7 @@ use mortar_proto::data::{Link, LinkStep};
 use super::context::{METADATA_BYTES, is_dir};
 use super::remote::{Dentry, pointer_dir_of};
 use super::remote_request::{RemoteObject, RemoteRequest};
-use super::{Context, PlanError, Planned};
+use super::{Context, PlanError, Planned, is_staged};
 
 pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
@@ -21,6 +21,10 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
         true => Some(context.object(gfid)?),
         false => None,
     };
+    // Another set forwards the link with the location that its client knew.
+    if object.as_ref().is_some_and(is_staged) {
+        return Err(FsError::Stale.into());
+    }
     context.directory(parent)?;
     match context.dentry(parent, &op.name)? {
         Dentry::Absent => {}

@@ -12,6 +12,6 @@ pub const STAGED_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
 pub const STAGED_GID: u32 = 0xfffe_4d52;
 
 /// Returns whether `object` is a staged copy.
-pub(super) fn is_staged(object: &Object) -> bool {
+pub fn is_staged(object: &Object) -> bool {
     object.mode == STAGED_MODE && object.gid == STAGED_GID
 }

@@ -1,6 +1,6 @@
 //! Planner tests for the staged copies of migrating files.
 
-use mortar_proto::data::{GetAttr, Open, Read, Write};
+use mortar_proto::data::{GetAttr, Link, Open, Read, Write};
 
 use super::*;
 
@@ -46,4 +46,19 @@ fn clients_can_neither_read_nor_change_a_staged_copy() {
     assert_eq!(errors(&set), [None; 4], "a file after chmod 1000");
     set.store.edit(file, |object| object.gid = STAGED_GID);
     assert_eq!(errors(&set), [Some(FsError::Stale); 4]);
+}
+
+#[test]
+fn a_staged_copy_cannot_be_linked_even_by_another_set() {
+    let mut set = TestSet::new();
+    let file = set.file("f", b"stale");
+    set.store
+        .edit(file, |it| (it.mode, it.gid) = (STAGED_MODE, STAGED_GID));
+    let link = Link {
+        gfid: Some(file),
+        parent: Some(Gfid::ROOT),
+        name: "g".into(),
+        ..Link::default()
+    };
+    set.run_err(OpKind::Link(link), FsError::Stale);
 }

@@ -360,6 +360,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     let Some(op) = &op.op else {
         return Err(FsError::Invalid.into());
     };
+    staged::check_group_not_reserved(op, context)?;
     let planned = match op {
         OpKind::Create(op) => create::create(op, context),
         OpKind::Link(op) => link::link(op, context),

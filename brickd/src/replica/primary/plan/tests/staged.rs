@@ -1,6 +1,6 @@
 //! Planner tests for the staged copies of migrating files.
 
-use mortar_proto::data::{GetAttr, Link, Open, Read, Write};
+use mortar_proto::data::{GetAttr, Link, Open, Read, SetAttr, Write};
 
 use super::*;
 
@@ -61,4 +61,20 @@ fn a_staged_copy_cannot_be_linked_even_by_another_set() {
         ..Link::default()
     };
     set.run_err(OpKind::Link(link), FsError::Stale);
+}
+
+#[test]
+fn users_cannot_give_a_file_the_reserved_group() {
+    let mut set = TestSet::new();
+    let chgrp = SetAttr {
+        gfid: Some(set.file("f", b"")),
+        gid: Some(STAGED_GID),
+        ..SetAttr::default()
+    };
+    set.run_err(OpKind::Setattr(chgrp), FsError::Invalid);
+    set.caller.gid = STAGED_GID;
+    set.run_err(
+        OpKind::Create(create_op(Gfid::ROOT, "g", FILE)),
+        FsError::Invalid,
+    );
 }

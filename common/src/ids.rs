@@ -71,6 +71,9 @@ impl Gfid {
     /// The subdirectory of [`Gfid::POINTERS`] that holds forwarding records, for migrated objects
     /// whose directory entry is in another replica set.
     pub const FORWARDING: Gfid = Gfid { hi: 1, lo: 17 };
+    /// The subdirectory of [`Gfid::POINTERS`] that holds handover records, for files that are in
+    /// the last phase of a migration into or out of this set.
+    pub const HANDOVERS: Gfid = Gfid { hi: 1, lo: 21 };
 
     /// Returns whether this gfid names a directory of which every replica set has its own instance:
     /// the root, or an internal directory in the root. Clients see the first set's instance.

@@ -6,9 +6,11 @@
 //!
 //! - [`operation`] executes a client's change, with the help of other sets if the planner needs it.
 //! - [`invalidation`] tells a file's home set that its remote directory entry has changed.
-//! - [`migration`] moves a file to another set, and [`location`] tells clients where files are.
+//! - [`migration`] copies a file to another set, and [`handover`] makes that set its home.
+//! - [`location`] tells clients where files are.
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
 
+pub mod handover;
 pub mod invalidation;
 pub mod location;
 pub mod migration;
@@ -55,9 +57,6 @@ pub trait LocalSet {
     fn pool_level(&self) -> u32;
     /// Returns whether this replica is still the primary.
     fn is_primary(&self) -> bool;
-    /// Returns whether this replica holds the primary's lease. A primary that was frozen keeps its
-    /// role until it learns of the failover, but not its lease.
-    fn holds_lease(&self) -> bool;
     /// Returns a monotonic time. It bounds waits, and never decides an outcome.
     fn now(&self) -> Duration;
     /// Returns the local brick, for reading.

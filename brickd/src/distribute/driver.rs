@@ -50,10 +50,6 @@ impl LocalSet for Distributor {
         self.is_serving()
     }
 
-    fn holds_lease(&self) -> bool {
-        self.replica.holds_lease()
-    }
-
     fn now(&self) -> Duration {
         self.started.elapsed()
     }

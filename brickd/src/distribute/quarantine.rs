@@ -19,7 +19,7 @@ use mortar_common::name::QUARANTINE_DIR;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Create, DirEntry, Lookup, Rename, RenameMode};
+use mortar_proto::data::{self, Activate, Create, DirEntry, Lookup, Rename, RenameMode};
 use tracing::{debug, info, warn};
 
 use crate::brick::BrickError;
@@ -237,6 +237,12 @@ impl Distributor {
                     let Some(directory) = directory else {
                         return Ok(());
                     };
+                    // The copy of a migration whose source was lost is now the only one.
+                    let activate = Activate {
+                        gfid: Some(gfid),
+                        away: remote.name.clone(),
+                    };
+                    self.request_one_op(self.index(), OpKind::Activate(activate));
                     if self.move_pointer_target(&remote, Gfid::REMOTE, directory) {
                         warn!(%name, %gfid, "object quarantined (moved to \
                             /.mortar-quarantine-SET, like lost+found): its directory entry in \

@@ -18,6 +18,7 @@ use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
 use mortar_proto::control;
 use mortar_proto::data::StatFs;
+use mortar_proto::wire::LEVEL_HANDOVER;
 use tracing::{debug, info};
 
 use super::core::migration::SkipReason;
@@ -147,6 +148,9 @@ impl Distributor {
 
     /// Returns what a migration to set `to` must wait for, if anything.
     fn migration_obstacle(&self, to: SetIndex) -> Option<&'static str> {
+        if self.pool_level() < LEVEL_HANDOVER {
+            return Some("waiting until all peers are upgraded to this release");
+        }
         if !self.replica.is_fully_replicated() || !self.ports.is_set_in_sync(to) {
             // Migrating now could reduce a file's redundancy.
             return Some(

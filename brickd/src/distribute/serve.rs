@@ -7,7 +7,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::LEVEL_SETS;
 
-use super::core::{LocalSet, invalidation, location, operation, other_sets};
+use super::core::{LocalSet, handover, invalidation, location, operation, other_sets};
 use super::{Distributor, run};
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::primary::plan;
@@ -55,6 +55,20 @@ impl RequestHandler for Distributor {
 
 impl Distributor {
     fn execute(
+        &self,
+        operation: &Operation<'_>,
+        output: &mut Vec<u8>,
+    ) -> Result<Executed, NotServed> {
+        let executed = self.execute_once(operation, output);
+        let Some(file) = executed.as_ref().err().and_then(|it| it.frozen) else {
+            return executed;
+        };
+        // A handover normally ends well before the client would retry.
+        drop(run(handover::lock(self, file)));
+        self.execute_once(operation, output)
+    }
+
+    fn execute_once(
         &self,
         operation: &Operation<'_>,
         output: &mut Vec<u8>,

@@ -306,6 +306,7 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
             keys.add_entry(op.parent, &op.name);
             keys.add_object(op.pointer, Mode::Change);
         }
+        OpKind::Activate(op) => keys.add_object(op.gfid, Mode::Change),
         OpKind::Repoint(op) => keys.add_object(op.pointer, Mode::Change),
         // Its keys are known only after planning.
         OpKind::EndMove(_) => {}

@@ -91,6 +91,12 @@ impl World {
                 let left = self.entries(set, directory);
                 assert!(left.is_empty(), "{set:?} has {left:?} in {directory}");
             }
+            for (name, _) in self.entries(set, Gfid::HANDOVERS) {
+                let file: Gfid = name.parse().unwrap();
+                let is_leaked_copy =
+                    self.set(set).store.object(file).is_ok() && walk.homes.get(&file) != Some(&set);
+                assert!(is_leaked_copy, "{set:?} has a handover record for {file}");
+            }
             let orphans = self.set(set).store.orphans().unwrap();
             assert!(orphans.is_empty(), "{set:?} has the orphans {orphans:?}");
         }

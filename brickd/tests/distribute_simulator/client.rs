@@ -12,6 +12,7 @@ use mortar_proto::data::{
 
 use super::model::{Action, Kind, Tree, content, split};
 use super::{World, suspend};
+use brickd::brick::Store;
 use brickd::distribute::core::{fsync_op, getattr_op, op};
 
 /// Maximum number of times that a client looks up a migrating file.
@@ -116,7 +117,10 @@ impl Client {
         tree: &Tree,
     ) -> Result<data::Object, FsError> {
         let (file, layout) = (tree.0[path], self.world.layout.clone());
-        let mut known_home = None;
+        // A mount may remember any former home, or expect the file in the target of a migration.
+        let has_copy = |set: &SetIndex| self.world.set(*set).store.object(file.gfid).is_ok();
+        let mut known_home = self.world.pick(self.world.indexes().filter(has_copy));
+        known_home.take_if(|_| self.world.one_in(2));
         for _ in 0..LOOKUPS_MAX {
             let home = match known_home {
                 Some(home) => home,

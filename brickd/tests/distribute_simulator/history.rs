@@ -189,9 +189,7 @@ impl History {
         let Some((parent, name, file)) = world.pick(files) else {
             return;
         };
-        if !self.ledger.borrow_mut().may_migrate(&world, file, to) {
-            return;
-        }
+        self.ledger.borrow_mut().unfinished.push(file);
         let (primary, ledger) = (self.scheduler.primary(set), Rc::clone(&self.ledger));
         self.scheduler.spawn(Owner::Migration(set), async move {
             let migration = Migration {

@@ -3,12 +3,8 @@
 use std::collections::BTreeMap;
 
 use mortar_common::Gfid;
-use mortar_common::placement::SetIndex;
 
-use super::World;
-use super::client::Client;
 use super::model::{Action, Kind, Node, Tree};
-use brickd::brick::Store;
 
 /// What a client has been promised about a file.
 #[derive(Clone, Copy, Default, Debug)]
@@ -27,10 +23,6 @@ pub(super) struct Ledger {
     pub files: BTreeMap<Gfid, Promise>,
     /// For each client, the trees that its part of the volume may have now.
     pub expected: BTreeMap<String, Vec<Tree>>,
-    /// The start of each client's latest action, by session.
-    began_ms: BTreeMap<u64, u64>,
-    /// A time by which a file had left a set; `u64::MAX` if it may still be there.
-    stored_ms: BTreeMap<(Gfid, SetIndex), u64>,
     /// The files with a migration that a failover or a timeout has interrupted. Some are listed more than once.
     pub unfinished: Vec<Gfid>,
     pub totals: Totals,
@@ -45,40 +37,13 @@ pub(super) struct Totals {
 }
 
 impl Ledger {
-    /// Returns whether `file` may start migrating to set `to`, and records the start if so.
-    ///
-    /// A set serves a staged copy like any file. So a file returns to a set only when no client can
-    /// still be using a lookup that named that set.
-    pub fn may_migrate(&mut self, world: &World, file: Gfid, to: SetIndex) -> bool {
-        let has_copy = |set: &SetIndex| world.set(*set).store.object(file).is_ok();
-        let now_ms = world.clock_ms.get();
-        for ((_, set), stored_ms) in self
-            .stored_ms
-            .range_mut((file, SetIndex(0))..(file, SetIndex(u32::MAX)))
-        {
-            if *stored_ms == u64::MAX && !has_copy(set) {
-                *stored_ms = now_ms;
-            }
-        }
-        let homes = world.indexes().filter(has_copy);
-        self.stored_ms
-            .extend(homes.map(|set| ((file, set), u64::MAX)));
-        let is_forgotten =
-            |left_ms: &u64| self.began_ms.values().all(|began_ms| began_ms > left_ms);
-        let may_migrate = self.stored_ms.get(&(file, to)).is_none_or(is_forgotten);
-        self.unfinished.extend(may_migrate.then_some(file));
-        may_migrate
-    }
-
     pub fn migration_ended(&mut self, file: Gfid) {
         let at = self.unfinished.iter().position(|it| *it == file);
         self.unfinished.swap_remove(at.unwrap());
     }
 
     /// Records what `action` may do from now on, even if it fails. It was resolved in `tree`.
-    pub fn begin(&mut self, client: &Client, action: &Action, tree: &Tree) {
-        self.began_ms
-            .insert(client.session, client.world.clock_ms.get());
+    pub fn begin(&mut self, action: &Action, tree: &Tree) {
         self.totals.actions += 1;
         let mut promise = |path: &String, update: fn(&mut Promise)| {
             if let Some(node) = tree.0.get(path).filter(|it| it.kind != Kind::Directory) {

@@ -44,6 +44,10 @@ enum Bug {
     UnsyncedCopy,
     /// A set replies to another set's link, mkdir or unlink before it is durable.
     UnsyncedRemoteLink,
+    /// A migration is committed or activated, but not durably.
+    UnsyncedHandover,
+    /// The target set serves a complete copy before the source has committed its migration.
+    EarlyActivation,
     /// Writes during a migration are not copied again.
     UntrackedWrites,
     /// A retransmitted request is executed again.

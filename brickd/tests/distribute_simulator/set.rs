@@ -9,17 +9,20 @@ use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{self, Change, Op, Request, SessionOpenStep, Time};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Activate, Change, Op, Request, SessionOpenStep, Time};
 
 use super::{Bug, Message, World, suspend};
 use brickd::brick::{HealSource, Store};
 use brickd::distribute::core::recovery::Schedule;
-use brickd::distribute::core::{LocalSet, invalidation, location, operation, other_sets};
+use brickd::distribute::core::{LocalSet, invalidation, location, op, operation, other_sets};
 use brickd::replica::clients::session_state::{CacheLookup, SessionTable};
 use brickd::replica::keys::{KeyQueue, Keys, keys_of_op};
 use brickd::replica::primary::order::Origin;
 use brickd::replica::primary::plan::fake_store::FakeStore;
-use brickd::replica::primary::plan::{self, Context, OtherSets, Plan, Prerequisite, Space};
+use brickd::replica::primary::plan::{
+    self, Context, OtherSets, Plan, PlanError, Prerequisite, Space,
+};
 use brickd::replica::write_tracker::WriteTracker;
 use brickd::replica::{Attempt, Lease, NotServed, Operation, error_result};
 
@@ -266,13 +269,21 @@ impl Primary {
             Some(Bug::UnsyncedIntent) => gfid == Gfid::RENAME_INTENTS,
             Some(Bug::UnsyncedDeletion) => is_deleted,
             Some(Bug::UnsyncedPointer) => {
-                gfid.is_pointer() && gfid != Gfid::RENAME_INTENTS && !is_deleted
+                let is_record_dir = matches!(gfid, Gfid::RENAME_INTENTS | Gfid::HANDOVERS);
+                gfid.is_pointer() && !is_record_dir && !is_deleted
             }
+            Some(Bug::UnsyncedHandover) => gfid == Gfid::HANDOVERS,
             Some(Bug::UnsyncedCopy) => {
                 !is_migrating(self.state()) && self.world.sets.iter().any(is_migrating)
             }
             Some(Bug::UnsyncedRemoteLink) => gfid == Gfid::REMOTE,
-            Some(Bug::UntrackedWrites | Bug::NoReplyCache | Bug::NoRecovery(_)) | None => false,
+            Some(
+                Bug::UntrackedWrites
+                | Bug::EarlyActivation
+                | Bug::NoReplyCache
+                | Bug::NoRecovery(_),
+            )
+            | None => false,
         }
     }
 }
@@ -293,10 +304,6 @@ impl LocalSet for Primary {
     }
 
     fn is_primary(&self) -> bool {
-        true
-    }
-
-    fn holds_lease(&self) -> bool {
         true
     }
 
@@ -352,6 +359,7 @@ impl LocalSet for Primary {
                 }
             }
             match plan::plan(operation.op, &self.context(operation, &keys, others)) {
+                Err(PlanError::Frozen(_)) => return Err(NotServed::not_ready("frozen")),
                 Err(error) => return Ok(Attempt::Refused(error.fs_error())),
                 Ok(Plan::MoreKeys(more)) => keys = more,
                 Ok(Plan::Prerequisite(Prerequisite::Local(step))) => {
@@ -397,7 +405,11 @@ impl LocalSet for Primary {
         payload: &[u8],
         _: Duration,
     ) -> Option<Vec<data::Result>> {
-        let world = &self.world;
+        let (world, mut ops) = (&self.world, ops);
+        let count = ops.len();
+        if world.bug == Some(Bug::EarlyActivation) {
+            ops.extend(ops.iter().find_map(activation_of));
+        }
         let is_change = !ops.iter().all(plan::is_read);
         let abandoned = self.memory.abandoned.borrow().clone().into_iter();
         let cancels = abandoned.filter_map(|(set, id)| (is_change && set == to).then_some(id));
@@ -418,7 +430,7 @@ impl LocalSet for Primary {
             world.trace(|| format!("set {} abandons {session}", self.index.0));
             self.memory.abandoned.borrow_mut().push((to, session));
         }
-        results
+        results.map(|all| all.into_iter().take(count).collect())
     }
 
     async fn announce_migration(&self, _: SessionId, _: Gfid, _: SetIndex) -> Option<SessionId> {
@@ -431,4 +443,15 @@ impl LocalSet for Primary {
             suspend().await;
         }
     }
+}
+
+/// Returns the operation that activates the copy which `completion` completes, if it completes one.
+fn activation_of(completion: &Op) -> Option<Op> {
+    let Some(OpKind::TakeOver(take_over)) = &completion.op else {
+        return None;
+    };
+    Some(op(OpKind::Activate(Activate {
+        gfid: take_over.object.as_ref()?.object?.gfid,
+        away: take_over.away.clone(),
+    })))
 }

@@ -83,6 +83,8 @@ fn every_planted_bug_is_detected() {
         (Bug::UnsyncedPointer, Scenario::PowerLoss),
         (Bug::UnsyncedCopy, Scenario::PowerLoss),
         (Bug::UnsyncedRemoteLink, Scenario::PowerLoss),
+        (Bug::UnsyncedHandover, Scenario::PowerLoss),
+        (Bug::EarlyActivation, Scenario::Failovers),
         (Bug::UntrackedWrites, Scenario::Failovers),
         (Bug::NoReplyCache, Scenario::Failovers),
     ];

@@ -33,7 +33,7 @@ pub(super) async fn verify(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
             .borrow_mut()
             .expected
             .insert(prefix.clone(), possible);
-        ledger.borrow_mut().begin(&client, &action, &tree);
+        ledger.borrow_mut().begin(&action, &tree);
         world.trace(|| format!("client {} begins {action:?}", client.session));
         let result = client.run(&action, &tree).await;
         // A mount would now place the new object in another set.
@@ -84,7 +84,7 @@ pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
             false => HISTORY_MAX_MS,
         };
         client.killed_at_ms = world.clock_ms.get() + patience_ms;
-        ledger.borrow_mut().begin(&client, &action, &tree);
+        ledger.borrow_mut().begin(&action, &tree);
         world.trace(|| format!("client {} begins {action:?}", client.session));
         if client.run(&action, &tree).await.is_ok() {
             ledger.borrow_mut().succeed(&action, &tree);

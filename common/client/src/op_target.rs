@@ -48,6 +48,7 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         Op::Arrive(op) => op.parent,
         Op::EndMove(op) => op.gfid,
         Op::Repoint(op) => op.pointer,
+        Op::Activate(op) => op.gfid,
         Op::Relocate(op) => op.parent,
         Op::TakeOver(op) => op.object.as_ref()?.object.as_ref()?.gfid,
         Op::MakeAway(op) => op.step.as_ref().and_then(|step| step.gfid),

@@ -6,6 +6,7 @@ mod cross_set;
 mod fixture;
 mod forwarding;
 mod hidden_directories;
+mod interrupted_migrations;
 mod interrupted_renames;
 mod lost_set;
 mod operation_cost;

@@ -8,7 +8,8 @@
 //! The file is copied while applications write to it. The dirty ranges are then copied repeatedly
 //! until few are left. The rest is copied in the cutover, which blocks access to the file for a few
 //! milliseconds. The file's opens and locks are transferred to the target set, so that no other
-//! client can take a lock in between.
+//! client can take a lock in between. The cutover commits the migration, and [`super::handover`]
+//! finishes it.
 
 mod copy;
 
@@ -20,17 +21,16 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, SessionId, pointer};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Lock, Relocate, TakeOver, result};
-use mortar_proto::wire::LEVEL_OPEN_FILES;
 
 pub use self::copy::PIECE_BYTES;
 use self::copy::{Copier, CopyMode};
 use super::operation::execute_internal;
 use super::recovery::{Intent, IntentKind};
-use super::{LocalSet, fsync_op, fsync_step, getattr_op, inspect, op};
+use super::{LocalSet, fsync_op, getattr_op, handover, inspect, op};
 use crate::brick::BrickError;
 use crate::replica::clients::session_state::Holders;
-use crate::replica::keys::keys_of_op;
-use crate::replica::primary::plan::{self, Plan, Planned};
+use crate::replica::keys::{Keys, keys_of_op};
+use crate::replica::primary::plan::{self, CopyState, Plan};
 use crate::replica::write_tracker::DirtyRanges;
 
 /// Timeout of a request to another replica set.
@@ -87,11 +87,12 @@ impl From<FsError> for SkipReason {
 /// or to `None` if the client did not report one.
 type TargetSessions = HashMap<SessionId, Option<SessionId>>;
 
-/// Migrates a file. The caller must not run two migrations of one file at the same time.
+/// Migrates a file. The caller must not run two migrations of one file at the same time, nor any
+/// below the pool level `LEVEL_HANDOVER`.
 ///
 /// # Errors
-/// The reason why the file has stayed here. If this replica is no longer primary, the file may have
-/// migrated nevertheless.
+/// The reason why the file has stayed here. If this replica is no longer primary, or the target set
+/// has stopped replying, the file may migrate nevertheless.
 pub async fn migrate(set: &impl LocalSet, migration: &Migration<'_>) -> Result<(), SkipReason> {
     let (file, has_remote_entry) = (migration.file, migration.parent == Gfid::REMOTE);
     if has_remote_entry && !pointer_resolves_here(set, migration).await? {
@@ -101,8 +102,11 @@ pub async fn migrate(set: &impl LocalSet, migration: &Migration<'_>) -> Result<(
     set.writes().track(file);
     let result = copy_and_cut_over(set, migration, &mut target_sessions).await;
     set.writes().untrack(file);
-    // If it is uncertain that the file stayed here, clients find out by themselves.
-    if result.is_err() && set.is_primary() && set.store().object(file).is_ok() {
+    let pending = inspect(set, &Keys::none(), |context| context.handover(file));
+    if !matches!(pending, Ok(None)) {
+        set.recovery().request(IntentKind::Handover);
+    } else if result.is_err() && set.is_primary() && set.store().object(file).is_ok() {
+        // If it is uncertain that the file stayed here, clients find out by themselves.
         for session in target_sessions.into_keys() {
             set.announce_migration(session, file, set.index()).await;
         }
@@ -127,12 +131,17 @@ async fn copy_and_cut_over(
     target_sessions: &mut TargetSessions,
 ) -> Result<(), SkipReason> {
     let mut relocate = migration.relocate(set.index());
-    let copier = Copier { set, migration };
+    let copy_name = relocate.away.clone();
+    let copier = Copier {
+        set,
+        migration,
+        copy_name,
+    };
     collect_target_sessions(set, migration, target_sessions).await?;
     // Durably record the future location. It takes effect when the local file is unlinked.
     let prepared = execute_internal(set, &op(OpKind::Relocate(relocate.clone()))).await;
     prepared.unwrap_or(Err(FsError::Again))?;
-    copier.copy_whole_file(&relocate.away).await?;
+    copier.copy_whole_file().await?;
     relocate.goes = true;
     for _ in 0..CUTOVER_ATTEMPTS_MAX {
         let mut left = copier.catch_up().await?;
@@ -193,18 +202,13 @@ async fn pointer_resolves_here(
 }
 
 /// Announces the migration to each client that has the file open, and stores that client's session
-/// with the target set in `target_sessions`. Fails with `Busy` if a client reports no session, or if
-/// the file is open and a peer is too old to migrate open files.
+/// with the target set in `target_sessions`. Fails with `Busy` if a client reports no session.
 async fn collect_target_sessions(
     set: &impl LocalSet,
     migration: &Migration<'_>,
     target_sessions: &mut TargetSessions,
 ) -> Result<(), SkipReason> {
-    let holders = holders_of(set, migration.file)?;
-    if !holders.sessions.is_empty() && set.pool_level() < LEVEL_OPEN_FILES {
-        return Err(FsError::Busy.into());
-    }
-    for session in holders.sessions {
+    for session in holders_of(set, migration.file)?.sessions {
         let known = match target_sessions.get(&session) {
             Some(known) => *known,
             None => (set.announce_migration(session, migration.file, migration.to)).await,
@@ -221,12 +225,27 @@ fn holders_of(set: &impl LocalSet, file: Gfid) -> Result<Holders, FsError> {
     holders.ok_or(FsError::Again)
 }
 
-/// Completes the target set's copy, then durably redirects the file's directory entry to it. `left`
-/// holds ranges that are still to be copied.
-///
-/// Blocks all changes, opens, locks and renames of the file throughout. Calling the target set
-/// meanwhile cannot deadlock, because no client knows of the copy yet.
+/// Completes the target set's copy, then commits the migration and hands the file over. `left` holds
+/// ranges that are still to be copied.
 async fn cut_over<S: LocalSet>(
+    copier: &Copier<'_, S>,
+    relocate: &Relocate,
+    left: &mut DirtyRanges,
+    target_sessions: &TargetSessions,
+) -> Result<(), SkipReason> {
+    let (set, file) = (copier.set, copier.migration.file);
+    let _lock = handover::lock(set, file).await;
+    commit(copier, relocate, left, target_sessions).await?;
+    match handover::finish(set, file).await {
+        Ok(Some(CopyState::Active)) => Ok(()),
+        Ok(Some(CopyState::Missing) | None) => Err(FsError::Again.into()),
+        Err(_) => Err(SkipReason::TargetUnavailable(FsError::SetDown)),
+    }
+}
+
+/// Blocks all changes, opens, locks and renames of the file until its handover record is written.
+/// Calling the target set meanwhile cannot deadlock, because it hides the copy from clients.
+async fn commit<S: LocalSet>(
     copier: &Copier<'_, S>,
     relocate: &Relocate,
     left: &mut DirtyRanges,
@@ -236,18 +255,15 @@ async fn cut_over<S: LocalSet>(
     let mut held = keys_of_op(&commit, SessionId(0), None);
     loop {
         let _guard = set.lock_keys(held.clone()).await;
-        // A new primary aborts the migration, possibly before the copy was created. Nothing would
-        // remove that copy, so it must stay staged.
-        if !set.holds_lease() {
-            return Err(FsError::Again.into());
-        }
         let plan = inspect(set, &held, |context| plan::plan(&commit, context));
         match plan.map_err(|error| error.fs_error())? {
             Plan::MoreKeys(keys) => held = keys,
             Plan::Prerequisite(_) => return Err(FsError::Again.into()),
             Plan::Ready(planned) => {
+                let record = planned.step().cloned().ok_or(FsError::Again)?;
                 send_final_state(copier, left, target_sessions).await?;
-                return commit_redirect(set, &planned).await;
+                let ordered = set.order(record, None).await;
+                return ordered.map_err(|_| FsError::Again.into());
             }
         }
     }
@@ -277,20 +293,11 @@ async fn send_final_state<S: LocalSet>(
         object: Some(whole),
         sessions,
         locks,
+        away: copier.copy_name.clone(),
     }));
     copier
         .send(vec![take_over, fsync_op(file)], &[], mode)
         .await
-}
-
-/// Replicates the steps that redirect the file's directory entry, with an fsync after the first.
-async fn commit_redirect(set: &impl LocalSet, planned: &Planned) -> Result<(), SkipReason> {
-    let unlink = planned.step().cloned().into_iter();
-    let fsync = planned.dir_to_sync.map(fsync_step);
-    for step in unlink.chain(fsync).chain(planned.next_steps.clone()) {
-        set.order(step, None).await.map_err(|_| FsError::Again)?;
-    }
-    Ok(())
 }
 
 /// Rewrites a migrating file's opens and locks (`holders`) to use each client's session with the

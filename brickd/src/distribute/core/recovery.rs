@@ -37,7 +37,7 @@ pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
     let is_reclaiming = set.sessions(|sessions| sessions.reclaim()) == Reclaim::Running;
     match kind {
         // These block other operations, so they do not wait for the grace period after a failover.
-        IntentKind::Rename | IntentKind::HiddenPointer => {}
+        IntentKind::Rename | IntentKind::HiddenPointer | IntentKind::Handover => {}
         IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
         IntentKind::Forward => {}
         IntentKind::UnlinkTarget => {

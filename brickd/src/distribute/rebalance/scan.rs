@@ -6,7 +6,6 @@ use std::collections::BinaryHeap;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::{DirEntry, ReadDir};
-use mortar_proto::wire::LEVEL_OPEN_FILES;
 
 use crate::brick::BrickError;
 use crate::distribute::core::LocalSet;
@@ -35,7 +34,6 @@ impl Distributor {
         let mut largest: BinaryHeap<Reverse<Candidate>> = BinaryHeap::new();
         let settings = *lock(&self.rebalancer.settings);
         let bytes_min = settings.map_or(u64::MAX, |settings| settings.file_bytes_min);
-        let can_migrate_again = self.pool_level() >= LEVEL_OPEN_FILES;
         // Objects in `REMOTE` have their directory entry in another set.
         let mut directories = vec![Gfid::ROOT, Gfid::REMOTE];
         while let Some(directory) = directories.pop() {
@@ -60,8 +58,6 @@ impl Distributor {
                 for entry in listed.entries {
                     match classify_entry(directory, entry) {
                         EntryKind::Directory(gfid) => directories.push(gfid),
-                        EntryKind::File(file)
-                            if file.parent == Gfid::REMOTE && !can_migrate_again => {}
                         EntryKind::File(file) if (bytes_min..=bytes_max).contains(&file.bytes) => {
                             largest.push(Reverse(file));
                             if largest.len() > CANDIDATES_MAX {

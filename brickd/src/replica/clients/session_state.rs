@@ -7,6 +7,7 @@
 //! local to the primary and starts empty on the next one.
 
 mod locks;
+mod migrations;
 mod opens;
 mod pointers;
 mod reply_cache;
@@ -21,8 +22,9 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, HeldLock, Lock, LockKind, Recorded, SessionOpen, SessionState};
+use mortar_proto::data::{Change, HeldLock, Lock, Recorded, SessionOpen, SessionState};
 
+pub(in crate::replica) use locks::normalize_lock;
 pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
 pub use opens::OPENS_PER_SESSION_MAX;
 pub use reply_cache::{CacheLookup, OPS_PER_REQUEST_MAX, RequestDisposition, cache_entry_of};
@@ -56,6 +58,7 @@ pub struct SessionTable {
     locks: locks::Locks,
     orphans: BTreeSet<Gfid>,
     pointers: pointers::Pointers,
+    migrations: migrations::Migrations,
     reclaim: Reclaim,
 }
 
@@ -146,6 +149,7 @@ impl SessionTable {
             | None => {}
         }
         self.pointers.apply(change);
+        self.migrations.apply(change);
         if let Some(recorded) = cache_entry_of(change) {
             self.cache_result(recorded);
         }
@@ -581,17 +585,4 @@ impl SessionAccess for Mutex<SessionTable> {
     fn with_state(&self, f: &mut dyn FnMut(&SessionTable)) {
         f(&self.lock().unwrap_or_else(PoisonError::into_inner));
     }
-}
-
-/// Returns the lock from a client request with `session` filled in, and with the range set to the
-/// whole file if it is a flock lock.
-pub(in crate::replica) fn normalize_lock(lock: &Lock, session: SessionId) -> Lock {
-    let mut lock = Lock {
-        session: session.0,
-        ..*lock
-    };
-    if lock.kind() == LockKind::LockFlock {
-        (lock.start, lock.end) = (0, locks::END_OF_FILE);
-    }
-    lock
 }

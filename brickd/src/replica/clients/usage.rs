@@ -245,6 +245,7 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::EndMove(_)
         | OpKind::Relocate(_)
         | OpKind::TakeOver(_)
+        | OpKind::Activate(_)
         | OpKind::Repoint(_) => return None,
     })
 }

@@ -18,9 +18,11 @@ mod create;
 pub mod fake_store;
 mod fallocate;
 mod forwarding;
+mod handover;
 mod link;
 mod lock;
 mod migration;
+mod pointer_target;
 mod read;
 mod remote;
 mod remote_request;
@@ -54,6 +56,7 @@ use crate::replica::primary::order::Origin;
 
 pub use copy_range::COPY_RANGE_BYTES_MAX;
 pub use forwarding::{ForwardingAction, Redirect};
+pub use handover::{CopyState, Handover};
 pub use read::{READ_BYTES_MAX, read};
 pub use remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, hidden_pointer_removal, is_internal,
@@ -79,6 +82,9 @@ pub enum PlanError {
         another replica set, or an unfinished rename"
     )]
     Prerequisite(Box<Prerequisite>),
+    /// The operation must wait until this file has been handed over to another replica set.
+    #[error("the file {0} is migrating, and its new replica set has not confirmed that yet")]
+    Frozen(Gfid),
 }
 
 impl PlanError {
@@ -88,6 +94,7 @@ impl PlanError {
             PlanError::Refused(error) => *error,
             PlanError::Brick(failure) => failure.fs_error(),
             PlanError::Prerequisite(_) => FsError::Io,
+            PlanError::Frozen(_) => FsError::Again,
         }
     }
 }
@@ -361,6 +368,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         return Err(FsError::Invalid.into());
     };
     staged::check_group_not_reserved(op, context)?;
+    handover::check_not_releasing(op, context)?;
     let planned = match op {
         OpKind::Create(op) => create::create(op, context),
         OpKind::Link(op) => link::link(op, context),
@@ -392,9 +400,10 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         OpKind::Release(op) => session::release(op, context),
         OpKind::Setlock(op) => lock::set(op, context),
         OpKind::ReleaseOwner(op) => lock::release(op, context),
-        OpKind::MakeAway(op) => remote::create_pointer_target(op, context),
+        OpKind::MakeAway(op) => pointer_target::create_pointer_target(op, context),
         OpKind::Relocate(op) => migration::relocate(op, context),
         OpKind::TakeOver(op) => migration::take_over(op, context),
+        OpKind::Activate(op) => handover::activate(op, context),
         OpKind::Repoint(op) => forwarding::repoint(op, context),
         OpKind::Lookup(_)
         | OpKind::Getattr(_)

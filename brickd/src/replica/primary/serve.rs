@@ -296,11 +296,6 @@ impl Replica {
         Ok(results)
     }
 
-    /// Returns whether this replica holds the primary's lease, so that its brick is current.
-    pub fn holds_lease(&self) -> bool {
-        self.lock_core().may_read(now_ms()).is_ok()
-    }
-
     /// Executes the operations of a request in order, stopping at the first failure. Returns the
     /// results, and what the operations have done.
     ///

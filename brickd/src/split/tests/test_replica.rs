@@ -488,6 +488,6 @@ fn errno(error: PlanError) -> FsError {
     match error {
         PlanError::Refused(error) => error,
         PlanError::Brick(failure) => panic!("{failure}"),
-        PlanError::Prerequisite(first) => panic!("{first:?}"),
+        PlanError::Prerequisite(_) | PlanError::Frozen(_) => panic!("{error:?}"),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{CreateStep, Fallocate, MakeAway, Op, SetAttr, Write};
+use mortar_proto::data::{CreateStep, Fallocate, Lookup, MakeAway, Op, SetAttr, Write};
 
 use super::super::{LocalSet, fsync_op, op};
 use super::{Migration, REMOTE_TIMEOUT, SkipReason};
@@ -46,18 +46,20 @@ enum TargetRange {
 pub(super) struct Copier<'a, S> {
     pub set: &'a S,
     pub migration: &'a Migration<'a>,
+    /// The copy's name in the target set, which no other attempt uses.
+    pub copy_name: Bytes,
 }
 
 impl<S: LocalSet> Copier<'_, S> {
-    /// Creates the copy under `remote_name` in the target set and fills it, while applications may
-    /// still write to the file.
-    pub async fn copy_whole_file(&self, remote_name: &Bytes) -> Result<(), SkipReason> {
+    /// Creates the copy in the target set and fills it, while applications may still write to the
+    /// file.
+    pub async fn copy_whole_file(&self) -> Result<(), SkipReason> {
         let file = self.migration.file;
         let whole = self.set.store().heal_object(file)?;
         let object = whole.object.ok_or(FsError::Stale)?;
         let create = op(OpKind::MakeAway(MakeAway {
             step: Some(CreateStep {
-                name: remote_name.clone(),
+                name: self.copy_name.clone(),
                 gfid: Some(file),
                 mode: STAGED_MODE,
                 uid: object.uid,
@@ -70,7 +72,7 @@ impl<S: LocalSet> Copier<'_, S> {
             named_durably: self.migration.parent != Gfid::REMOTE,
         }));
         let mode = CopyMode::Throttled;
-        self.send(vec![create], &[], mode).await?;
+        self.execute(vec![create], &[], mode).await?;
         (self.copy_range(0..END_OF_FILE, TargetRange::Empty, mode)).await
     }
 
@@ -168,8 +170,24 @@ impl<S: LocalSet> Copier<'_, S> {
         Ok(())
     }
 
-    /// Executes `ops` on the target set, and fails unless all succeed.
+    /// Executes `ops` on the copy. Fails if another primary has aborted this migration, because the
+    /// gfid may then refer to a later copy, or to the file itself.
     pub async fn send(
+        &self,
+        mut ops: Vec<Op>,
+        payload: &[u8],
+        mode: CopyMode,
+    ) -> Result<(), SkipReason> {
+        let lookup = Lookup {
+            parent: Some(Gfid::REMOTE),
+            name: self.copy_name.clone(),
+        };
+        ops.insert(0, op(OpKind::Lookup(lookup)));
+        self.execute(ops, payload, mode).await
+    }
+
+    /// Executes `ops` on the target set, and fails unless all succeed.
+    async fn execute(
         &self,
         ops: Vec<Op>,
         payload: &[u8],

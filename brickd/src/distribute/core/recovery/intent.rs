@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | rename | a symlink in [`Gfid::RENAME_INTENTS`] | resuming the rename |
 //! | hidden pointer | a pointer behind a local object | deleting the pointer |
+//! | handover | a symlink in [`Gfid::HANDOVERS`] | activating the copy, and unlinking the original |
 //! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
 //! | unlink target | a deleted pointer, kept as an orphan | unlinking its target |
 
@@ -12,22 +13,21 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, FreeStep, Lookup, Object, Op, TakeOver, Unlink};
+use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
 use tracing::{debug, warn};
 
 use super::super::invalidation::load_pointer;
 use super::super::operation::complete_rename;
 use super::super::{
-    LocalSet, getattr_op, has_migrated, inspect, list_entries, make_durable, op, order_if,
-    request_one,
+    LocalSet, getattr_op, handover, has_migrated, inspect, list_entries, make_durable, op,
+    order_if, request_one,
 };
 use super::{IntentKind, REMOTE_TIMEOUT};
 use crate::brick::BrickError;
 use crate::replica::NotServed;
 use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::plan::{
-    ForwardingAction, Redirect, RemoteObject, STAGED_GID, STAGED_MODE, hidden_pointer_removal,
-    is_staged, pointer_dir_of,
+    ForwardingAction, Redirect, RemoteObject, hidden_pointer_removal, is_staged, pointer_dir_of,
 };
 use crate::steps::step_info;
 
@@ -38,6 +38,8 @@ pub enum Intent {
     Rename(Gfid),
     /// A rename or a migration has left a pointer behind the local object of this name.
     HiddenPointer { directory: Gfid, name: Bytes },
+    /// This file is in the last phase of a migration.
+    Handover(Gfid),
     /// This file, whose directory entry is in another set, has migrated or has failed to.
     Forward(Gfid),
     /// The pointer with this gfid is deleted, but its target is not unlinked yet.
@@ -78,6 +80,11 @@ impl Intent {
         let listed: Result<_, BrickError> = match kind {
             IntentKind::Rename => named_in(Gfid::RENAME_INTENTS, Intent::Rename),
             IntentKind::Forward => named_in(Gfid::FORWARDING, Intent::Forward),
+            IntentKind::Handover => gfids_named_in(set, Gfid::HANDOVERS).map(|files| {
+                let files: Vec<Gfid> = files.collect();
+                set.sessions(|sessions| sessions.index_handovers(&files));
+                files.into_iter().map(Intent::Handover).collect()
+            }),
             IntentKind::HiddenPointer => hidden_pointers(set),
             IntentKind::UnlinkTarget => {
                 let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
@@ -103,6 +110,10 @@ impl Intent {
             Intent::Rename(object) => complete_rename(set, *object).await?,
             Intent::HiddenPointer { directory, name } => {
                 delete_hidden_pointer(set, *directory, name).await?;
+            }
+            Intent::Handover(file) => {
+                let _lock = handover::lock(set, *file).await;
+                handover::finish(set, *file).await?;
             }
             Intent::Forward(file) => return advance_forward(set, *file).await,
             Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id).await,
@@ -230,12 +241,9 @@ async fn delete_hidden_pointer(
     let pointer_id = store.lookup(pointer_dir_of(directory), name).ok();
     let pointer = pointer_id.and_then(|it| load_pointer(set, it.gfid?));
     let local = store.lookup(directory, name).ok().and_then(|it| it.gfid);
-    if let Some(pointer) = pointer.filter(|it| Some(it.object) == local) {
-        // The pointer of a running migration is hidden too.
-        if set.writes().is_tracked(pointer.object) {
-            return Ok(());
-        }
-        release_aborted_copy(set, &pointer).await?;
+    // The pointer of a running migration is hidden too.
+    if pointer.is_some_and(|it| Some(it.object) == local && set.writes().is_tracked(it.object)) {
+        return Ok(());
     }
     let mut held = Keys::for_entry(directory, name);
     loop {
@@ -257,14 +265,17 @@ async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, No
     if set.writes().is_tracked(file) {
         return Ok(Progress::Postponed);
     }
-    let action = inspect(set, &Keys::none(), |context| {
-        context.forwarding_action(file)
-    });
-    match action.map_err(|error| NotServed::not_ready(error.to_string()))? {
+    let action = || inspect(set, &Keys::none(), |it| it.forwarding_action(file));
+    match action().map_err(|error| NotServed::not_ready(error.to_string()))? {
         None => Ok(Progress::Settled),
-        Some(ForwardingAction::Abort(pointer, removal)) => {
-            release_aborted_copy(set, &pointer).await?;
-            remove_record(set, *removal).await?;
+        Some(ForwardingAction::Abort(removal)) => {
+            // The file's key excludes the commit of a migration that has begun meanwhile.
+            let keys = keys_of(&removal, SessionId(0)).union(&handover::key_of(file));
+            let guard = set.lock_keys(keys).await;
+            if !matches!(action(), Ok(Some(ForwardingAction::Abort(now))) if now == removal) {
+                return Ok(Progress::Postponed);
+            }
+            set.order(*removal, Some(guard)).await?;
             Ok(Progress::Settled)
         }
         Some(ForwardingAction::Redirect(redirect)) => Ok(Progress::Notify(Notice {
@@ -313,38 +324,6 @@ async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progres
     }))
 }
 
-/// Stages the copy of an aborted migration again, and clears the opens and locks that were
-/// transferred to it, so that it is freed when it is unlinked. `pointer` leads to the copy, and must
-/// still exist: it keeps the file from migrating again.
-async fn release_aborted_copy(set: &impl LocalSet, pointer: &Pointer) -> Result<(), NotServed> {
-    let target = RemoteObject::of(pointer);
-    let copy = remote_copy(set, target).await?;
-    let (Some(copy), Ok(mut whole)) = (copy, set.store().heal_object(pointer.object)) else {
-        return Ok(());
-    };
-    if is_staged(&copy) || whole.object.is_none_or(|it| is_newer(&copy, &it)) {
-        return Ok(());
-    }
-    if let Some(object) = &mut whole.object {
-        (object.mode, object.gid) = (STAGED_MODE, STAGED_GID);
-    }
-    // An ACL would change the mode.
-    whole.xattrs.clear();
-    // The lookup stops a delayed request, which could otherwise hit the file after a later migration.
-    let lookup = OpKind::Lookup(Lookup {
-        parent: Some(Gfid::REMOTE),
-        name: Bytes::copy_from_slice(&pointer.remote_name),
-    });
-    let take_over = OpKind::TakeOver(TakeOver {
-        object: Some(whole),
-        ..TakeOver::default()
-    });
-    let home = target.home_set(&*set.layout().ok_or_else(no_reply)?);
-    let ops = vec![op(lookup), op(take_over)];
-    let results = set.request(home, ops, &[], REMOTE_TIMEOUT).await;
-    results.map(drop).ok_or_else(no_reply)
-}
-
 fn no_reply() -> NotServed {
     NotServed::not_ready("the replica set with the file's copy did not reply")
 }
@@ -376,6 +355,7 @@ async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotSe
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::primary::plan::{STAGED_GID, STAGED_MODE};
 
     #[test]
     fn a_file_with_the_mode_of_a_staged_copy_can_be_newer() {

@@ -11,6 +11,8 @@ pub enum IntentKind {
     Rename,
     /// A pointer behind a local object of the same name.
     HiddenPointer,
+    /// A committed migration whose target set has not confirmed it.
+    Handover,
     /// The migration of a file whose directory entry is in another set.
     Forward,
     /// A deleted pointer whose target is still linked in its home set.
@@ -19,9 +21,10 @@ pub enum IntentKind {
 
 impl IntentKind {
     /// All kinds.
-    pub const ALL: [IntentKind; 4] = [
+    pub const ALL: [IntentKind; 5] = [
         IntentKind::Rename,
         IntentKind::HiddenPointer,
+        IntentKind::Handover,
         IntentKind::Forward,
         IntentKind::UnlinkTarget,
     ];

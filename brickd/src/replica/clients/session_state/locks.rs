@@ -307,3 +307,16 @@ fn set_range(held: &mut Vec<Lock>, lock: &Lock) {
     after.sort_by_key(|other| (other.start, other.end, other.session, other.owner));
     *held = after;
 }
+
+/// Returns the lock from a client request with `session` filled in, and with the range set to the
+/// whole file if it is a flock lock.
+pub(in crate::replica) fn normalize_lock(lock: &Lock, session: SessionId) -> Lock {
+    let mut lock = Lock {
+        session: session.0,
+        ..*lock
+    };
+    if lock.kind() == LockKind::LockFlock {
+        (lock.start, lock.end) = (0, END_OF_FILE);
+    }
+    lock
+}

@@ -144,9 +144,9 @@ impl Context<'_> {
     }
 
     /// Returns the attributes of `gfid`. Fails with ESTALE if it is absent, or if a client asks for
-    /// a staged copy.
+    /// a staged copy. Fails with [`PlanError::Frozen`] while the file is handed over.
     pub(super) fn object(&self, gfid: Gfid) -> Result<Object, PlanError> {
-        let object = object_of(self.store, gfid)?;
+        let object = self.after_handover(object_of(self.store, gfid)?)?;
         let requester = self.others.map(|others| others.requester);
         if is_staged(&object) && requester == Some(Requester::Client) {
             return Err(FsError::Stale.into());

@@ -175,7 +175,7 @@ impl FakeStore {
             Step::TakeOver(step) => {
                 let adopted = step.object.unwrap_or_default();
                 let copy = &mut node(nodes, adopted.gfid)?.object;
-                (copy.mode, copy.ctime) = (adopted.mode, adopted.ctime);
+                (copy.mode, copy.gid, copy.ctime) = (adopted.mode, adopted.gid, adopted.ctime);
             }
             _ => {}
         }

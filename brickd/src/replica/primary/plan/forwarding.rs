@@ -23,7 +23,7 @@ use super::{Context, PlanError, Planned, RemoteObject};
 pub enum ForwardingAction {
     /// The object has not migrated. The step removes the record, and with it the copy that the
     /// record points to.
-    Abort(Pointer, Box<Step>),
+    Abort(Box<Step>),
     /// The object has migrated, and the set that holds its directory entry must be notified.
     Redirect(Box<Redirect>),
 }
@@ -83,15 +83,18 @@ impl Context<'_> {
     /// location. Otherwise the action aborts the migration.
     ///
     /// # Errors
-    /// Any error from the brick.
+    /// [`PlanError::Frozen`] during the object's handover, and any error from the brick.
     pub fn forwarding_action(&self, object: Gfid) -> Result<Option<ForwardingAction>, PlanError> {
         let Some(at) = self.forwarding_record(object)? else {
             return Ok(None);
         };
+        if self.handover_record(object)?.is_some() {
+            return Err(PlanError::Frozen(object));
+        }
         let name = Bytes::from(object.to_string());
         let removal = at.hidden_unlink_step(&name);
-        if self.object(object).is_ok() {
-            return Ok(Some(ForwardingAction::Abort(at.pointer, Box::new(removal))));
+        if self.store.object(object).is_ok() {
+            return Ok(Some(ForwardingAction::Abort(Box::new(removal))));
         }
         let by = pointer::pointer_to(object, &at.pointer.remote_name);
         let (pointer_id, set) = by.ok_or(FsError::Io)?;
@@ -132,7 +135,10 @@ impl Context<'_> {
             OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => (unlink.gfid, true),
             op => (mortar_client::routing_target(op), false),
         };
-        let is_here = |gfid| self.object(gfid).is_ok_and(|object| !is_staged(&object));
+        let is_here = |gfid| match self.object(gfid) {
+            Ok(object) => !is_staged(&object),
+            Err(error) => matches!(error, PlanError::Frozen(_)),
+        };
         let object = named.filter(|named| !is_here(*named))?;
         // Another set retries until its pointer is redirected, which only a forwarding record ensures.
         if !is_from_set

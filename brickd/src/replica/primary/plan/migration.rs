@@ -5,14 +5,15 @@
 //!    precedence.
 //! 2. The target set durably receives a copy of the file and the sessions that have it open or
 //!    locked.
-//! 3. The local file is unlinked, which atomically reveals the pointer.
+//! 3. The file is handed over (`handover.rs`). That ends with its unlink, which atomically reveals
+//!    the pointer.
 //!
 //! If the directory entry is already in another set, a forwarding record takes the place of the
 //! hidden pointer: see `forwarding.rs`.
 //!
-//! From the last part of step 2 until step 3 the file cannot be modified, opened or locked, because
-//! `distribute/core/migration.rs` holds its conflict keys. If anything fails before step 3, the pointer and
-//! the copy are removed.
+//! From the last part of step 2 until the commit, the file cannot be modified, opened or locked,
+//! because `distribute/core/migration.rs` holds its conflict keys. If anything fails before the
+//! commit, the pointer and the copy are removed.
 //!
 //! The layout still assigns the file to this set, so the pointer (`Pointer.home`) and the objects
 //! in replies (`Object.home`) name its home explicitly. A request to this set for the file gets
@@ -21,18 +22,32 @@
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{LockStep, OpenStep, ReleaseStep, Relocate, TakeOver, UnlinkStep};
+use mortar_proto::data::{LockStep, OpenStep, Relocate, TakeOver};
 
 use super::context::{METADATA_BYTES, S_IFMT, S_IFREG, is_file};
-use super::remote::Dentry;
-use super::unlink::without_links;
-use super::{Context, PlanError, Planned};
+use super::handover::{Direction, hide_copy};
+use super::remote::{Dentry, PointerEntry};
+use super::{Context, PlanError, Planned, is_staged};
 use crate::replica::clients::session_state::SessionStatus;
+
+impl Context<'_> {
+    /// Returns the hidden pointer or forwarding record that a migration of `file` would have.
+    pub(super) fn migration_pointer(
+        &self,
+        file: Gfid,
+        parent: Gfid,
+        name: &[u8],
+    ) -> Result<Option<PointerEntry>, PlanError> {
+        match parent {
+            Gfid::REMOTE => self.forwarding_record(file),
+            _ => self.pointer_at(parent, name),
+        }
+    }
+}
 
 /// Plans the source side of migrating a file to another replica set. A migration takes two calls.
 /// The first call records the file's future location, which clients do not see yet. The second
-/// call, with `op.goes` set, unlinks the local file and releases its open handles, so that clients
-/// use the new location.
+/// call, with `op.goes` set, commits the migration with a handover record.
 ///
 /// Fails with EAGAIN if the file cannot migrate now, for example because it has several links.
 /// Fails with ESTALE if `op.name` no longer refers to the file, and with EEXIST if the first call
@@ -47,25 +62,20 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
         Dentry::Local(found, object) => (found, object),
         Dentry::Remote(_) | Dentry::Absent => return Err(FsError::Stale.into()),
     };
-    if found != gfid || !is_file(&object) {
+    if found != gfid || !is_file(&object) || is_staged(&object) {
         return Err(FsError::Stale.into());
     }
     context.check_no_pending_rename(gfid)?;
-    // `None` means that sessions are still reclaiming their opens on this primary.
-    let holders = context.query_state(|session_table| session_table.holders(gfid));
-    let holders = holders.ok_or(FsError::Again)?;
-    if object.nlink != 1 {
+    let is_reclaiming = context.query_state(|sessions| sessions.holders(gfid).is_none());
+    if is_reclaiming || object.nlink != 1 {
         return Err(FsError::Again.into());
     }
     let has_remote_entry = parent == Gfid::REMOTE;
-    let hidden = match has_remote_entry {
-        true => context.forwarding_record(gfid)?,
-        false => context.pointer_at(parent, &op.name)?,
-    };
-    match (op.goes, hidden) {
+    match (op.goes, context.migration_pointer(gfid, parent, &op.name)?) {
         (false, None) => {
             // No space check: a full set must be able to migrate files away. The pointer uses the
             // reserve until the file is unlinked.
+            context.ensure_handover_dir()?;
             let pointer = Pointer {
                 object: gfid,
                 file_type: object.mode & S_IFMT,
@@ -88,35 +98,31 @@ pub(super) fn relocate(op: &Relocate, context: &Context<'_>) -> Result<Planned, 
         }
         (false, Some(_)) => Err(FsError::Exists.into()),
         (true, Some(at)) if at.pointer_id == pointer_id => {
-            let step = UnlinkStep {
-                parent: Some(parent),
+            let outgoing = Direction::Outgoing {
+                pointer_id,
+                parent,
                 name: op.name.clone(),
-                gfid: Some(gfid),
-                // The file's opens have been transferred to the target set.
-                orphan: false,
-                unseen: context.directory_to_timestamp(parent).is_some(),
-                ..UnlinkStep::default()
             };
-            let mut planned = Planned::disk(Step::Unlink(step), vec![gfid, parent]);
-            planned.freed = Some(without_links(object));
-            let sessions = holders.sessions.into_iter();
-            planned.next_steps = sessions.map(|session| release(session, gfid)).collect();
-            planned.dir_to_sync = Some(parent);
-            Ok(planned)
+            let record = context.handover_record_step(gfid, &op.away, &outgoing)?;
+            Ok(Planned::disk(record, Vec::new()))
         }
         (true, _) => Err(FsError::Again.into()),
     }
 }
 
-/// Plans the final step of a file's migration on the destination replica set, which already has the
-/// data. Sets the file's metadata and replaces all its opens and locks with those in `op`. Fails
-/// with EAGAIN if a session in `op` is unknown here, and with ENOSPC if its preallocated ranges do
-/// not fit.
+/// Plans completing the copy of a migrating file, which already has the data. Sets its metadata and
+/// replaces all its opens and locks with those in `op`. Fails with EAGAIN if the copy may have lost
+/// writes or a session in `op` is unknown here, and with ENOSPC if its preallocated ranges do not fit.
 pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned, PlanError> {
     let step = op.object.as_ref().ok_or(FsError::Invalid)?;
     let wanted = step.object.ok_or(FsError::Invalid)?;
     let gfid = context.gfid_or_previous(wanted.gfid)?;
     let copy = context.file(gfid)?;
+    // An older source names no copy, and sends no `Activate`.
+    let is_handover = !op.away.is_empty();
+    if is_handover && !context.query_state(|it| it.is_staged_copy_intact(gfid, &op.away)) {
+        return Err(FsError::Again.into());
+    }
     let to_reserve = match step.reserved.is_empty() {
         true => 0,
         false => wanted
@@ -136,10 +142,9 @@ pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned,
     if !op.sessions.iter().all(is_known) {
         return Err(FsError::Again.into());
     }
-    let before = context
-        .query_state(|session_table| session_table.holders(gfid))
-        .unwrap_or_default();
-    let before = before.sessions.into_iter();
+    if is_handover {
+        hide_copy(gfid, &op.away, context)?;
+    }
     let opens = op.sessions.iter().map(|session| {
         Step::Open(OpenStep {
             session: *session,
@@ -154,17 +159,9 @@ pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned,
         })
     });
     let mut planned = Planned::disk(Step::TakeOver(step.clone()), vec![gfid]);
-    planned.next_steps = before
-        .map(|session| release(session, gfid))
-        .chain(opens)
-        .chain(locks)
-        .collect();
+    let releases = context.releases(gfid).into_iter();
+    planned.next_steps = releases.chain(opens).chain(locks).collect();
+    // After a failover, a retransmission must transfer the remaining opens and locks.
+    planned.commit_step = planned.next_steps.len();
     Ok(planned.using_bytes(to_reserve))
-}
-
-fn release(session: SessionId, gfid: Gfid) -> Step {
-    Step::Release(ReleaseStep {
-        session: session.0,
-        gfid: Some(gfid),
-    })
 }

@@ -41,9 +41,7 @@ use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, Unlin
 
 use mortar_proto::wire::LEVEL_OPEN_FILES;
 
-use super::context::{
-    DIRECTORY_OBJECTS, METADATA_BYTES, S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup,
-};
+use super::context::{S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup};
 use super::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 use super::{Context, PlanError, Planned};
 use crate::brick::store::Store;
@@ -201,6 +199,7 @@ pub fn is_internal_op(op: &Op) -> bool {
         | OpKind::EndMove(_)
         | OpKind::Relocate(_)
         | OpKind::TakeOver(_)
+        | OpKind::Activate(_)
         | OpKind::Repoint(_) => return true,
         OpKind::Rename(op) => [op.to_parent, op.gfid],
         OpKind::Link(op) => [op.parent, op.gfid],
@@ -248,7 +247,7 @@ impl Context<'_> {
             let gfid = gfid_of(&object)?;
             return Ok(match self.others.is_some() && is_internal(gfid) {
                 true => Dentry::Absent,
-                false => Dentry::Local(gfid, object),
+                false => Dentry::Local(gfid, self.after_handover(object)?),
             });
         }
         let at = self.pointer_at(parent, name)?;
@@ -499,47 +498,6 @@ impl Context<'_> {
     }
 }
 
-/// Plans creating an object on behalf of another replica set, which holds its directory entry and
-/// has validated the operation. Here the object is linked into a hidden directory. Idempotent,
-/// since an earlier reply may have been lost. Fails if the layout maps the object elsewhere, unless
-/// it is migrating here.
-pub(super) fn create_pointer_target(
-    op: &MakeAway,
-    context: &Context<'_>,
-) -> Result<Planned, PlanError> {
-    let step = op.step.as_ref().ok_or(FsError::Invalid)?;
-    let gfid = step.gfid.ok_or(FsError::Invalid)?;
-    if !op.relocated && !context.is_placed_here(gfid) {
-        // The requesting set has a different layout. Its client retries the create.
-        return Err(FsError::SetDown.into());
-    }
-    let away = context.ensure_remote_dir()?;
-    match lookup(context.store, away, &step.name)? {
-        Some(there) if there.gfid == Some(gfid) => return Ok(Planned::nothing(vec![gfid])),
-        Some(_) => return Err(FsError::Exists.into()),
-        None => {}
-    }
-    context.check_new_gfid(gfid, away, &step.name)?;
-    if op.relocated && context.object(gfid).is_ok() {
-        return Err(FsError::Exists.into());
-    }
-    if op.relocated && context.forwarding_record(gfid)?.is_some() {
-        // The object is migrating back before its forwarding record has been resolved.
-        return Err(FsError::Again.into());
-    }
-    context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
-    let created = CreateStep {
-        parent: Some(away),
-        open: false,
-        opened_by: op.session,
-        ..step.clone()
-    };
-    let planned = Planned::disk(Step::Create(created), vec![gfid]);
-    Ok(planned
-        .using_bytes(METADATA_BYTES)
-        .using_inodes(DIRECTORY_OBJECTS))
-}
-
 /// Returns the step that unlinks the cross-set pointer (an entry for an object in another replica
 /// set) `name` in `parent`, if a local object of the same name hides it. Returns `None` otherwise.
 ///
@@ -550,7 +508,12 @@ pub fn hidden_pointer_removal(
     name: &Bytes,
     context: &Context<'_>,
 ) -> Result<Option<Step>, PlanError> {
-    let has_own = lookup(context.store, parent, name)?.is_some();
+    let local = lookup(context.store, parent, name)?;
+    // The pointer behind a frozen file may lead to its only current copy.
+    let has_own = local
+        .map(|it| context.after_handover(it))
+        .transpose()?
+        .is_some();
     let hidden = context.pointer_at(parent, name)?.filter(|_| has_own);
     Ok(hidden.map(|at| at.hidden_unlink_step(name)))
 }

@@ -129,7 +129,7 @@ fn rename_local_object(
     if stored.is_none_or(|stored| stored.gfid != Some(object)) {
         if let Ok(Dentry::Remote(at)) = context.dentry(op.parent.unwrap_or_default(), &op.name)
             && at.pointer.object == object
-            && context.object(object).is_err()
+            && context.store.object(object).is_err()
             && context.forwarding_record(object)?.is_none()
         {
             // The rename is already done, and the file has migrated from its new name since.
@@ -149,12 +149,14 @@ fn rename_local_object(
     check_replaced_object(op, dentry.object())?;
     if let Some(record) = context.forwarding_record(object)? {
         // Abort the file's migration. Otherwise a later deletion would look like its cutover. The
-        // file's key excludes a cutover that has begun.
+        // file's key excludes a commit.
         let mut file = Keys::none();
         file.add(Key::Object(object), Mode::Change);
         if let Some(more_keys) = more_keys(&file, context) {
             return Ok(more_keys);
         }
+        // This fails once the migration is committed.
+        context.object(object)?;
         let removal = record.hidden_unlink_step(&object.to_string().into());
         return Err(Prerequisite::Local(Box::new(removal)).into());
     }

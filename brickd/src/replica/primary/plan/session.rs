@@ -9,7 +9,7 @@ use mortar_proto::data::{
     Open, OpenStep, Release, ReleaseStep, SessionEndStep, SessionOpen, SessionOpenStep,
 };
 
-use super::context::{is_dir, is_file, is_symlink};
+use super::context::{is_dir, is_file, is_symlink, object_of};
 use super::setattr::truncate_and_open;
 use super::{Context, PlanError, Planned};
 use crate::replica::clients::session_state::SessionStatus;
@@ -43,7 +43,11 @@ pub(super) fn close(context: &Context<'_>) -> Result<Planned, PlanError> {
 
 pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
-    let object = context.object(gfid)?;
+    // A mount reopens a migrating file in both sets. Its new session must not wait for the handover.
+    let object = match op.unnamed && !op.truncate && context.handover_record(gfid)?.is_some() {
+        true => object_of(context.store, gfid)?,
+        false => context.object(gfid)?,
+    };
     if is_symlink(&object) {
         return Err(FsError::Loop.into());
     }

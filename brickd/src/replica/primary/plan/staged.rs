@@ -2,7 +2,8 @@
 //!
 //! A staged copy has the file's gfid, but stale or missing data. Clients may still ask its set for
 //! the file, because it was there before or a migration was announced. To them it does not exist.
-//! The `TakeOver` step of the cutover replaces the marks with the file's own attributes.
+//! The `TakeOver` step replaces the marks with the file's own attributes. From then on a handover
+//! record hides the copy, and the planner sees it with the same marks.
 
 use mortar_common::FsError;
 use mortar_proto::data::op::Op as OpKind;

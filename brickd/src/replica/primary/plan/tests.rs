@@ -221,6 +221,7 @@ fn errno(error: PlanError) -> FsError {
         PlanError::Refused(error) => error,
         PlanError::Brick(error) => panic!("the brick failed: {error}"),
         PlanError::Prerequisite(first) => panic!("unexpected prerequisite {first:?}"),
+        PlanError::Frozen(_) => FsError::Again,
     }
 }
 

@@ -12,7 +12,7 @@ use super::remote::{
     Dentry, PointerEntry, Prerequisite, has_pointers, is_internal, pointer_dir_of,
 };
 use super::remote_request::RemoteRequest;
-use super::{Context, PlanError, Planned};
+use super::{Context, PlanError, Planned, is_staged};
 
 pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, PlanError> {
     let parent = context.gfid_or_previous(op.parent)?;
@@ -28,7 +28,35 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
         return Err(FsError::IsDirectory.into());
     }
     context.clear_hidden_pointer(parent, &op.name)?;
+    if context.others.is_some() && is_staged(&object) {
+        return discard_copy(parent, &op.name, gfid, context);
+    }
     Ok(unlink_local(parent, &op.name, gfid, object, context))
+}
+
+/// Plans freeing the copy of an aborted migration, with any opens and locks transferred to it.
+fn discard_copy(
+    parent: Gfid,
+    name: &Bytes,
+    copy: Gfid,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
+    let unlink = UnlinkStep {
+        parent: Some(parent),
+        name: name.clone(),
+        gfid: Some(copy),
+        ..UnlinkStep::default()
+    };
+    // A retransmission finds the name gone, so it could not release anything.
+    let mut steps = context.releases(copy);
+    steps.push(Step::Unlink(unlink));
+    let mut planned = Planned::disk(steps.remove(0), vec![copy, parent]);
+    planned.commit_step = steps.len();
+    planned.next_steps = steps;
+    let record = context.handover_record(copy)?;
+    planned.next_steps.extend(record.map(|it| it.removal()));
+    planned.freed = Some(without_links(context.store.object(copy)?));
+    Ok(planned)
 }
 
 /// Checks that the object of `dentry` has no unfinished rename into another replica set. If it has,

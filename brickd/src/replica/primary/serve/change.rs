@@ -136,6 +136,16 @@ impl Replica {
         let refuse = |error| Next::Return(Attempt::Refused(error));
         Ok(match plan::plan(operation.op, context) {
             Err(PlanError::Brick(failure)) => return Err(brick_failed(&failure)),
+            Err(PlanError::Frozen(file)) => {
+                let frozen = NotServed::frozen(file);
+                // Only a request to another set can have taken effect so far.
+                return Err(
+                    match context.others.is_some_and(|it| it.replies.is_empty()) {
+                        true => frozen.without_effect(),
+                        false => frozen,
+                    },
+                );
+            }
             Ok(Plan::MoreKeys(keys)) => Next::Acquire(keys),
             Ok(Plan::Prerequisite(Prerequisite::Local(step))) => Next::Prepare(step),
             Ok(Plan::Prerequisite(Prerequisite::CompleteRename(object))) => {

@@ -1,8 +1,10 @@
 //! The status sent to a client whose request this replica could not serve.
 
+use mortar_common::Gfid;
 use mortar_proto::data::ReplyStatus;
 
 use super::super::order::ChangeError;
+use super::super::plan::PlanError;
 use crate::replica::core::NotServing;
 
 /// Why a request has no results: the status and reason sent to the client instead.
@@ -12,6 +14,8 @@ pub struct NotServed {
     /// The reason, for the client's log.
     pub reason: String,
     pub(super) effect: RequestEffect,
+    /// The migrating file for whose handover the request must wait, if that is the reason.
+    pub frozen: Option<Gfid>,
 }
 
 /// How much of an unserved request took effect in this attempt.
@@ -29,6 +33,15 @@ impl NotServed {
             status,
             reason: reason.into(),
             effect: RequestEffect::MaybePartial,
+            frozen: None,
+        }
+    }
+
+    /// Returns the status of an operation that must wait for the handover of `file`.
+    pub(super) fn frozen(file: Gfid) -> Self {
+        NotServed {
+            frozen: Some(file),
+            ..NotServed::not_ready(PlanError::Frozen(file).to_string())
         }
     }
 

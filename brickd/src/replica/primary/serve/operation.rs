@@ -122,10 +122,11 @@ impl Executed {
 /// Converts a planning error into a result with an errno.
 ///
 /// # Errors
-/// The status that makes the client retry, if the brick has failed.
+/// The status that makes the client retry, if the brick has failed or the file is frozen.
 pub fn error_result(error: PlanError) -> Result<data::Result, NotServed> {
     match error {
         PlanError::Brick(failure) => Err(brick_failed(&failure)),
+        PlanError::Frozen(file) => Err(NotServed::frozen(file)),
         PlanError::Refused(_) | PlanError::Prerequisite(_) => {
             Ok(plan::error_reply(error.fs_error()))
         }

@@ -1,0 +1,51 @@
+//! Plans creating an object whose directory entry is in another replica set.
+
+use mortar_common::FsError;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{CreateStep, MakeAway};
+
+use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES, lookup};
+use super::{Context, PlanError, Planned};
+
+/// Plans creating an object on behalf of another replica set, which holds its directory entry and
+/// has validated the operation. Here the object is linked into a hidden directory. Idempotent,
+/// since an earlier reply may have been lost. Fails if the layout maps the object elsewhere, unless
+/// it is migrating here.
+pub(super) fn create_pointer_target(
+    op: &MakeAway,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
+    let step = op.step.as_ref().ok_or(FsError::Invalid)?;
+    let gfid = step.gfid.ok_or(FsError::Invalid)?;
+    if !op.relocated && !context.is_placed_here(gfid) {
+        // The requesting set has a different layout. Its client retries the create.
+        return Err(FsError::SetDown.into());
+    }
+    let away = context.ensure_remote_dir()?;
+    match lookup(context.store, away, &step.name)? {
+        Some(there) if there.gfid == Some(gfid) => return Ok(Planned::nothing(vec![gfid])),
+        Some(_) => return Err(FsError::Exists.into()),
+        None => {}
+    }
+    context.check_new_gfid(gfid, away, &step.name)?;
+    if op.relocated && context.store.object(gfid).is_ok() {
+        return Err(FsError::Exists.into());
+    }
+    if op.relocated
+        && (context.forwarding_record(gfid)?.is_some() || context.handover_record(gfid)?.is_some())
+    {
+        // The object is migrating back before its last migration has been settled.
+        return Err(FsError::Again.into());
+    }
+    context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
+    let created = CreateStep {
+        parent: Some(away),
+        open: false,
+        opened_by: op.session,
+        ..step.clone()
+    };
+    let planned = Planned::disk(Step::Create(created), vec![gfid]);
+    Ok(planned
+        .using_bytes(METADATA_BYTES)
+        .using_inodes(DIRECTORY_OBJECTS))
+}

@@ -1,0 +1,195 @@
+//! A host or a mount fails while files migrate from one replica set to another.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{Mode, OFlags};
+use tests::cluster::{Cluster, Host, Mount, VOLUME, wait_until};
+
+use super::fixture::{HOSTS, SOURCE};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A volume of one brick with files, to which a second brick has been added.
+struct Grown {
+    mount: Mount,
+    cluster: Cluster,
+    names: Vec<String>,
+    content: Vec<u8>,
+}
+
+impl Grown {
+    fn with_files(count: usize, bytes: usize) -> Self {
+        let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+        let [source, target] = HOSTS.map(|host| cluster.host(host));
+        let peers = ["gfs01", "gfs02", "gfs03"];
+        cluster.bootstrap_with_bricks(&peers, &[source.disk_of_set(0, 600)], 1);
+        let mount = cluster.mount("client", SOURCE, "");
+        let names: Vec<String> = (0..count).map(|number| format!("f{number}")).collect();
+        let content = vec![b'x'; bytes];
+        for name in &names {
+            fs::write(mount.join(name), &content).unwrap();
+        }
+        let brick = target.disk_of_set(1, 1_500);
+        let add = format!("volume add-brick {VOLUME} {brick} force");
+        cluster.mortar("gfs03", &add).ok();
+        Grown {
+            mount,
+            cluster,
+            names,
+            content,
+        }
+    }
+
+    fn hosts(&self) -> [&Host; 2] {
+        HOSTS.map(|host| self.cluster.host(host))
+    }
+
+    fn rebalance(&self, action: &str) {
+        let command = format!("volume rebalance {VOLUME} {action}");
+        self.cluster.mortar("gfs03", &command).ok();
+    }
+
+    fn copies(&self) -> PathBuf {
+        self.hosts()[1].brick("disk-1/brick/.mortar-set-1")
+    }
+
+    /// Returns the directory with the handover records of `set`.
+    fn records(&self, set: usize) -> PathBuf {
+        self.hosts()[set].brick(&format!("disk-{set}/brick/.mortar-pointers/handover"))
+    }
+
+    fn has_left(&self, name: &str) -> bool {
+        !self.hosts()[0].brick("disk-0/brick").join(name).exists()
+    }
+
+    fn wait_for_a_migration(&self) {
+        wait_until(TIMEOUT, "a file has migrated", || {
+            self.names.iter().any(|name| self.has_left(name))
+        });
+    }
+
+    fn open_all(&self) -> Vec<File> {
+        let mut options = File::options();
+        options.read(true).write(true);
+        let open = |name| options.open(self.mount.join(name)).unwrap();
+        self.names.iter().map(open).collect()
+    }
+
+    /// Overwrites the first byte of every file through `files`, and checks all data in a new mount.
+    fn assert_usable(&self, files: Vec<File>) {
+        for file in files {
+            file.write_all_at(b"!", 0).unwrap();
+        }
+        self.rebalance("stop");
+        let other = self.cluster.mount("client", SOURCE, "");
+        for name in &self.names {
+            let data = fs::read(other.join(name)).unwrap();
+            assert!(data[0] == b'!' && data[1..] == self.content[1..], "{name}");
+        }
+        wait_until(TIMEOUT, "all handovers are settled", || {
+            [0, 1].map(|set| first_entry(&self.records(set))) == [None, None]
+        });
+    }
+}
+
+fn first_entry(directory: &Path) -> Option<PathBuf> {
+    Some(fs::read_dir(directory).ok()?.next()?.ok()?.path())
+}
+
+/// Freezes `host` at a moment at which `holds` is true. Such a moment may last only milliseconds.
+fn freeze_when(host: &Host, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    loop {
+        assert!(began.elapsed() < TIMEOUT, "the moment to freeze was missed");
+        if holds() {
+            host.freeze_brickd();
+            if holds() {
+                return;
+            }
+            host.thaw_brickd();
+        }
+        std::thread::yield_now();
+    }
+}
+
+#[test(busy)]
+fn a_copy_is_not_used_if_its_set_has_restarted_meanwhile() {
+    const BYTES: usize = 16 << 20;
+    let grown = Grown::with_files(6, BYTES);
+    let [source, target] = grown.hosts();
+    let partial_copy = |below: usize| {
+        let is_partial = |path: &PathBuf| {
+            fs::metadata(path).is_ok_and(|it| (2 << 20..below as u64).contains(&it.size()))
+        };
+        let copies = fs::read_dir(grown.copies()).into_iter().flatten().flatten();
+        copies.map(|entry| entry.path()).find(is_partial)
+    };
+    grown.rebalance("start");
+    freeze_when(source, || partial_copy(BYTES / 2).is_some());
+    target.kill_brickd();
+    // A power loss would drop the unsynced data in the same way.
+    let path = partial_copy(BYTES).unwrap();
+    let copy = File::options().write(true).open(&path);
+    copy.unwrap().set_len(0).unwrap();
+    target.start_brickd();
+    source.thaw_brickd();
+    wait_until(TIMEOUT, "the interrupted migration has ended", || {
+        fs::metadata(&path).map_or(true, |it| it.mode() & libc::S_ISVTX == 0)
+    });
+    grown.wait_for_a_migration();
+    grown.assert_usable(grown.open_all());
+}
+
+#[test(busy, long)]
+fn open_files_survive_a_crash_of_either_set_during_a_handover() {
+    let grown = Grown::with_files(300, 256 << 10);
+    let files = grown.open_all();
+    grown.rebalance("start");
+    for (frozen, victim) in [(0, 0), (0, 1), (1, 0)] {
+        let [frozen_host, victim_host] = [frozen, victim].map(|set| grown.hosts()[set]);
+        let records = grown.records(frozen);
+        wait_until(TIMEOUT, "the last handover is settled", || {
+            first_entry(&records).is_none()
+        });
+        freeze_when(frozen_host, || first_entry(&records).is_some());
+        victim_host.kill_brickd();
+        victim_host.start_brickd();
+        if frozen != victim {
+            frozen_host.thaw_brickd();
+        }
+    }
+    grown.assert_usable(files);
+    grown.cluster.assert_volume_check_clean(VOLUME);
+}
+
+/// The source set forgets where files went when it restarts, and a descriptor has no path.
+#[test]
+fn a_mount_finds_files_that_migrated_while_it_was_evicted() {
+    let grown = Grown::with_files(8, 8 << 20);
+    let files = grown.open_all();
+    let idle = grown.cluster.mount("client", SOURCE, "");
+    let path_only = |name| rustix::fs::open(idle.join(name), OFlags::PATH, Mode::empty()).unwrap();
+    let inodes: Vec<_> = grown.names.iter().map(path_only).collect();
+    let source = grown.hosts()[0];
+    let restart = || {
+        source.stop_brickd();
+        source.start_brickd();
+    };
+    let client = grown.cluster.host("client");
+    client.cut_link();
+    restart();
+    grown.rebalance("start");
+    grown.wait_for_a_migration();
+    grown.rebalance("stop");
+    restart();
+    client.restore_link();
+    for inode in inodes {
+        let size = rustix::fs::fstat(&inode).unwrap().st_size;
+        assert_eq!(size as usize, grown.content.len());
+    }
+    grown.rebalance("start");
+    grown.assert_usable(files);
+}

@@ -507,6 +507,7 @@ impl OpenTable {
     /// Records that an open file has migrated to the replica set `to`, together with its opens and
     /// locks.
     pub fn record_migrated(&self, gfid: Gfid, to: SetIndex) {
+        self.has_migrating.store(true, Ordering::Release);
         let mut state = self.lock();
         state.migrating.remove(&gfid);
         if let Some(held) = state.held.get_mut(&gfid) {

@@ -4,7 +4,8 @@
 //! old set replies ESTALE. The client then asks the new set whether this mount has the file open
 //! there. If so, it resends the operation to that set; the old set did not apply it.
 //!
-//! For a file that was not open, the old set reports the new location for a while.
+//! For a file that was not open, the old set reports the new location for a while. Without that
+//! hint, the client asks every set.
 
 use std::time::Instant;
 
@@ -12,9 +13,12 @@ use mortar_client::routing_target;
 use mortar_client::session::{Call, CallReply, Idempotency};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, Object, Op, op};
+use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
 
 use crate::fs::{Fs, FsResult, target_object};
+
+/// The mode of an unfinished copy, which hosts of older releases do not hide.
+const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
 
 impl Fs {
     /// Checks `reply` for files that have migrated to another replica set, and updates their cached
@@ -60,6 +64,8 @@ impl Fs {
             self.router.open_table().forget_location(file, queried_set);
             if let Some(gone) = forwarding.filter(|it| it.elsewhere && it.gfid == Some(file)) {
                 self.router.cache_home(file, gone.home);
+            } else if self.home_of(file) == queried_set && !reply.ops.iter().any(is_release) {
+                self.search_sets(caller, file, queried_set)?;
             }
         }
         // Another thread may have detected the migration first.
@@ -99,7 +105,14 @@ impl Fs {
         let Some((object, sent_at)) = self.getattr_if_open_in(caller, gfid, to)? else {
             return Ok(None);
         };
-        let before = self.session_of(gfid)?.loss_count();
+        self.move_handles(gfid, self.home_of(gfid), to)?;
+        self.inodes.update_attrs(&object, sent_at);
+        Ok(Some(object))
+    }
+
+    /// Redirects the handles of a file, which this mount now has open in the set `to`.
+    fn move_handles(&self, gfid: Gfid, from: SetIndex, to: SetIndex) -> FsResult<()> {
+        let before = self.router.session_with(from)?.loss_count();
         let after = self.router.session_with(to)?.loss_count();
         for file in self.handles.files_of(gfid) {
             file.loss_tracker.record_migration(before, after);
@@ -108,9 +121,62 @@ impl Fs {
         self.inodes.migrated(gfid, home);
         self.router.cache_home(gfid, home);
         self.router.open_table().record_migrated(gfid, to);
-        self.inodes.update_attrs(&object, sent_at);
         tracing::debug!(%gfid, set = to.0, "an open file has migrated to another replica set");
-        Ok(Some(object))
+        Ok(())
+    }
+
+    /// Looks for a file that the set `expected` has refused without naming a new home, and records
+    /// its location if another set has it. A bind mount or an open descriptor has no path that the
+    /// kernel could look up again. Skips the sets that are down.
+    fn search_sets(&self, caller: Caller, gfid: Gfid, expected: SetIndex) -> FsResult<()> {
+        let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
+        let is_file = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFREG);
+        if !is_file || !self.router.layout().is_some_and(|it| it.has_migrated()) {
+            return Ok(());
+        }
+        let get = op::Op::Getattr(GetAttr {
+            gfid: Some(gfid),
+            ..GetAttr::default()
+        });
+        let call = Call::new(caller, vec![Op { op: Some(get) }], Idempotency::Read);
+        // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
+        let others = (0..self.router.set_count()).map(SetIndex);
+        for set in std::iter::once(expected).chain(others.filter(|set| *set != expected)) {
+            let reply = self.router.session_with(set)?.call_unless_down(&call)?;
+            let Some(Ok(result)) = reply.map(|mut reply| reply.take(0)) else {
+                continue;
+            };
+            match target_object(&result)?.mode {
+                _ if set == expected => return Ok(()),
+                UNFINISHED_COPY_MODE => {}
+                _ => return self.adopt_location(caller, gfid, expected, set),
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that a file has migrated unannounced. If it is open, that happened while this mount
+    /// was evicted, so it is opened again in its new set.
+    fn adopt_location(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        from: SetIndex,
+        to: SetIndex,
+    ) -> FsResult<()> {
+        if self.handles.files_of(gfid).is_empty() {
+            self.router.cache_home(gfid, SetIndex::to_home(Some(to)));
+            return Ok(());
+        }
+        let reopen = op::Op::Open(Open {
+            gfid: Some(gfid),
+            unnamed: true,
+            ..Open::default()
+        });
+        let ops = vec![Op { op: Some(reopen) }];
+        let call = Call::new(caller, ops, Idempotency::Repeatable);
+        self.router.session_with(to)?.call(call)?.take(0)?;
+        self.move_handles(gfid, from, to)
     }
 
     /// Fetches a file's attributes from the replica set `set`, with the request's send time.
@@ -139,6 +205,10 @@ impl Fs {
             Err(error) => Err(error),
         }
     }
+}
+
+fn is_release(op: &Op) -> bool {
+    matches!(op.op, Some(op::Op::Release(_) | op::Op::ReleaseOwner(_)))
 }
 
 /// Returns the files that `op` targets: source and destination for a range copy, otherwise at most

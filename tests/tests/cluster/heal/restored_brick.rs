@@ -159,7 +159,10 @@ fn a_set_is_restored_from_the_backup_of_one_brick() {
     let pool = Pool::new();
     let (mount, [empty, restored]) = (pool.mount(), pool.hosts());
     write(&mount, "file", "saved");
+    // A running brickd renames temporary files, which makes cp fail.
+    restored.freeze_brickd();
     run_on_host(restored, "cp -a DIR/disk/brick DIR/snapshot");
+    restored.thaw_brickd();
     write(&mount, "file", "later");
     mount.unmount();
     pool.hosts().iter().for_each(|host| host.freeze_brickd());

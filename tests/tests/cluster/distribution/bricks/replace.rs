@@ -367,7 +367,11 @@ fn reset_brick_rebuilds_a_brick_and_unsafe_commands_are_rejected() {
         writer.while_paused(|| {
             fs::remove_dir_all(to).unwrap();
             let mut cp = std::process::Command::new("cp");
+            // A running brickd renames temporary files, which makes cp fail.
+            let host = cluster.host(kept.split_once(':').unwrap().0);
+            host.freeze_brickd();
             let copied = cp.arg("-a").args([&from, to]).status().unwrap();
+            host.thaw_brickd();
             assert!(copied.success(), "{copied}");
         });
     };

@@ -78,6 +78,12 @@ fn files_hidden_by_a_backdated_layout_become_reachable_again() {
             }
         }
         commit_backdated_layout(&cluster);
+        // After a rebalance, a mount can read a misplaced directory that is not recorded yet.
+        for log in HOSTS.map(|host| cluster.host(host).log()) {
+            wait_until(TIMEOUT, "each set has recorded its objects", || {
+                fs::read_to_string(&log).is_ok_and(|it| it.contains("They are reachable again"))
+            });
+        }
         // Use a new mount each time, because a mount caches the listings that it has read.
         wait_until(TIMEOUT, "all files are reachable again", || {
             contents(cluster.mount("client", SOURCE, "").path()).len() == FILES

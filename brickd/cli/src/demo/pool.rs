@@ -46,7 +46,12 @@ impl Pool {
     /// addresses. Also installs handlers for Ctrl-C and other termination signals.
     pub fn new(dir: Option<&Path>, sets: usize) -> Result<Self, String> {
         let dir = dir.map_or_else(
-            || std::env::temp_dir().join(format!("mortar-demo-{}", std::process::id())),
+            || {
+                std::env::temp_dir().join(format!(
+                    "mortar-demo-{:08x}",
+                    mortar_common::ids::random_id() as u32
+                ))
+            },
             Path::to_owned,
         );
         let network = Network::find()?;

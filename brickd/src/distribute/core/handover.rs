@@ -9,7 +9,8 @@ use mortar_proto::data::Activate;
 use mortar_proto::data::op::Op as OpKind;
 use tracing::warn;
 
-use super::operation::OTHER_SET_TIMEOUT;
+use super::location::pointer_resolves_here;
+use super::operation::{OTHER_SET_TIMEOUT, execute_internal};
 use super::recovery::IntentKind;
 use super::{LocalSet, fsync_op, inspect, make_durable, op};
 use crate::replica::NotServed;
@@ -33,6 +34,9 @@ pub(super) async fn finish(
     let work = inspect(set, &Keys::none(), |context| context.handover(file));
     let copy = match work.map_err(not_ready)? {
         None => return Ok(None),
+        Some(Handover::Hidden(name)) => {
+            return reveal_if_current(set, file, name).await.map(|()| None);
+        }
         Some(Handover::Obsolete) => None,
         Some(Handover::Committed(pointer)) => {
             // A power loss must not thaw the original once the copy is active.
@@ -60,6 +64,26 @@ pub(super) async fn finish(
         set.recovery().request(IntentKind::HiddenPointer);
     }
     Ok(copy)
+}
+
+/// Activates the local copy `name` if the file's directory entry already leads to it. The source has
+/// then finished, and this set was restored from a backup that was taken during the handover.
+async fn reveal_if_current(set: &impl LocalSet, file: Gfid, name: Bytes) -> Result<(), NotServed> {
+    // The pointer must be seen after the original's absence. An unlink removes both, in that order.
+    for _ in 0..2 {
+        match pointer_resolves_here(set, file, &name, OTHER_SET_TIMEOUT).await {
+            Some(true) => {}
+            Some(false) => return Ok(()),
+            None => {
+                return Err(NotServed::not_ready(
+                    "the directory entry's set did not reply",
+                ));
+            }
+        }
+    }
+    let (gfid, away) = (Some(file), name);
+    let activate = op(OpKind::Activate(Activate { gfid, away }));
+    execute_internal(set, &activate).await.map(drop)
 }
 
 /// Durably activates the copy to which `pointer` leads.

@@ -1,11 +1,14 @@
 //! Tells clients which replica set stores each object in a reply. A migrated file is no longer
 //! where the volume's layout says.
 
-use mortar_common::Gfid;
+use std::time::Duration;
+
+use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{Gfid, pointer};
 use mortar_proto::data::{self, Op};
 
-use super::{LocalSet, inspect};
+use super::{LocalSet, getattr_op, inspect};
 use crate::replica::keys::Keys;
 
 /// Sets the location field `home` of every local object in `results`. If the last operation failed
@@ -31,6 +34,33 @@ pub async fn attach_homes(
             object.home = SetIndex::to_home(Some(set.index()));
         }
     }
+}
+
+/// Returns whether a remote directory entry leads to the local link `name` of `file`, or `None` if
+/// the entry's set does not reply. Returns `false` while the file's migration to this set is
+/// unfinished.
+pub(super) async fn pointer_resolves_here(
+    set: &impl LocalSet,
+    file: Gfid,
+    name: &Bytes,
+    timeout: Duration,
+) -> Option<bool> {
+    let Some((pointer_id, entry_set)) = pointer::pointer_to(file, name) else {
+        return Some(false);
+    };
+    let (entry_set, ops) = (SetIndex(entry_set), [pointer_id, file].map(getattr_op));
+    let results = set.request(entry_set, ops.into(), &[], timeout).await?;
+    let [pointer, object] = &results[..] else {
+        return Some(false);
+    };
+    let Some(target) = pointer.objects.first().filter(|it| it.nlink > 0) else {
+        return Some(false);
+    };
+    let home = SetIndex::from_home(target.home).unwrap_or(set.layout()?.home_of(file));
+    // If the pointer's set still stores the file itself, its migration is not finished.
+    let has_left = entry_set == set.index() || object.errno == libc::ESTALE;
+    let name_matches = pointer.ok == Some(data::result::Ok::Bytes(name.clone()));
+    Some(home == set.index() && name_matches && has_left)
 }
 
 /// Returns whether `object`, part of a reply to a client, is stored in this replica set (`set`) but

@@ -20,13 +20,14 @@ use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, SessionId, pointer};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Lock, Relocate, TakeOver, result};
+use mortar_proto::data::{Lock, Relocate, TakeOver};
+use tracing::info;
 
 pub use self::copy::PIECE_BYTES;
 use self::copy::{Copier, CopyMode};
 use super::operation::execute_internal;
 use super::recovery::{Intent, IntentKind};
-use super::{LocalSet, fsync_op, getattr_op, handover, inspect, op};
+use super::{LocalSet, fsync_op, handover, inspect, location, op};
 use crate::brick::BrickError;
 use crate::replica::clients::session_state::Holders;
 use crate::replica::keys::{Keys, keys_of_op};
@@ -95,8 +96,12 @@ type TargetSessions = HashMap<SessionId, Option<SessionId>>;
 /// has stopped replying, the file may migrate nevertheless.
 pub async fn migrate(set: &impl LocalSet, migration: &Migration<'_>) -> Result<(), SkipReason> {
     let (file, has_remote_entry) = (migration.file, migration.parent == Gfid::REMOTE);
-    if has_remote_entry && !pointer_resolves_here(set, migration).await? {
-        return Err(FsError::Again.into());
+    if has_remote_entry {
+        match location::pointer_resolves_here(set, file, &migration.name, REMOTE_TIMEOUT).await {
+            Some(true) => {}
+            Some(false) => return Err(FsError::Again.into()),
+            None => return Err(SkipReason::TargetUnavailable(FsError::SetDown)),
+        }
     }
     let mut target_sessions = TargetSessions::new();
     set.writes().track(file);
@@ -174,33 +179,6 @@ impl Migration<'_> {
     }
 }
 
-/// Returns whether the remote directory entry of a file points to the copy in this replica set.
-/// Returns `false` while an earlier migration of the file to this set is unfinished.
-async fn pointer_resolves_here(
-    set: &impl LocalSet,
-    migration: &Migration<'_>,
-) -> Result<bool, SkipReason> {
-    let (file, layout) = (migration.file, set.layout().ok_or(FsError::Stale)?);
-    let (pointer_id, entry_set) =
-        pointer::pointer_to(file, &migration.name).ok_or(FsError::Stale)?;
-    let (entry_set, ops) = (SetIndex(entry_set), [pointer_id, file].map(getattr_op));
-    let results = set
-        .request(entry_set, ops.into(), &[], REMOTE_TIMEOUT)
-        .await;
-    let results = results.ok_or(SkipReason::TargetUnavailable(FsError::SetDown))?;
-    let [pointer, object] = &results[..] else {
-        return Ok(false);
-    };
-    let Some(target) = pointer.objects.first() else {
-        return Ok(false);
-    };
-    let home = SetIndex::from_home(target.home).unwrap_or_else(|| layout.home_of(file));
-    // If the pointer's set still stores the file itself, its migration is not finished.
-    let has_left = entry_set == set.index() || object.errno == libc::ESTALE;
-    let name_matches = pointer.ok == Some(result::Ok::Bytes(migration.name.clone()));
-    Ok(home == set.index() && name_matches && has_left)
-}
-
 /// Announces the migration to each client that has the file open, and stores that client's session
 /// with the target set in `target_sessions`. Fails with `Busy` if a client reports no session.
 async fn collect_target_sessions(
@@ -239,7 +217,11 @@ async fn cut_over<S: LocalSet>(
     match handover::finish(set, file).await {
         Ok(Some(CopyState::Active)) => Ok(()),
         Ok(Some(CopyState::Missing) | None) => Err(FsError::Again.into()),
-        Err(_) => Err(SkipReason::TargetUnavailable(FsError::SetDown)),
+        Err(_) => {
+            let to = copier.migration.to.0;
+            info!(gfid = %file, to, "access to a migrating file is blocked until its target replica set replies");
+            Err(SkipReason::TargetUnavailable(FsError::SetDown))
+        }
     }
 }
 

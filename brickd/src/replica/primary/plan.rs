@@ -56,7 +56,7 @@ use crate::replica::primary::order::Origin;
 
 pub use copy_range::COPY_RANGE_BYTES_MAX;
 pub use forwarding::{ForwardingAction, Redirect};
-pub use handover::{CopyState, Handover};
+pub use handover::{CopyState, Direction, HANDOVER_DIR, Handover};
 pub use read::{READ_BYTES_MAX, read};
 pub use remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, hidden_pointer_removal, is_internal,

@@ -25,15 +25,21 @@ use super::remote::Prerequisite;
 use super::staged::{STAGED_GID, STAGED_MODE, is_staged};
 use super::{Context, PlanError, Planned};
 
+/// The name of [`Gfid::HANDOVERS`].
+pub const HANDOVER_DIR: &str = "handover";
+
 /// The role of this replica set in a handover.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Direction {
-    /// The file is a copy that its source has not activated.
-    Incoming,
-    /// The file `name` in `parent` now belongs to the target of the pointer `pointer_id`.
+pub enum Direction {
+    /// The file is a copy that its source has not activated. Holds its name in [`Gfid::REMOTE`].
+    Incoming(Bytes),
+    /// The file now belongs to the set that holds its copy.
     Outgoing {
+        /// The gfid of the hidden pointer or forwarding record.
         pointer_id: Gfid,
+        /// The directory with the file's only link.
         parent: Gfid,
+        /// The name of that link.
         name: Bytes,
     },
 }
@@ -41,7 +47,7 @@ pub(super) enum Direction {
 impl Direction {
     fn to_text(&self) -> Vec<u8> {
         match self {
-            Direction::Incoming => b"in".to_vec(),
+            Direction::Incoming(name) => [b"in ", &name[..]].concat(),
             Direction::Outgoing {
                 pointer_id,
                 parent,
@@ -50,11 +56,12 @@ impl Direction {
         }
     }
 
-    fn from_text(text: &[u8]) -> Option<Self> {
+    /// Parses the target of a record. Returns `None` if it is malformed.
+    pub fn from_text(text: &[u8]) -> Option<Self> {
         let gfid = |word| str::from_utf8(word).ok()?.parse().ok();
         let words: Vec<&[u8]> = text.splitn(4, |byte| *byte == b' ').collect();
         match words[..] {
-            [b"in"] => Some(Direction::Incoming),
+            [b"in", _, ..] => Some(Direction::Incoming(Bytes::copy_from_slice(&text[3..]))),
             [b"out", pointer_id, parent, name] => Some(Direction::Outgoing {
                 pointer_id: gfid(pointer_id)?,
                 parent: gfid(parent)?,
@@ -88,6 +95,8 @@ impl Record {
 pub enum Handover {
     /// The copy to which this pointer leads must be activated.
     Committed(Pointer),
+    /// The local copy of this name waits for its source.
+    Hidden(Bytes),
     /// Only the local steps remain, because the file is gone.
     Obsolete,
 }
@@ -142,7 +151,7 @@ impl Context<'_> {
     }
 
     pub(super) fn ensure_handover_dir(&self) -> Result<(), PlanError> {
-        self.ensure_pointers_subdir("handover", Gfid::HANDOVERS)
+        self.ensure_pointers_subdir(HANDOVER_DIR, Gfid::HANDOVERS)
     }
 
     /// Fails with [`PlanError::Frozen`] if `object` has an outgoing record. Gives it the marks of a
@@ -154,7 +163,7 @@ impl Context<'_> {
         let file = gfid_of(&object)?;
         match self.handover_record(file)?.map(|record| record.direction) {
             None => Ok(object),
-            Some(Direction::Incoming) => Ok(Object {
+            Some(Direction::Incoming(_)) => Ok(Object {
                 mode: STAGED_MODE,
                 gid: STAGED_GID,
                 ..object
@@ -164,7 +173,7 @@ impl Context<'_> {
     }
 
     /// Returns the work that the handover record of `file` stands for. Returns `None` if there is no
-    /// record, or if the next step is another set's.
+    /// record.
     ///
     /// # Errors
     /// Any error from the brick.
@@ -175,7 +184,7 @@ impl Context<'_> {
         Ok(match (&record.direction, object_of(self.store, file)) {
             (_, Err(PlanError::Refused(FsError::Stale))) => Some(Handover::Obsolete),
             (_, Err(error)) => return Err(error),
-            (Direction::Incoming, Ok(_)) => None,
+            (Direction::Incoming(name), Ok(_)) => Some(Handover::Hidden(name.clone())),
             (Direction::Outgoing { .. }, Ok(_)) => {
                 let pointer = self.committed_pointer(&record)?;
                 Some(pointer.map_or(Handover::Obsolete, Handover::Committed))
@@ -214,11 +223,13 @@ impl Context<'_> {
             return Ok(Vec::new());
         };
         let Direction::Outgoing { parent, name, .. } = &record.direction else {
-            return Ok(vec![record.removal()]);
+            return Ok(Vec::from_iter(
+                (work == Handover::Obsolete).then(|| record.removal()),
+            ));
         };
         let mut steps = Vec::new();
         match (work, copy) {
-            (Handover::Committed(_), None) => return Ok(Vec::new()),
+            (Handover::Committed(_), None) | (Handover::Hidden(_), _) => return Ok(Vec::new()),
             (Handover::Committed(_), Some(CopyState::Missing)) => {
                 return Ok(vec![record.removal()]);
             }
@@ -271,7 +282,7 @@ pub(super) fn check_not_releasing(op: &OpKind, context: &Context<'_>) -> Result<
     let file = mortar_client::routing_target(op).or(context.previous);
     if let Some(file) = file.filter(|_| releases)
         && let Some(record) = context.handover_record(file)?
-        && record.direction != Direction::Incoming
+        && matches!(record.direction, Direction::Outgoing { .. })
     {
         return Err(PlanError::Frozen(file));
     }
@@ -286,7 +297,7 @@ pub(super) fn activate(op: &Activate, context: &Context<'_>) -> Result<Planned, 
         return Err(FsError::NotFound.into());
     }
     Ok(match context.handover_record(file)? {
-        Some(record) if record.direction == Direction::Incoming => {
+        Some(record) if matches!(record.direction, Direction::Incoming(_)) => {
             Planned::disk(record.removal(), Vec::new())
         }
         Some(_) | None => Planned::nothing(Vec::new()),
@@ -294,11 +305,11 @@ pub(super) fn activate(op: &Activate, context: &Context<'_>) -> Result<Planned, 
 }
 
 /// Returns the prerequisite that hides the copy `name` of `file`, unless it has a record already.
-pub(super) fn hide_copy(file: Gfid, name: &[u8], context: &Context<'_>) -> Result<(), PlanError> {
+pub(super) fn hide_copy(file: Gfid, name: &Bytes, context: &Context<'_>) -> Result<(), PlanError> {
     if context.handover_record(file)?.is_some() {
         return Ok(());
     }
-    let record = context.handover_record_step(file, name, &Direction::Incoming)?;
+    let record = context.handover_record_step(file, name, &Direction::Incoming(name.clone()))?;
     Err(Prerequisite::Local(Box::new(record)).into())
 }
 
@@ -313,11 +324,11 @@ mod tests {
             parent: Gfid::REMOTE,
             name: Bytes::from_static(b" a name\n\xff"),
         };
-        for direction in [Direction::Incoming, outgoing] {
+        for direction in [Direction::Incoming(" a b c d".into()), outgoing] {
             assert_eq!(Pointer::from_text(&direction.to_text()), None);
             assert_eq!(Direction::from_text(&direction.to_text()), Some(direction));
         }
-        for bad in ["", "in x", "out", "out 1 2 name"] {
+        for bad in ["", "in", "out", "out 1 2 name"] {
             assert_eq!(Direction::from_text(bad.as_bytes()), None, "{bad}");
         }
     }

@@ -93,7 +93,7 @@ fn reply_with(object: Object, ok: Option<result::Ok>) -> Answered {
 
 /// Handles a getattr on a pointer: an internal symlink that serves as the directory entry of an
 /// object in another replica set. `pointer_id` is the symlink's gfid. Replies with the target
-/// object's gfid, type, replica set and name in that set.
+/// object's gfid, type, replica set and name in that set. The link count is the pointer's own.
 ///
 /// If `pointer_id` is not a valid pointer, replies with its ordinary attributes. Fails with ESTALE
 /// if `pointer_id` does not exist.
@@ -110,6 +110,7 @@ fn describe_pointer(pointer_id: Gfid, context: &Context<'_>) -> Result<Answered,
     let object = Object {
         gfid: Some(pointer.object),
         mode: pointer.file_type,
+        nlink: context.object(pointer_id)?.nlink,
         elsewhere: true,
         home: SetIndex::to_home(pointer.home),
         ..Object::default()

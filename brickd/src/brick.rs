@@ -25,6 +25,7 @@ mod link_locks;
 mod lost_ranges;
 mod negative_cache;
 mod newest_gfid;
+pub mod offline;
 mod preallocation;
 mod prepare;
 mod read;

@@ -17,6 +17,7 @@ pub mod link;
 pub mod options;
 pub mod registry;
 pub mod replica;
+pub mod salvage;
 pub mod split;
 pub mod steps;
 pub mod web;

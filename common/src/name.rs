@@ -25,6 +25,9 @@ pub const POINTERS_DIR: &str = ".mortar-pointers";
 /// lost their directory entries. The set's index follows.
 pub const QUARANTINE_DIR: &str = ".mortar-quarantine-";
 
+/// The virtual xattr that tells where an object is stored, as in GlusterFS.
+pub const PATHINFO_XATTR: &[u8] = b"trusted.glusterfs.pathinfo";
+
 /// Returns whether `name` starts with a prefix that is reserved for Mortar's internal directories
 /// in the root of a volume with several replica sets. `.mortar` and `.split-brain` are not covered.
 pub fn is_reserved(name: &[u8]) -> bool {

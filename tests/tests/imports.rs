@@ -35,6 +35,16 @@ const RULES: &[Rule] = &[
         may_not_name: &["brickd::brick", "brickd::replica", "brickd::heal"],
     },
     Rule {
+        of: &["brickd/src/salvage.rs", "brickd/src/salvage"],
+        may_not_name: &[
+            "std::net",
+            "tokio",
+            "crate::registry",
+            "crate::host",
+            "crate::admin",
+        ],
+    },
+    Rule {
         of: &["brickd/src/brick.rs", "brickd/src/brick"],
         may_not_name: &[
             "std::net",

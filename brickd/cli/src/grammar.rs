@@ -131,6 +131,15 @@ pub enum Command {
         #[arg(long)]
         last: bool,
     },
+    /// Rebuild a volume's tree from its bricks, without brickd or the registry
+    Salvage {
+        /// One stopped brick of each replica set, as local paths; they are only read
+        #[arg(required = true, value_name = "BRICK")]
+        bricks: Vec<PathBuf>,
+        /// A new or empty directory
+        #[arg(value_name = "DEST")]
+        destination: PathBuf,
+    },
     /// Run a command on only one of several hosts, under a pool-wide lock; without a command, show
     /// the lock's holder
     #[command(

@@ -28,6 +28,7 @@ mod query;
 mod rebalance;
 mod registry;
 mod remove_brick;
+mod salvage;
 mod set_headings;
 mod top;
 mod volume;
@@ -218,6 +219,10 @@ fn run(cli: Cli) -> Result<Report, Failure> {
         Command::Completions { shell } => Ok(local_commands::completions(shell)),
         Command::Man { dir } => local_commands::man(&dir),
         Command::Migrate { from, to, last } => migrate::run(&from, &to, last, global.json),
+        Command::Salvage {
+            bricks,
+            destination,
+        } => salvage::run(&bricks, &destination),
         command => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -251,6 +256,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         | Command::Demo(_)
         | Command::Member(MemberCommand::Join { .. })
         | Command::Migrate { .. }
+        | Command::Salvage { .. }
         | Command::Supervise { .. }
         | Command::Daemon { .. }
         | Command::Completions { .. }

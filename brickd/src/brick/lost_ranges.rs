@@ -35,10 +35,10 @@ pub(super) struct LossCounter(AtomicU64);
 
 /// Sorted, non-adjacent byte ranges.
 #[derive(Clone, Default, PartialEq, Debug)]
-pub(super) struct LostRanges(Vec<Range<u64>>);
+pub(super) struct LostRanges(pub Vec<Range<u64>>);
 
 impl LostRanges {
-    fn decode(bytes: &[u8]) -> Self {
+    pub fn decode(bytes: &[u8]) -> Self {
         let (numbers, _) = bytes.as_chunks::<8>();
         let (pairs, _) = numbers.as_chunks::<2>();
         let range =

@@ -2,16 +2,21 @@
 //! reply what only a distributed volume needs.
 
 use bytes::Bytes;
-use mortar_common::FsError;
+use mortar_common::name::PATHINFO_XATTR;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::LEVEL_SETS;
 
 use super::core::{LocalSet, handover, invalidation, location, operation, other_sets};
 use super::{Distributor, run};
+use crate::brick::offline::handle_path;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::primary::plan;
 use crate::replica::{Executed, NotServed, Operation, RequestHandler};
+
+/// Maximum number of directory entries read to find the name of a file for `PATHINFO_XATTR`.
+const PATHINFO_ENTRIES_MAX: usize = 20_000;
 
 impl RequestHandler for Distributor {
     /// Refuses clients that are too old to support added replica sets, once the layout has changed
@@ -87,7 +92,24 @@ impl Distributor {
             let _guard = self.replica.lock_keys(keys);
             result = self.replica.execute_read(operation, others, output)?;
         }
+        if let Some(OpKind::Getxattr(get)) = &operation.op.op
+            && get.name == PATHINFO_XATTR
+            && matches!(result.errno, 0 | libc::ENODATA)
+            && let Some(gfid) = get.gfid.or(operation.previous)
+        {
+            let path = self.brick_path(gfid);
+            (result.errno, result.ok) = (0, Some(data::result::Ok::Bytes(path.into())));
+        }
         Ok(Executed::unconfirmed(result))
+    }
+
+    /// Returns a path of `gfid` within the brick. That is its handle, unless a short search finds a
+    /// name that is valid UTF-8.
+    fn brick_path(&self, gfid: Gfid) -> String {
+        let mut found = self.store().find_paths(&[gfid], PATHINFO_ENTRIES_MAX);
+        let path = found.remove(&gfid);
+        let path = path.filter(|path| !path.contains(char::REPLACEMENT_CHARACTER));
+        path.unwrap_or_else(|| handle_path(gfid))
     }
 
     /// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`

@@ -254,6 +254,11 @@ impl Router {
         self.view.root_entries()
     }
 
+    /// Formats the location of `path` in the bricks of `set`. See [`ViewWatch::path_info`].
+    pub fn path_info(&self, set: SetIndex, path: &str) -> Option<String> {
+        self.view.path_info(set, path)
+    }
+
     /// Returns the number of replica sets in the volume, or 0 if the volume no longer exists.
     pub fn set_count(&self) -> u32 {
         match self.view.current().0 {

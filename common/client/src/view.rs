@@ -3,6 +3,7 @@
 //! A background thread streams `Pool.WatchView` from any peer, bootstrap hosts first, and moves to
 //! the next peer when the stream ends. Other threads read the cached view.
 
+mod path_info;
 mod peer_addresses;
 mod root_entries;
 mod root_squash;

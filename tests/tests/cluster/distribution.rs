@@ -12,5 +12,6 @@ mod lost_set;
 mod operation_cost;
 mod placement;
 mod quarantine;
+mod salvage;
 mod set_down;
 mod workload_cost;

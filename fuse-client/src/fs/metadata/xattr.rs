@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use mortar_common::labels::is_host_label;
+use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{
@@ -44,6 +45,9 @@ impl Fs {
         buffer_size: u32,
     ) -> FsResult<XattrReply> {
         let gfid = self.inodes.gfid(node)?;
+        if name == PATHINFO_XATTR {
+            return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
+        }
         let kind = presence_of(name)?;
         let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
         let cached = match &attrs {
@@ -69,6 +73,21 @@ impl Fs {
             self.xattrs.put(node, name, &attrs, value.clone());
         }
         fit_to_buffer(value.ok_or(FsError::NoAttribute)?, buffer_size)
+    }
+
+    /// Returns the hosts and brick paths at which `gfid` is stored. Hosts of older releases reply
+    /// ENODATA.
+    fn path_info(&self, caller: Caller, gfid: Gfid) -> FsResult<Bytes> {
+        let get = op::Op::Getxattr(GetXattr {
+            gfid: Some(gfid),
+            name: Bytes::from_static(PATHINFO_XATTR),
+        });
+        let mut reply = self.send_ops(caller, vec![get], &[], Idempotency::Read)?;
+        let Some(result::Ok::Bytes(path)) = reply.take(0)?.ok else {
+            return Err(FsError::Io);
+        };
+        let text = (self.router).path_info(reply.set, &String::from_utf8_lossy(&path));
+        Ok(text.ok_or(FsError::Io)?.into())
     }
 
     /// Returns an inode's extended attribute names, each NUL-terminated, or only the length of the

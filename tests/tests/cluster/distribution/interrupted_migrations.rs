@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
-use tests::cluster::{Cluster, Host, Mount, VOLUME, wait_until};
+use tests::cluster::{CLI_TIMEOUT, Cluster, Host, Mount, VOLUME, run, wait_until};
 
 use super::fixture::{HOSTS, SOURCE};
+use super::salvage::salvage;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -192,4 +193,55 @@ fn a_mount_finds_files_that_migrated_while_it_was_evicted() {
     }
     grown.rebalance("start");
     grown.assert_usable(files);
+}
+
+#[test(busy)]
+fn a_salvage_yields_each_file_once_if_both_sets_crashed_during_a_handover() {
+    let grown = Grown::with_files(100, 256 << 10);
+    let [source, target] = grown.hosts();
+    let bricks = [source.brick("disk-0/brick"), target.brick("disk-1/brick")];
+    grown.rebalance("start");
+    freeze_when(source, || first_entry(&grown.records(0)).is_some());
+    source.kill_brickd();
+    target.kill_brickd();
+    let copy = grown.cluster.scratch_dir("salvage");
+    let (is_ok, output) = salvage(&grown.cluster, &bricks, &copy);
+    assert!(is_ok, "{output}");
+    assert_eq!(fs::read_dir(&copy).unwrap().count(), grown.names.len());
+    for name in &grown.names {
+        assert!(
+            fs::read(copy.join(name)).unwrap() == grown.content,
+            "{name}"
+        );
+    }
+    source.start_brickd();
+    target.start_brickd();
+}
+
+#[test(busy)]
+fn a_backup_of_the_target_that_was_taken_during_a_handover_serves_its_copy() {
+    let grown = Grown::with_files(40, 256 << 10);
+    let target = grown.hosts()[1];
+    let in_disk = |script| run(target.script(&target.brick("disk-1"), script), CLI_TIMEOUT).ok();
+    let complete_copy = || {
+        let record = fs::read_link(first_entry(&grown.records(1))?).ok()?;
+        let copy = grown.copies().join(record.to_str()?.strip_prefix("in ")?);
+        (fs::metadata(&copy).ok()?.mode() & libc::S_ISVTX == 0).then_some(copy)
+    };
+    grown.rebalance("start");
+    freeze_when(target, || complete_copy().is_some());
+    let copy = complete_copy().unwrap();
+    in_disk("cp -a brick old");
+    target.thaw_brickd();
+    let copy_name = copy.file_name().unwrap().to_str().unwrap();
+    let name = copy_name.split_once('~').unwrap().0;
+    wait_until(TIMEOUT, "the file has migrated", || grown.has_left(name));
+    grown.rebalance("stop");
+    target.stop_brickd();
+    in_disk("rm -r brick; mv old brick");
+    target.start_brickd();
+    let mount = grown.cluster.mount("client", SOURCE, "");
+    wait_until(TIMEOUT, "the restored file is served", || {
+        fs::read(mount.join(name)).is_ok_and(|data| data == grown.content)
+    });
 }

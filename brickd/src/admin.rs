@@ -12,6 +12,7 @@ mod capacity;
 mod check;
 mod cut_over;
 mod doctor;
+mod drain;
 mod expand;
 mod force_start;
 mod heal;

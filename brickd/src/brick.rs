@@ -35,7 +35,6 @@ mod reclaim;
 mod records;
 mod recover;
 mod reserve;
-mod slot_usage;
 pub mod store;
 mod volume_file;
 mod write_behind;
@@ -51,7 +50,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_common::placement::Slot;
 use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::data::{Change, DiskSpace, Object, ReadDir, ReadDirPage, StatFs};
 use mortar_proto::registry::Limits;
@@ -68,7 +66,6 @@ use negative_cache::MissingHandles;
 use reclaim::ReclaimQueue;
 use records::Records;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
-use slot_usage::SlotUsage;
 pub use store::{BrickError, DeletionCheck, ErrorContext, HealSource, Store, StoredState};
 use volume_file::StateFile;
 use write_behind::WriteBehindQueue;
@@ -313,7 +310,6 @@ impl Drop for Brick {
         if self.inner.sync_all().is_err() {
             return;
         }
-        self.inner.persist_slot_usage();
         let last_applied = self.inner.last_applied.load(Ordering::Relaxed);
         let private = self.inner.private.as_fd();
         let close = || lock(&self.inner.state).close(private, last_applied);
@@ -338,7 +334,6 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
     Ok(Inner {
         applied: applied::AppliedFile::open(opened.private.as_fd()),
         sums: checksums::ChecksumStore::default(),
-        slot_bytes: SlotUsage::read(opened.private.as_fd()),
         path: opened.path,
         root: opened.root,
         private: opened.private,
@@ -473,10 +468,6 @@ impl Store for Brick {
     fn free_space(&self, purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         let sizes = self.map_errno("statfs", self.inner.stat_fs_for(purpose))?;
         Ok(free_space_of(&sizes))
-    }
-
-    fn slot_bytes(&self, slot: Slot) -> u64 {
-        self.inner.slot_bytes.of(slot)
     }
 
     fn sync_all(&self) -> Result<(), BrickError> {

@@ -7,6 +7,7 @@
 //! commands on a real replica, and `brickd/tests/distribute_simulator` executes them on simulated
 //! sets.
 
+mod alias_schedule;
 pub mod core;
 mod driver;
 mod layout;
@@ -20,20 +21,22 @@ mod serve;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use mortar_common::placement::Layout;
+use mortar_common::placement::{Layout, SetIndex};
 
+use self::alias_schedule::AliasSchedule;
 use self::core::recovery::{self, IntentKind, Schedule};
 use self::driver::run;
 use self::layout::CurrentLayout;
 use self::placement_hints::PlacementHints;
 pub use self::ports::VolumePorts;
 use self::quarantine::Quarantine;
-pub use self::rebalance::Rebalance;
 use self::rebalance::Rebalancer;
+pub use self::rebalance::{Purpose, Rebalance};
 use crate::replica::Replica;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::core::Role;
 use crate::replica::primary::conflict_scheduler::ConflictScheduler;
+use crate::replica::primary::plan::Migrations;
 
 /// Interval at which a primary starts the background work that is due.
 const TICK: Duration = Duration::from_millis(500);
@@ -46,8 +49,10 @@ pub struct Distributor {
     layout: CurrentLayout,
     /// Locks on objects whose directory entry is being changed with the help of another set.
     object_locks: ConflictScheduler,
+    migrations: Migrations,
     recovery: Schedule,
     placement_hints: PlacementHints,
+    aliases: AliasSchedule,
     quarantine: Quarantine,
     rebalancer: Rebalancer,
     /// The origin of the clock that [`core`] reads.
@@ -65,8 +70,10 @@ impl Distributor {
             ports,
             layout: CurrentLayout::default(),
             object_locks: ConflictScheduler::default(),
+            migrations: Migrations::default(),
             recovery: Schedule::default(),
             placement_hints: PlacementHints::default(),
+            aliases: AliasSchedule::default(),
             quarantine: Quarantine::default(),
             rebalancer: Rebalancer::default(),
             started: Instant::now(),
@@ -83,6 +90,9 @@ impl Distributor {
     /// `None` for a volume with one replica set, which has no background work.
     pub fn set_layout(&self, layout: Option<Layout>, version: u64) {
         let is_distributed = layout.is_some();
+        let this = SetIndex(self.replica.setting().set);
+        self.migrations
+            .set_draining(layout.as_ref().is_some_and(|it| it.is_draining(this)));
         self.layout.set(layout, version);
         if is_distributed {
             self.timer.call_once(|| self.start_timer());

@@ -346,7 +346,8 @@ impl BrickHost {
                     distributor.set_layout(layout_of(volume), volume.layout_version);
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
                     distributor.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
-                    distributor.set_rebalance(rebalance_of(volume));
+                    distributor.set_rebalance(rebalance_of(volume, replica.setting().set));
+                    distributor.set_default_placement(Options::of(volume).placement);
                     replica.set_brick_move(set_migration_of(volume, replica.setting().set));
                     let setting = replica.setting();
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
@@ -444,6 +445,7 @@ impl BrickHost {
         self.set_options(volume, &replica);
         let distributor = Distributor::new(replica, ports);
         distributor.set_layout(layout_of(volume), volume.layout_version);
+        distributor.set_default_placement(Options::of(volume).placement);
         self.lock_running().insert(id, distributor);
     }
 

@@ -6,6 +6,7 @@ mod throttle;
 
 use std::time::Duration;
 
+use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::registry::Volume;
 
 use crate::split::decide::{FavoriteChildPolicy, SplitUnit};
@@ -165,8 +166,18 @@ const REBAL_MIN_FILE_SIZE: Spec = Spec {
     min: 0,
     max: 1 << 50,
     default: "16KiB",
-    description: "Minimum size of a file that a rebalance migrates. Moving smaller files frees little \
-         space, because each leaves behind a directory entry that points to its new replica set.",
+    description: "Minimum size of a file that a rebalance migrates without its directory. Such a \
+         file leaves behind a directory entry that points to its new replica set.",
+};
+
+const PLACEMENT: Spec = Spec {
+    key: "cluster.placement",
+    kind: Kind::Keyword(&["subtree", "file"]),
+    min: 0,
+    max: 1,
+    default: "subtree",
+    description: "What is hashed to a replica set: 'subtree' keeps small directories together and hashes \
+         the entries of wide ones; 'file' hashes every file, as GlusterFS does.",
 };
 
 const AUTH_ALLOW: Spec = Spec {
@@ -204,6 +215,7 @@ pub const TABLE: &[Spec] = &[
     FAVORITE_CHILD,
     SPLIT_UNIT,
     SCRUB_FREQUENCY,
+    PLACEMENT,
     REBAL_THROTTLE,
     REBAL_MIN_FILE_SIZE,
     IO_TIMEOUT,
@@ -254,6 +266,8 @@ pub struct Options {
     pub favorite_child: FavoriteChildPolicy,
     /// `cluster.split-unit`.
     pub split_unit: SplitUnit,
+    /// `cluster.placement`: the policy of directories that have none of their own.
+    pub placement: PlacementPolicy,
     /// `cluster.rebal-throttle`.
     pub rebalance_pace: RebalanceThrottle,
     /// `cluster.rebal-min-file-size`.
@@ -291,6 +305,10 @@ impl Options {
                 1 => SplitUnit::Volume,
                 _ => SplitUnit::File,
             },
+            placement: match value(&PLACEMENT) {
+                1 => PlacementPolicy::Spread,
+                _ => PlacementPolicy::None,
+            },
             rebalance_pace: match value(&REBAL_THROTTLE) {
                 0 => RebalanceThrottle::Lazy,
                 2 => RebalanceThrottle::Aggressive,
@@ -312,10 +330,12 @@ pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
 }
 
 /// Returns whether the diverged replicas of `volume` are merged automatically, file by file, after
-/// a split-brain. This requires that the whole volume has exactly two bricks and that
-/// `cluster.split-unit` is `file`.
+/// a split-brain. This requires that the whole volume has exactly two bricks, never had
+/// several replica sets, and that `cluster.split-unit` is `file`.
 pub fn merges_splits(volume: &Volume) -> bool {
-    volume.bricks.len() == 2 && Options::of(volume).split_unit == SplitUnit::File
+    volume.bricks.len() == 2
+        && volume.retired_sets.is_empty()
+        && Options::of(volume).split_unit == SplitUnit::File
 }
 
 /// Returns the numeric value of option `spec` for `volume`: a number in the option's unit, 1 or 0

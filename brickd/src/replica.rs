@@ -305,6 +305,16 @@ impl Replica {
         self.primary_since_ms.load(Ordering::Relaxed)
     }
 
+    /// Returns the id of this replica's epoch. It changes before any other replica can be primary.
+    pub fn epoch_id(&self) -> u64 {
+        self.lock_core().epoch_ref().id
+    }
+
+    /// Returns whether this replica is primary, has applied all earlier changes, and has its lease.
+    pub fn may_read(&self) -> bool {
+        self.lock_core().may_read(now_ms()).is_ok()
+    }
+
     /// Returns whether applications are using this replica set at present.
     pub fn client_activity(&self) -> ClientActivity {
         self.usage.activity()

@@ -11,14 +11,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use mortar_common::name::PRIVATE_DIR;
-use mortar_common::placement::SetIndex;
-use mortar_proto::registry::View;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, Rlimit};
 
 use self::sources::Sources;
 use self::walk::Walk;
-use crate::brick::Brick;
 
 /// Why a salvage did not start, or could not finish.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +84,7 @@ pub fn salvage(
     let sources = Sources::open(bricks)?;
     let top = open_destination(destination)?;
     let mut walk = Walk::new(&sources, top.as_fd(), report);
-    for set in (0..set_count(&sources)).map(SetIndex) {
+    for set in sources.expected_sets() {
         match sources.by_set.get(&set) {
             Some(source) if source.brick.was_in_sync => {}
             Some(source) => walk.problem(&format!(
@@ -105,24 +102,6 @@ pub fn salvage(
     summary.lost_and_found = summary.lost_and_found.map(|name| destination.join(name));
     rustix::fs::syncfs(&top).map_err(io::Error::from)?;
     Ok(summary)
-}
-
-/// Returns the number of replica sets that the volume had, as far as its bricks tell.
-fn set_count(sources: &Sources) -> u32 {
-    let count_on = |(set, source): (&SetIndex, &sources::Source)| {
-        // Releases up to 0.2.0 store no definition.
-        let stored = Brick::stored_definition(&source.path).unwrap_or_default();
-        let view: View = serde_json::from_slice(&stored).unwrap_or_default();
-        let sets = view.volumes.values().flat_map(|volume| &volume.sets);
-        let last = sets.fold(set.0, |last, set| last.max(set.index));
-        last.saturating_add(1)
-    };
-    sources
-        .by_set
-        .iter()
-        .map(count_on)
-        .max()
-        .unwrap_or_default()
 }
 
 fn open_destination(path: &Path) -> Result<OwnedFd, SalvageError> {

@@ -68,15 +68,18 @@ impl Gfid {
     /// entry.
     pub const STAGED_POINTERS: Gfid = Gfid { hi: 1, lo: 13 };
 
-    /// The subdirectory of [`Gfid::POINTERS`] that holds forwarding records, for migrated objects
-    /// whose directory entry is in another replica set.
+    /// The subdirectory of [`Gfid::POINTERS`] in which release 0.2.0 kept forwarding records, for
+    /// migrated files whose directory entry is in another replica set.
     pub const FORWARDING: Gfid = Gfid { hi: 1, lo: 17 };
-    /// The subdirectory of [`Gfid::POINTERS`] that holds handover records, for files that are in
-    /// the last phase of a migration into or out of this set.
-    pub const HANDOVERS: Gfid = Gfid { hi: 1, lo: 21 };
+    /// The subdirectory of [`Gfid::POINTERS`] that holds the records of migrations into and out of
+    /// this set.
+    pub const MIGRATIONS: Gfid = Gfid { hi: 1, lo: 25 };
+    /// The subdirectory of [`Gfid::POINTERS`] that holds this set's decisions on exchanges that other
+    /// sets have requested.
+    pub const EXCHANGES: Gfid = Gfid { hi: 1, lo: 29 };
 
     /// Returns whether this gfid names a directory of which every replica set has its own instance:
-    /// the root, or an internal directory in the root. Clients see the first set's instance.
+    /// the root, or an internal directory in the root. Clients see the instance of the root's set.
     pub fn is_in_every_set(self) -> bool {
         self.hi == 0
     }

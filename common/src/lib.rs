@@ -12,6 +12,7 @@ pub mod ids;
 pub mod labels;
 pub mod latency;
 pub mod logging;
+pub mod migration;
 pub mod name;
 pub mod nss;
 pub mod placement;

@@ -6,7 +6,10 @@
 mod layout;
 pub mod policy;
 
-pub use layout::{Layout, LayoutError, MISPLACED_MAX, PastLayout, SetIndex, SlotRange};
+pub use layout::{
+    FORMER_LAYOUTS_MAX, Layout, LayoutError, MISPLACED_MAX, Mobility, PastLayout, SetIndex,
+    SlotRange,
+};
 
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -103,6 +103,11 @@ pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
     [&name[..name.len().min(max_len)], this.as_bytes(), number].concat()
 }
 
+/// Returns the name that a migration gives the link of an unlinked but open `file`.
+pub fn orphan_link_name(file: Gfid) -> Vec<u8> {
+    file.to_string().into_bytes()
+}
+
 /// Returns whether `remote_name` is newer than `than`. Both are internal names of one object, which
 /// gets a new name each time it migrates between replica sets. Compares the migration counts in the
 /// names, allowing for wraparound.

@@ -115,7 +115,6 @@ pub struct Fs {
     lock_waiters: locking::lock::Waiters,
     pending_releases: Arc<PendingReleases>,
     failed_unlocks: locking::failed_unlocks::FailedUnlocks,
-    mount_depth: distribution::placement::MountDepth,
     set_space: distribution::placement::SetSpaceCache,
     statfs_cache: metadata::statfs::StatfsCache,
     root_fallback: distribution::root_fallback::RootFallback,
@@ -181,7 +180,6 @@ impl Fs {
             lock_waiters: locking::lock::Waiters::default(),
             pending_releases: Arc::default(),
             failed_unlocks: Default::default(),
-            mount_depth: distribution::placement::MountDepth(subdir.len()),
             set_space: distribution::placement::SetSpaceCache::default(),
             statfs_cache: metadata::statfs::StatfsCache::default(),
             root_fallback: root_names,
@@ -253,6 +251,9 @@ impl Fs {
     /// Returns the replica set that stores `gfid`. Prefers the location recorded for an open or
     /// migrated file, then the one in the inode table, and falls back to the volume's hash layout.
     fn home_of(&self, gfid: Gfid) -> SetIndex {
+        if gfid == Gfid::ROOT {
+            return self.router.home_of(gfid);
+        }
         let home = self.router.open_table().home(gfid);
         let home = home.or_else(|| self.router.migrated_to(gfid));
         let home = home.or_else(|| SetIndex::from_home(self.inodes.home(gfid)));
@@ -311,6 +312,11 @@ impl Fs {
             ops.first(),
             Some(op::Op::Write(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_))
         );
+        match ops.first() {
+            Some(op::Op::Fallocate(allocate)) => self.set_space.count_written(allocate.len),
+            _ if allocates_space => self.set_space.count_written(payload.len() as u64),
+            _ => {}
+        }
         let ops: Vec<Op> = ops.into_iter().map(|op| Op { op: Some(op) }).collect();
         let is_stat = distribution::dangling_pointers::is_stat(&ops);
         let fence = Fence {
@@ -357,7 +363,7 @@ impl Fs {
     /// Returns whether `object` is a placeholder directory, which the client must ignore in a
     /// reply.
     ///
-    /// The root directory and Mortar's internal directories exist in every replica set. The first
+    /// The root directory and Mortar's internal directories exist in every replica set. One
     /// set holds the real ones, and the other sets hold placeholders. Only bricks of older releases
     /// return placeholders.
     fn is_root_stand_in(&self, object: &Object) -> bool {

@@ -1,10 +1,26 @@
 //! Helpers for a volume's layout and replica sets as stored in the registry.
 
-use mortar_common::placement::{Layout, LayoutError, PastLayout, SetIndex, SlotRange};
+use mortar_common::placement::{Layout, LayoutError, Mobility, PastLayout, SetIndex, SlotRange};
 
 use crate::registry::{self, Epoch, Limits, ReplicaSet, Volume};
 
 impl Volume {
+    /// Returns whether the volume has, or has had, several replica sets. Its bricks may then hold
+    /// pointers.
+    pub fn is_distributed(&self) -> bool {
+        self.sets.len() > 1 || !self.retired_sets.is_empty()
+    }
+
+    /// Returns the replica set with the number `index`, unless it has been removed.
+    pub fn set(&self, index: u32) -> Option<&ReplicaSet> {
+        self.sets.iter().find(|set| set.index == index)
+    }
+
+    /// Returns the index that the next new replica set gets.
+    pub fn next_set_index(&self) -> u32 {
+        (self.sets.len() + self.retired_sets.len()) as u32
+    }
+
     /// Returns the replica set that contains the brick with id `brick`, if any.
     pub fn set_with(&self, brick: u64) -> Option<&ReplicaSet> {
         self.sets.iter().find(|set| set.bricks.contains(&brick))
@@ -35,7 +51,16 @@ impl Volume {
             ranges: former.ranges.iter().map(read_range).collect(),
         });
         let layout = Layout::new(self.layout.iter().map(read_range))?;
-        let layout = layout.with_migrated(self.rebalance.is_some());
+        let layout = layout.with_mobility(match (self.moves_directories, self.rebalance) {
+            (true, _) => Mobility::Everything,
+            (false, Some(_)) => Mobility::Files,
+            (false, None) => Mobility::Nothing,
+        });
+        let draining = self.sets.iter().filter(|set| set.drain != 0);
+        let layout = layout.with_draining(draining.map(|set| SetIndex(set.index)).collect());
+        let layout = layout.with_retired(self.retired_sets.iter().copied().map(SetIndex).collect());
+        let layout = layout.with_old_clients(!self.has_no_old_clients);
+        let layout = layout.with_root(SetIndex(self.root_set));
         let layout = layout.with_fence(self.layout_fenced);
         let lost_sets = self.sets.iter().filter(|set| set.given_up);
         let layout = layout.with_lost_sets(lost_sets.map(|set| SetIndex(set.index)).collect());

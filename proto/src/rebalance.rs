@@ -1,13 +1,31 @@
-//! Decides from the bricks' reports whether a rebalance has completed.
+//! Decides from the bricks' reports whether a rebalance or a drain has completed.
 
 use crate::control::{BrickState, Relocations};
-use crate::registry::Volume;
+use crate::registry::{ReplicaSet, Volume};
 
 impl Relocations {
     /// Returns whether this replica set has completed the current rebalance of `volume`, rather than
     /// an earlier one. Older releases do not say which.
     pub fn has_completed(&self, volume: &Volume) -> bool {
         self.is_done && [0, volume.rebalance.unwrap_or_default().id].contains(&self.run_id)
+            || volume.sets.iter().any(|set| self.has_drained(set))
+    }
+
+    /// Returns whether this is the report that the current drain has emptied `set`.
+    pub fn has_drained(&self, set: &ReplicaSet) -> bool {
+        self.is_done && set.drain != 0 && self.run_id == set.drain
+    }
+}
+
+impl ReplicaSet {
+    /// Returns the migration statistics of this set's primary among `bricks`.
+    pub fn relocations<'a>(
+        &self,
+        bricks: impl IntoIterator<Item = &'a BrickState>,
+    ) -> Option<&'a Relocations> {
+        let primary = self.epoch.as_ref()?.primary;
+        let mut bricks = bricks.into_iter();
+        bricks.find(|it| it.id == primary)?.relocations.as_ref()
     }
 }
 

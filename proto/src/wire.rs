@@ -27,8 +27,8 @@ pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones are [`LEVEL_PLACEMENT`], [`LEVEL_COPIES`], [`LEVEL_SETS`],
 /// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
-/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`] and [`LEVEL_HANDOVER`].
-pub const LEVEL: u32 = LEVEL_HANDOVER;
+/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`] and [`LEVEL_MIGRATIONS`].
+pub const LEVEL: u32 = LEVEL_MIGRATIONS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -57,9 +57,10 @@ pub const LEVEL_LOSE: u32 = 11;
 /// The rename of a pointer can leave a whiteout (`RenameStep.from_shown_in`), and a deferred unlink
 /// can keep the file's ctime (`UnlinkStep.keeps_ctime`).
 pub const LEVEL_REMOTE_ENTRIES: u32 = 12;
-/// Primaries honor handover records, and a migrated file is revealed by `Activate`. No migration
-/// starts below this level.
-pub const LEVEL_HANDOVER: u32 = 13;
+/// Objects of every type migrate (`Migrate`), and no migration starts below this level. Names can be
+/// exchanged between replica sets. Clients follow directories, and the registry can remove a set:
+/// `AllowDirectoryMoves`, `DrainSet` and `MoveRoot`.
+pub const LEVEL_MIGRATIONS: u32 = 14;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

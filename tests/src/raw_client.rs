@@ -11,7 +11,7 @@ use mortar_proto::data::{
 use mortar_proto::frame::{self, Frame, FrameError, Kind};
 use mortar_proto::registry::Volume;
 
-use crate::cluster::Host;
+use crate::cluster::{Cluster, Host, VOLUME};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -32,8 +32,16 @@ impl RawClient {
     /// If the brick rejects the connection or the session.
     #[track_caller]
     pub fn open(host: &Host, volume: &Volume) -> Self {
+        RawClient::open_at_level(host, volume, mortar_proto::wire::LEVEL)
+    }
+
+    /// Like [`RawClient::open`], but as a client of the release with the pool level `level`.
+    #[track_caller]
+    pub fn open_at_level(host: &Host, volume: &Volume, level: u32) -> Self {
         let session = rand::random::<u64>().max(1);
-        let mut client = RawClient::connect(host, volume, primary_of(volume), session);
+        let mut greeting = client_hello(volume, primary_of(volume), session);
+        greeting.program.as_mut().expect("a program").level = level;
+        let mut client = RawClient::connect(host, &greeting);
         let open = SessionOpen {
             host: host.name.clone(),
             pid: 1,
@@ -56,18 +64,18 @@ impl RawClient {
     /// If the brick rejects the connection.
     #[track_caller]
     pub fn connect_same_session(&self, host: &Host, volume: &Volume, brick: u64) -> Self {
-        RawClient::connect(host, volume, brick, self.session)
+        RawClient::connect(host, &client_hello(volume, brick, self.session))
     }
 
     #[track_caller]
-    fn connect(host: &Host, volume: &Volume, brick: u64, session: u64) -> Self {
+    fn connect(host: &Host, greeting: &Hello) -> Self {
         let stream = host.connect(REPLY_TIMEOUT).expect("connect to brickd");
-        let response = hello(&stream, &client_hello(volume, brick, session));
+        let response = hello(&stream, greeting);
         let response = response.expect("receive the Hello reply");
         assert_eq!(response.refusal, "", "the brick rejected the Hello");
         RawClient {
             stream,
-            session,
+            session: greeting.session,
             seq: 0,
             retransmit: false,
             abandoned: Vec::new(),
@@ -161,6 +169,18 @@ impl RawClient {
         self.request(op::Op::Keepalive(KeepAlive::default()))
             .is_ok()
     }
+}
+
+/// Runs `command` while a client of release 0.2.0 has a session with the first replica set of the test
+/// volume.
+#[track_caller]
+pub fn with_old_client<T>(cluster: &Cluster, command: impl FnOnce() -> T) -> T {
+    let (host, volume) = (cluster.primary(VOLUME), cluster.volume(VOLUME));
+    let mut client = RawClient::open_at_level(host, &volume, mortar_proto::wire::LEVEL_SERVICES);
+    let result = command();
+    // The brick may refuse this client by now.
+    let _ = client.request(op::Op::SessionClose(Default::default()));
+    result
 }
 
 /// Returns the `Hello` that a client of this release sends to `brick` for `session`.

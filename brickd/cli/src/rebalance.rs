@@ -133,7 +133,7 @@ fn elapsed_secs(volume: &Volume) -> u64 {
 
 /// Estimates the seconds until a replica set finishes rebalancing at its current rate. Returns
 /// `None` if it is unfinished and the rate is zero.
-fn secs_left(relocations: &Relocations) -> Option<u64> {
+pub(super) fn secs_left(relocations: &Relocations) -> Option<u64> {
     match (relocations.bytes_left, relocations.bytes_per_s) {
         _ if relocations.is_done => Some(0),
         (_, 0) => None,

@@ -72,15 +72,15 @@ pub async fn run(
     )
 }
 
-/// A new brick to which a replica set is migrating.
+/// A brick that is being emptied, or a new brick to which a whole replica set is moving.
 struct TargetBrick<'a> {
     brick: &'a BrickState,
-    is_in_sync: bool,
-    /// Approximate bytes copied so far; `None` once the brick is in sync.
+    is_done: bool,
+    /// Approximate bytes copied so far; `None` once it is done.
     bytes: Option<u64>,
 }
 
-/// The progress of a replica set's migration to its new bricks.
+/// The progress of a `remove-brick`.
 struct Progress<'a> {
     targets: Vec<TargetBrick<'a>>,
     is_done: bool,
@@ -88,6 +88,8 @@ struct Progress<'a> {
     commit_interrupted: bool,
     /// Estimated remaining time; `None` if it cannot be estimated yet.
     secs_left: Option<u64>,
+    /// What the set's primary is doing or waiting for.
+    activity: &'a str,
 }
 
 async fn show_status(
@@ -110,6 +112,16 @@ async fn show_status(
         let bricks: Vec<String> = named.iter().map(BrickSpec::to_string).collect();
         failed(format!("{} is not part of volume {name}", bricks.join(" ")))
     })?;
+    let report = |progress: &Progress<'_>| {
+        let next = match watch && !progress.is_done {
+            true => Next::Again,
+            false => Next::End,
+        };
+        Ok(Report::new(text(progress), to_json(&name, set, progress)).with_next(next))
+    };
+    if set.drain != 0 {
+        return report(&drain_progress(set, &reply.bricks));
+    }
     let (_, new) = volume.old_and_new_bricks(set);
     if new.is_empty() {
         return Err(failed(format!(
@@ -128,12 +140,33 @@ async fn show_status(
     let (old, _) = volume.old_and_new_bricks(set);
     let down = |brick: &&Brick| brick.status() == BrickStatus::BrickDown && old.contains(&brick.id);
     progress.commit_interrupted = volume.bricks.iter().any(|brick| down(&brick));
-    let next = match watch && !progress.is_done {
-        true => Next::Again,
-        false => Next::End,
+    report(&progress)
+}
+
+/// Returns the progress of emptying `set`, as its primary reports it.
+fn drain_progress<'a>(set: &ReplicaSet, bricks: &'a [BrickState]) -> Progress<'a> {
+    let report = set.relocations(bricks);
+    let current = report.filter(|it| it.run_id == set.drain);
+    let is_done = current.is_some_and(|it| it.has_drained(set));
+    let row = |brick| TargetBrick {
+        brick,
+        is_done,
+        bytes: (!is_done).then(|| current.map_or(0, |it| it.bytes)),
     };
-    let report = Report::new(text(&progress), to_json(&name, set, &progress));
-    Ok(report.with_next(next))
+    Progress {
+        targets: bricks
+            .iter()
+            .filter(|it| set.bricks.contains(&it.id))
+            .map(row)
+            .collect(),
+        is_done,
+        commit_interrupted: false,
+        secs_left: current.and_then(super::rebalance::secs_left),
+        activity: match report {
+            Some(_) => current.map_or("", |it| &it.detail),
+            None => "the replica set has no primary: its progress is unknown",
+        },
+    }
 }
 
 /// Estimates the progress and remaining time of migrating replica set `set` to its new bricks. The
@@ -180,13 +213,14 @@ fn estimate_progress<'a>(
                 let is_in_sync = set.is_in_sync(brick.id);
                 TargetBrick {
                     brick,
-                    is_in_sync,
+                    is_done: is_in_sync,
                     bytes: (!is_in_sync).then_some(bytes_per_target),
                 }
             })
             .collect(),
         is_done: unsynced_count == 0,
         commit_interrupted: false,
+        activity: "",
         secs_left: match (unsynced_count, done) {
             (0, _) => Some(0),
             // If only directory entries were copied so far, the rate does not predict the rest.
@@ -213,19 +247,18 @@ fn find_replica_set<'a>(
     volume.set_with(brick.id)
 }
 
-/// Returns the volume's remove-brick status for `volume status`: "completed" once all replacement
-/// bricks are in sync, otherwise "in progress". Returns `None` if no replica set is migrating to
-/// replacement bricks.
-pub(super) fn status_of(volume: &Volume) -> Option<&'static str> {
-    let mut moving = volume
+/// Returns the volume's remove-brick status for `volume status`, if one has been started.
+pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'static str> {
+    let is_done = |set| match volume.old_and_new_bricks(set).1 {
+        [] => (set.drain != 0).then(|| drain_progress(set, &reply.bricks).is_done),
+        new => Some(new.iter().all(|brick| set.is_in_sync(*brick))),
+    };
+    volume
         .sets
         .iter()
-        .map(|set| (set, volume.old_and_new_bricks(set).1))
-        .filter(|(_, new)| !new.is_empty())
-        .peekable();
-    moving.peek()?;
-    let is_done = moving.all(|(set, new)| new.iter().all(|brick| set.is_in_sync(*brick)));
-    Some(status_word(is_done))
+        .filter_map(is_done)
+        .min()
+        .map(status_word)
 }
 
 fn status_word(is_done: bool) -> &'static str {
@@ -256,14 +289,17 @@ fn text(progress: &Progress<'_>) -> String {
             "{:>40} {:>13} {:>20} {:>18}",
             it.brick.host,
             it.bytes.map_or_else(|| "all".to_owned(), format_bytes),
-            status_word(it.is_in_sync),
-            if it.is_in_sync { "0:00:00" } else { &left },
+            status_word(it.is_done),
+            if it.is_done { "0:00:00" } else { &left },
         );
     }
     let has_note = |it: &&TargetBrick<'_>| !it.brick.detail.is_empty();
     for it in progress.targets.iter().filter(has_note) {
         let name = brick_name(&it.brick.host, &it.brick.path);
         let _ = writeln!(text, "{name}: {}", it.brick.detail);
+    }
+    if !progress.activity.is_empty() {
+        let _ = writeln!(text, "{}", progress.activity);
     }
     if progress.commit_interrupted {
         text.push_str("An interrupted 'commit' left an old brick stopped: run 'commit' again.\n");
@@ -273,13 +309,13 @@ fn text(progress: &Progress<'_>) -> String {
     text
 }
 
-/// Formats the migration progress as `{volume, set, seconds_left, bricks: [{brick, status,
-/// bytes}]}`. `seconds_left` is null while unknown, and `bytes` is null once the brick is in sync.
+/// Formats the migration progress as `{volume, set, seconds_left, detail, bricks: [{brick,
+/// status, bytes}]}`. `seconds_left` is null while unknown, and `bytes` is null once it is done.
 fn to_json(name: &str, set: &ReplicaSet, progress: &Progress<'_>) -> Value {
     let bricks = progress.targets.iter().map(|it| {
         json!({
             "brick": brick_name(&it.brick.host, &it.brick.path),
-            "status": status_word(it.is_in_sync),
+            "status": status_word(it.is_done),
             "bytes": it.bytes,
         })
     });
@@ -287,6 +323,7 @@ fn to_json(name: &str, set: &ReplicaSet, progress: &Progress<'_>) -> Value {
         "volume": name,
         "set": set.index,
         "seconds_left": progress.secs_left,
+        "detail": progress.activity,
         "bricks": bricks.collect::<Vec<Value>>(),
     })
 }

@@ -90,7 +90,7 @@ fn table(reply: &VolumeStatusReply) -> String {
 fn tasks(volume: &Volume, reply: &VolumeStatusReply) -> String {
     let tasks = [
         ("Rebalance", rebalance::status_of(volume, reply)),
-        ("Remove brick", remove_brick::status_of(volume)),
+        ("Remove brick", remove_brick::status_of(volume, reply)),
     ];
     let tasks = tasks.iter().filter_map(|(task, status)| {
         let status = (*status)?;

@@ -37,6 +37,18 @@ impl AdminService {
         let Some(available) = self.send_prepare(peer, check).await?.room else {
             return Ok(());
         };
+        self.check_set_fits(volume, set, available, error_prefix)
+            .await
+    }
+
+    /// Checks that the data of replica set `set` fits in `available`, if its size is known.
+    pub(super) async fn check_set_fits(
+        &self,
+        volume: &Volume,
+        set: u32,
+        available: DiskSpace,
+        error_prefix: impl FnOnce() -> String,
+    ) -> Result<(), Refusal> {
         let view = self.registry.view();
         let mut sets = view
             .volumes
@@ -135,14 +147,14 @@ fn disk_usage(replica: &BrickState) -> DiskSpace {
 fn shortfall(available: DiskSpace, needed: DiskSpace) -> Option<String> {
     if needed.bytes > available.bytes {
         return Some(format!(
-            "holds {} MiB, but the new disk has only {} MiB available, excluding reserved space",
+            "holds {} MiB, but only {} MiB are available, excluding reserved space",
             needed.bytes.div_ceil(1 << 20),
             available.bytes >> 20
         ));
     }
     (needed.objects > available.objects).then(|| {
         format!(
-            "needs {} inodes, but the new disk has only {} available, excluding reserved inodes",
+            "needs {} inodes, but only {} are available, excluding reserved inodes",
             needed.objects, available.objects
         )
     })

@@ -42,7 +42,7 @@ impl AdminService {
         let mut layout_version = volume.layout_version;
         // In a volume with one replica set, existing objects stay in that set whatever their
         // timestamps.
-        if volume.sets.len() < 2 || self.has_older_peer().await {
+        if !volume.is_distributed() || self.has_peer_below(LEVEL_RECOVERY).await {
             return Ok(CutOver {
                 from_us,
                 layout_version,
@@ -72,12 +72,13 @@ impl AdminService {
         })
     }
 
-    async fn has_older_peer(&self) -> bool {
+    /// Returns whether a peer that replies supports only a lower pool level than `level`.
+    pub(super) async fn has_peer_below(&self, level: u32) -> bool {
         let view = self.registry.view();
         let others = view.peers.values().filter(|peer| !self.is_local(peer));
         let identities = join_all(others.map(|peer| self.identify(peer))).await;
         let mut identities = identities.into_iter().flatten();
-        identities.any(|identity| identity.version_support().level < LEVEL_RECOVERY)
+        identities.any(|identity| identity.version_support().level < level)
     }
 
     async fn set_layout_fence(

@@ -3,7 +3,7 @@
 //! New files and directories are placed in the new sets immediately. Existing data is not moved.
 
 use mortar_common::BrickId;
-use mortar_common::placement::Layout;
+use mortar_common::placement::{FORMER_LAYOUTS_MAX, Layout};
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::control::{
     BrickState, ClientState, CopyReason, HealAction, PrepareStep, VolumeAddBrickRequest,
@@ -34,7 +34,11 @@ impl AdminService {
         let states = self.brick_states(&view, &volume.name).await;
         check_expandable(&volume, states.values())?;
         self.check_no_split_brain_files(&volume).await?;
-        let first = volume.sets.len() as u32;
+        if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
+            self.allow_directory_moves(&volume).await?;
+        }
+        let volume = self.volume(&request.volume)?;
+        let first = volume.next_set_index();
         let planned = |(at, (peer, spec)): (usize, (_, BrickSpec))| PlannedBrick {
             peer,
             spec,
@@ -50,7 +54,7 @@ impl AdminService {
     /// be resolved before expansion, because per-file resolution works only with a single replica
     /// set.
     async fn check_no_split_brain_files(&self, volume: &Volume) -> Result<(), Refusal> {
-        if volume.sets.len() > 1 || volume.replica < 2 {
+        if volume.is_distributed() || volume.replica < 2 {
             return Ok(());
         }
         let request = VolumeHealRequest {
@@ -93,7 +97,7 @@ impl AdminService {
                     .map(PlannedBrick::brick)
                     .collect(),
                 sets,
-                layout: to_ranges(&layout.with_more_sets(old, more)),
+                layout: to_ranges(&layout.with_more_sets(volume.next_set_index(), more)),
                 limits: Some(limits),
                 from_us: cut_over.from_us,
             }))
@@ -114,7 +118,7 @@ impl AdminService {
             _ => "",
         };
         Ok(format!(
-            "new files and directories in the root directory are now also placed on the new \
+            "new files and directories are now also placed on the new \
              bricks. Existing data is not moved.{warning}"
         ))
     }
@@ -144,13 +148,7 @@ fn check_expandable<'a>(
 pub(super) fn check_client_releases<'a>(
     states: impl Iterator<Item = &'a BrickState>,
 ) -> Result<(), Refusal> {
-    // A replica that a client never connected to does not know the client's release. The primary
-    // does.
-    let known =
-        |it: &&ClientState| it.mount_point != INTER_SET_MOUNT_POINT && !it.release.is_empty();
-    let clients = states.flat_map(|it| &it.clients).filter(known);
-    let mut old = clients.filter(|it| it.level < LEVEL_SETS);
-    match old.next() {
+    match older_client(states, LEVEL_SETS) {
         Some(client) => Err(Refusal(format!(
             "{}:{} is mounted by a client that does not support volume expansion (Mortar {}): \
              unmount it, upgrade Mortar on {}, and mount it again",
@@ -158,6 +156,21 @@ pub(super) fn check_client_releases<'a>(
         ))),
         None => Ok(()),
     }
+}
+
+/// Returns a mounted client that `states` report with a lower level than `level`.
+pub(super) fn older_client<'a>(
+    states: impl Iterator<Item = &'a BrickState>,
+    level: u32,
+) -> Option<&'a ClientState> {
+    // A replica that a client never connected to does not know the client's release. The primary
+    // does.
+    let known =
+        |it: &&ClientState| it.mount_point != INTER_SET_MOUNT_POINT && !it.release.is_empty();
+    states
+        .flat_map(|it| &it.clients)
+        .filter(known)
+        .find(|it| it.level < level)
 }
 
 #[cfg(test)]

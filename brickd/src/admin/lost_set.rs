@@ -111,7 +111,7 @@ impl AdminService {
     /// silently after `PRIMARY_WAIT_MAX`.
     async fn wait_for_primary(&self, volume: &str, set: u32) {
         let serves = |volume: Volume| {
-            let set = volume.sets.get(set as usize)?;
+            let set = volume.set(set)?;
             let epoch = set.epoch.as_ref()?;
             let is_up = |brick: &Brick| brick.status() == BrickStatus::BrickUp;
             let primary = volume.bricks.iter().find(|it| it.id == epoch.primary)?;

@@ -209,6 +209,11 @@ impl Provisioning {
     pub fn volume_record(&self, replica: u32, limits: Limits) -> Volume {
         let sets = new_sets(&self.planned);
         Volume {
+            moves_directories: false,
+            has_no_old_clients: false,
+            root_set: 0,
+            retired_sets: Vec::new(),
+            exact_layouts: 0,
             name: self.name.clone(),
             id: self.id.0.to_vec(),
             status: VolumeStatus::VolumeCreated.into(),

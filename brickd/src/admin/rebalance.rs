@@ -31,6 +31,9 @@ impl AdminService {
                     return Err(Refusal(format!("Rebalance on {name} is already started")));
                 }
                 check_client_releases(states.values())?;
+                if volume.sets.len() > 1 {
+                    self.allow_directory_moves(&volume).await?;
+                }
             }
             (_, RebalanceStatus::RebalanceStopped) => {
                 return Err(Refusal(format!("Rebalance not started for volume {name}.")));

@@ -1,12 +1,13 @@
 //! `volume replace-brick` and `volume reset-brick`: replace a replica with a new, empty one.
 //!
-//! The old replica is stopped first, and the primary evicts it from the epoch like any offline
+//! A healthy replica stays until the new one is in sync (`overlap`). Any other is stopped first, and the primary evicts it from the epoch like any offline
 //! replica. The admin service does not write that epoch itself: only the replica set knows which
 //! replicas hold the acknowledged changes, and with two voters an externally proposed epoch could
 //! be committed after a replica has continued standalone. The registry then substitutes a brick
 //! with a new id, which was never in sync and is filled by self-heal.
 
 mod eviction;
+mod overlap;
 
 use std::time::Duration;
 
@@ -69,8 +70,11 @@ impl AdminService {
                 "replace-brick commit force operation successful: {done}"
             ));
         }
-        self.check_safe_to_remove(&outgoing, &[outgoing.brick.id])
-            .await?;
+        let overlaps = self.can_overlap(&outgoing).await?;
+        if !overlaps {
+            self.check_safe_to_remove(&outgoing, &[outgoing.brick.id])
+                .await?;
+        }
         let limits = self
             .check_replacement_dir(&outgoing, &incoming, true)
             .await?;
@@ -78,6 +82,20 @@ impl AdminService {
             .await?;
         self.init_replacement_dir(&outgoing, &incoming, true)
             .await?;
+        let mut done = "replace-brick commit force operation successful".to_owned();
+        if outgoing.would_share_host(&incoming.peer) {
+            done.push_str(&format!(
+                ". Another replica is also on {}: if that host fails, both are lost. Replace one \
+                 of them with a brick on another host",
+                incoming.peer.host
+            ));
+        }
+        if overlaps {
+            return Ok(done
+                + &self
+                    .replace_with_overlap(&outgoing, &incoming, limits)
+                    .await?);
+        }
         if let Err(refusal) = self.stop_and_evict(&outgoing).await {
             return Err(self
                 .roll_back_replacement(&outgoing, &incoming, refusal)
@@ -96,14 +114,6 @@ impl AdminService {
             }
             // The change may have been applied, so the new brick directory must stay.
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
-        }
-        let mut done = "replace-brick commit force operation successful".to_owned();
-        if outgoing.would_share_host(&incoming.peer) {
-            done.push_str(&format!(
-                ". Another replica is also on {}: if that host fails, both are lost. Replace one \
-                 of them with a brick on another host",
-                incoming.peer.host
-            ));
         }
         match self.release_outgoing_dir(&outgoing, false).await {
             Ok(()) => Ok(done),
@@ -356,16 +366,10 @@ impl AdminService {
         as_command: fn(ReplaceBrick) -> What,
     ) -> Result<(), ProposeError> {
         let name = &outgoing.volume.name;
-        let with = Brick {
-            id: incoming.id.0,
-            peer: incoming.peer.id,
-            path: incoming.spec.path.clone(),
-            status: BrickStatus::BrickUp.into(),
-        };
         let command = ReplaceBrick {
             volume: name.clone(),
             brick: outgoing.brick.id,
-            with: Some(with),
+            with: Some(incoming.brick()),
             limits,
         };
         self.propose(as_command(command)).await?;
@@ -451,6 +455,15 @@ impl OutgoingBrick {
 }
 
 impl IncomingBrick {
+    fn brick(&self) -> Brick {
+        Brick {
+            id: self.id.0,
+            peer: self.peer.id,
+            path: self.spec.path.clone(),
+            status: BrickStatus::BrickUp.into(),
+        }
+    }
+
     fn request(
         &self,
         outgoing: &OutgoingBrick,

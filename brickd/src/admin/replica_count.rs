@@ -189,6 +189,10 @@ pub(super) fn check_no_set_moving(volume: &Volume) -> Result<(), Refusal> {
     let name = &volume.name;
     let moves = |set: &&ReplicaSet| !volume.old_and_new_bricks(set).1.is_empty();
     match volume.sets.iter().find(moves) {
+        Some(set) if set.replaced != 0 => Err(Refusal(format!(
+            "a brick of volume {name} is being replaced: wait until 'mortar volume heal {name} info' \
+             lists nothing"
+        ))),
         Some(set) => Err(Refusal(format!(
             "replica set {} of volume {name} is being moved to other disks: finish the move \
              first with 'mortar volume remove-brick {name} HOST:/PATH... commit', or cancel it \

@@ -1,5 +1,5 @@
-//! `volume remove-brick V BRICK… start|stop|commit`: frees the disks of a replica set by moving the
-//! set to the disks of other bricks.
+//! `volume remove-brick V BRICK… start|stop|commit` while peers or clients of release 0.2.0 are
+//! present. They cannot follow a drain (`drain.rs`), so the whole set moves to the disks of other bricks.
 //!
 //! The set temporarily gets a second group of replicas, in directories next to other bricks.
 //! Self-heal fills them while the volume stays in use, like any replica that was never in sync. So
@@ -48,9 +48,26 @@ impl AdminService {
             .map(|spec| self.outgoing_brick(&volume.name, &spec.to_string()))
             .collect::<Result<Vec<OutgoingBrick>, Refusal>>()?;
         let set = self.set_with_exactly(&volume, &named)?;
+        let is_drain = set.drain != 0;
         match request.step() {
-            RemoveBrickStep::RemoveStart => self.start_move(&volume, set).await,
+            RemoveBrickStep::RemoveStart if is_drain => Err(Refusal(format!(
+                "replica set {} of volume {} is already being removed: 'status' shows the progress",
+                set.index, volume.name
+            ))),
+            RemoveBrickStep::RemoveStart => match check_no_set_moving(&volume).is_ok()
+                && self.can_move_directories(&volume).await
+            {
+                true => self.start_drain(&volume, set).await,
+                false => self.start_move(&volume, set).await,
+            },
+            RemoveBrickStep::RemoveStop if is_drain => self.stop_drain(&volume, set).await,
             RemoveBrickStep::RemoveStop => self.stop_move(&volume, set).await,
+            RemoveBrickStep::RemoveCommit if set.replaced != 0 => {
+                self.finish_replacement(&volume, set).await
+            }
+            RemoveBrickStep::RemoveCommit if is_drain => {
+                self.commit_drain(&volume, set, &named).await
+            }
             RemoveBrickStep::RemoveCommit => self.commit_move(&volume, set, &named).await,
             RemoveBrickStep::RemoveCopies => Err(Refusal::new("specify start, stop or commit")),
         }
@@ -133,6 +150,7 @@ impl AdminService {
                 .collect(),
             remove: Vec::new(),
             limits: Some(limits),
+            replaces: 0,
         };
         self.provision_bricks(&provisioning, What::MoveSet(command))
             .await?;
@@ -146,7 +164,8 @@ impl AdminService {
             'commit'");
         let mut message = format!(
             "replica set {index} is being moved to {}. 'status' shows the progress; when the \
-             move is complete, 'commit' releases the old bricks.",
+             move is complete, 'commit' releases the old bricks. The set itself can be removed only \
+             after all peers and clients are upgraded.",
             new.join(" and ")
         );
         if stays {
@@ -292,7 +311,11 @@ impl AdminService {
     /// Fails if the replica set's bricks report files with unreadable blocks or bad checksums.
     /// `remove-brick` must then keep the old bricks, which may hold the only intact version. Bricks
     /// that do not reply count as undamaged.
-    async fn check_undamaged(&self, volume: &Volume, set: &ReplicaSet) -> Result<(), Refusal> {
+    pub(super) async fn check_undamaged(
+        &self,
+        volume: &Volume,
+        set: &ReplicaSet,
+    ) -> Result<(), Refusal> {
         let request = VolumeHealRequest {
             volume: volume.name.clone(),
             action: HealAction::HealInfoSummary.into(),
@@ -312,7 +335,7 @@ impl AdminService {
         }
     }
 
-    async fn remove_replicas_from_set(
+    pub(super) async fn remove_replicas_from_set(
         &self,
         volume: &Volume,
         set: &ReplicaSet,
@@ -328,6 +351,7 @@ impl AdminService {
             add: Vec::new(),
             remove: ids,
             limits: None,
+            replaces: 0,
         };
         let left = self
             .stop_and_remove_bricks(outgoing, What::MoveSet(command))
@@ -349,7 +373,7 @@ impl AdminService {
         }
     }
 
-    fn brick_names(&self, volume: &Volume, ids: &[u64]) -> Vec<String> {
+    pub(super) fn brick_names(&self, volume: &Volume, ids: &[u64]) -> Vec<String> {
         let view = self.registry.view();
         let named = volume.bricks.iter().filter(|brick| ids.contains(&brick.id));
         let name = |brick: &Brick| {

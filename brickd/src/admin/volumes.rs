@@ -13,8 +13,8 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    Brick, BrickStatus, CreateVolume, DeleteVolume, Peer, ResetOptions, SetBrickStatus, SetOptions,
-    SetVolumeStatus, View, Volume, VolumeStatus,
+    Brick, BrickStatus, CreateVolume, DeleteVolume, Peer, ResetOptions, SetBrickStatus,
+    SetOldClients, SetOptions, SetVolumeStatus, View, Volume, VolumeStatus,
 };
 
 use super::bricks::{self, BrickSpec};
@@ -93,6 +93,14 @@ impl AdminService {
         self.provision_bricks(&provisioning, What::CreateVolume(CreateVolume { volume }))
             .await?;
         tracing::info!(volume = provisioning.name, "volume created");
+        if provisioning.set_count() > 1 {
+            let command = SetOldClients {
+                volume: provisioning.name.clone(),
+                are_admitted: false,
+            };
+            // Older peers refuse this. Directory renames then also take the root's lock.
+            let _ = self.propose(What::SetOldClients(command)).await;
+        }
         let message = created_message(provisioning.set_count(), replica);
         let peers = self.registry.view().peers.len();
         let warning = bricks::two_peer_warning(provisioning.set_count(), replica, peers);

@@ -95,6 +95,10 @@ impl Inner {
             Step::CopyRange(step) => self.copy_range(stamp, step),
             Step::Setxattr(step) => self.set_xattr(stamp, step),
             Step::Removexattr(step) => self.remove_xattr(stamp, step),
+            Step::Fsync(step) if step.whole_brick => {
+                self.write_back_all()?;
+                self.sync_disk()
+            }
             Step::Fsync(step) => self.sync_object(required_gfid(step.gfid)?, step.data_only),
             Step::Free(step) => self.free_orphan(required_gfid(step.gfid)?),
             Step::HealObject(step) => self.heal_object(stamp, step),

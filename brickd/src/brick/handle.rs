@@ -14,7 +14,6 @@ use super::disk_format::{self, EntryName, HandleName, ObjectXattr, XATTR_BYTES_M
 use super::durable::{OPEN, OPEN_DIR};
 use super::inner::Inner;
 use super::inode_cache::{CachedInode, InodeState, InsertOutcome};
-use super::slot_usage::chargeable_bytes;
 use super::xattr::{self, XattrTarget};
 
 /// Maximum size of a kernel file handle (MAX_HANDLE_SZ).
@@ -358,7 +357,6 @@ impl Inner {
         state.rdev = on_disk.stored.rdev;
         state.atime = on_disk.stored.atime;
         state.presence = on_disk.presence;
-        state.charged_bytes = chargeable_bytes(gfid, stat);
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)
     }
 

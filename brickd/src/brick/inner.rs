@@ -26,7 +26,6 @@ use super::negative_cache::MissingHandles;
 use super::readdir::ListingCache;
 use super::reclaim::ReclaimQueue;
 use super::records::Records;
-use super::slot_usage::SlotUsage;
 use super::store::{BrickError, ErrorContext};
 use super::volume_file::{CrashWindow, StateFile};
 use super::write_behind::WriteBehindQueue;
@@ -37,8 +36,6 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 const MARKER: &CStr = c"marker";
 /// Number of lock stripes in [`ObjectLocks`].
 pub(super) const OBJECT_LOCKS: usize = 32;
-/// Interval at which the per-slot usage is persisted.
-const SLOT_BYTES_WRITTEN_EVERY_MS: u64 = 60_000;
 /// A cached directory listing is dropped after being unused for one to two times this interval.
 const LISTING_IDLE_MS: u64 = 10_000;
 
@@ -60,7 +57,6 @@ pub(super) struct Inner {
     pub dirty_spans: Mutex<DirtySpanFile>,
     pub applied: super::applied::AppliedFile,
     pub sums: super::checksums::ChecksumStore,
-    pub slot_bytes: SlotUsage,
     pub state: Mutex<StateFile>,
     pub reserve: super::Reserve,
     /// True on ext4 and XFS, where the fsync of an object also commits its earlier directory entry
@@ -339,10 +335,9 @@ impl Inner {
     }
 
     /// Runs the housekeeping loop until the brick closes. Periodically writes back idle inodes,
-    /// drops idle cached directory listings and saves the disk usage statistics.
+    /// and drops idle cached directory listings.
     pub fn run_housekeeping(&self) {
         let mut listings_from_ms = self.now_ms();
-        let mut slot_bytes_from_ms = listings_from_ms;
         while !self.is_stopped() {
             let guard = lock(&self.wake_lock);
             drop(self.wake.wait_timeout(guard, HOUSEKEEPING_INTERVAL));
@@ -352,10 +347,6 @@ impl Inner {
                 listings_from_ms = now_ms;
             }
             self.write_back_idle(now_ms);
-            if now_ms.saturating_sub(slot_bytes_from_ms) >= SLOT_BYTES_WRITTEN_EVERY_MS {
-                self.persist_slot_usage();
-                slot_bytes_from_ms = now_ms;
-            }
         }
     }
 

@@ -74,8 +74,6 @@ pub(super) struct InodeState {
     pub freed: bool,
     /// The object was created, linked or had a metadata change since its last known fsync.
     pub unsynced: bool,
-    /// Bytes currently charged to the usage of the object's placement slot.
-    pub charged_bytes: u64,
 }
 
 /// Which timestamps and change counters a change updates.
@@ -106,7 +104,6 @@ impl InodeState {
             on_dirty_list: false,
             freed: false,
             unsynced: true,
-            charged_bytes: 0,
         }
     }
 
@@ -129,6 +126,14 @@ impl InodeState {
         if what != Touch::Attributes {
             self.set_mtime(time, number);
         }
+    }
+
+    /// Records a change that clients must not see in the timestamps. Write-back restores those on the
+    /// disk.
+    pub fn touch_unseen(&mut self, number: u64) {
+        self.attr_counter = self.attr_counter.max(number);
+        self.unsynced = true;
+        self.mark_dirty(Dirty::Times);
     }
 
     /// Sets mtime to `time` for the change with the sequence number `number`, unless a change with
@@ -346,25 +351,18 @@ impl InodeCache {
     }
 
     /// Removes a freed object from the cache, closes its descriptor and cancels its write-back.
-    /// Returns the bytes charged for it in the disk usage statistics, or `None` if it was not
-    /// cached.
-    pub fn remove(&self, gfid: Gfid) -> Option<u64> {
+    pub fn remove(&self, gfid: Gfid) {
         let removed = {
             let mut shard = self.shard(gfid);
             shard.generation += 1;
             self.take(&mut shard, gfid)
         };
-        let inode = removed?;
+        let Some(inode) = removed else { return };
         // Close the descriptor, so that remaining references to the inode do not keep the file
         // allocated.
         let descriptor = lock(&inode.descriptor).take();
         drop(descriptor);
-        let counted = {
-            let mut state = inode.state();
-            state.freed = true;
-            state.charged_bytes
-        };
-        Some(counted)
+        inode.state().freed = true;
     }
 
     /// Caches the descriptor `opened` in the inode and returns it, or returns the descriptor that

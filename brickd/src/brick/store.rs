@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use mortar_common::placement::Slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
@@ -246,13 +245,6 @@ pub trait Store: Send + Sync {
     /// The default implementation returns the users' figures for every class.
     fn free_space(&self, _purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         Ok(free_space_of(&self.stat_fs()?))
-    }
-    /// Returns the approximate bytes used on this brick by the files in one hash slot of the
-    /// layout. The last few seconds of changes may be missing, and more after a crash. Files
-    /// created while the volume had only one replica set are not counted. The default
-    /// implementation returns 0.
-    fn slot_bytes(&self, _slot: Slot) -> u64 {
-        0
     }
     /// Makes all applied changes durable (syncfs). A disk error permanently marks the brick as
     /// failed.

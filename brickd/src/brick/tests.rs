@@ -8,7 +8,6 @@ mod listing;
 mod namespace;
 mod prepare;
 mod reopen;
-mod slot_usage;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};

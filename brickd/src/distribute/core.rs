@@ -6,34 +6,36 @@
 //!
 //! - [`operation`] executes a client's change, with the help of other sets if the planner needs it.
 //! - [`invalidation`] tells a file's home set that its remote directory entry has changed.
-//! - [`migration`] copies a file to another set, and [`handover`] makes that set its home.
-//! - [`location`] tells clients where files are.
+//! - [`migration`] moves objects to another set, and [`selection`] chooses them.
+//! - [`location`] tells clients where objects are.
+//! - [`root_aliases`] keeps the names in the root visible on every brick.
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
 
-pub mod handover;
 pub mod invalidation;
 pub mod location;
 pub mod migration;
 pub mod operation;
 pub mod recovery;
+pub mod root_aliases;
+pub mod selection;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use mortar_client::session::Requester;
+use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
-use mortar_common::{Gfid, SessionId};
+use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{
-    self, DirEntry, Fsync, FsyncStep, GetAttr, Op, ReadDir, Request, SplitWork,
-};
+use mortar_proto::data::{self, DirEntry, Fsync, FsyncStep, GetAttr, Object, Op, ReadDir, Request};
 
 use self::recovery::Schedule;
 use crate::brick::{BrickError, HealSource};
 use crate::replica::clients::session_state::SessionTable;
-use crate::replica::keys::{Keys, keys_of};
-use crate::replica::primary::plan::{Context, OtherSets, RemoteRequest, RemoteResult};
+use crate::replica::keys::{Key, Keys, Mode, keys_of, keys_of_all};
+use crate::replica::primary::plan::{
+    Context, Migrations, OtherSets, PlanError, Prerequisite, RemoteRequest, RemoteResult,
+};
 use crate::replica::write_tracker::WriteTracker;
 use crate::replica::{Attempt, NotServed, Operation};
 
@@ -57,14 +59,20 @@ pub trait LocalSet {
     fn pool_level(&self) -> u32;
     /// Returns whether this replica is still the primary.
     fn is_primary(&self) -> bool;
+    /// Returns the id of the set's epoch. While it is unchanged, no other replica has been primary.
+    fn epoch(&self) -> u64;
+    /// Returns whether the local brick has every change of the set at this moment.
+    fn is_current(&self) -> bool;
     /// Returns a monotonic time. It bounds waits, and never decides an outcome.
     fn now(&self) -> Duration;
     /// Returns the local brick, for reading.
     fn store(&self) -> &dyn HealSource;
     /// Calls `access` with the session state.
     fn sessions<T>(&self, access: impl FnOnce(&mut SessionTable) -> T) -> T;
-    /// Returns the tracker of writes, which tracks exactly the files that are migrating.
+    /// Returns the tracker of writes, which tracks exactly the objects that are being copied.
     fn writes(&self) -> &WriteTracker;
+    /// Returns the table of migrating objects.
+    fn migrations(&self) -> &Migrations;
     /// Returns the schedule of the recovery loop.
     fn recovery(&self) -> &Schedule;
     /// Calls `plan` with the planner's inputs for an internal operation that holds the keys `held`.
@@ -105,6 +113,9 @@ pub trait LocalSet {
         file: Gfid,
         to: SetIndex,
     ) -> Option<SessionId>;
+    /// Has the registry record that set `to` stores the root directory instead of this one. Returns
+    /// whether [`LocalSet::layout`] says so afterwards.
+    async fn move_root(&self, to: SetIndex) -> bool;
     /// Waits for `duration`.
     async fn sleep(&self, duration: Duration);
 }
@@ -112,23 +123,17 @@ pub trait LocalSet {
 /// Collects the planner's inputs about the other sets, or `None` in a volume without a `layout`.
 /// `replies` lists the requests that `operation` has already sent, each with its result.
 pub fn other_sets<'a>(
-    set: &impl LocalSet,
+    set: &'a impl LocalSet,
     layout: Option<&'a Layout>,
     operation: &Operation<'_>,
     replies: &'a [(RemoteRequest, RemoteResult)],
 ) -> Option<OtherSets<'a>> {
-    let request = operation.request;
-    let is_internal = operation.session() == SessionId(0)
-        || request.for_set
-        || request.split_work() != SplitWork::SplitNone;
     layout.map(|layout| OtherSets {
         this: set.index().0,
         layout,
         origin: operation.origin,
-        requester: match is_internal {
-            true => Requester::ReplicaSet,
-            false => Requester::Client,
-        },
+        migrations: set.migrations(),
+        migration: None,
         replies,
         level: set.pool_level(),
     })
@@ -141,6 +146,55 @@ fn inspect<T>(set: &impl LocalSet, held: &Keys, query: impl FnOnce(&Context<'_>)
     let operation = Operation::internal(&op, &request);
     let others = other_sets(set, layout.as_deref(), &operation, &[]);
     set.with_planner(held, others, query)
+}
+
+/// Replicates the steps that `plan` returns while it holds their conflict keys, and at least `keys`.
+/// `migration` is the migration whose objects it may use. Fails with EAGAIN if this replica cannot
+/// serve, or if `plan` needs another set.
+async fn order_planned(
+    set: &impl LocalSet,
+    migration: Option<Gfid>,
+    mut keys: Keys,
+    plan: impl Fn(&Context<'_>) -> Result<Vec<Step>, PlanError>,
+) -> Result<(), PlanError> {
+    loop {
+        let _guard = set.lock_keys(keys.clone()).await;
+        let planned = inspect(set, &keys, |context| {
+            let others = context.others.map(|it| OtherSets { migration, ..it });
+            plan(&Context { others, ..*context })
+        });
+        let (steps, is_last) = match planned {
+            Ok(steps) => (steps, true),
+            Err(PlanError::Prerequisite(first)) => match *first {
+                Prerequisite::Local(steps) => (steps, false),
+                Prerequisite::Remote(_) | Prerequisite::CompleteRename(_) => {
+                    return Err(FsError::Again.into());
+                }
+            },
+            Err(error) => return Err(error),
+        };
+        let needed = keys_of_all(&steps, SessionId(0));
+        if !keys.covers(&needed) {
+            keys = keys.union(&needed);
+            continue;
+        }
+        for step in steps {
+            if matches!(&step, Step::Unlink(it) if it.gfid.is_some_and(Gfid::is_pointer)) {
+                set.migrations().count_collapse();
+            }
+            set.order(step, None).await.map_err(|_| FsError::Again)?;
+        }
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the key, or the object lock, that excludes every other use of `object`.
+pub fn key_of(object: Gfid) -> Keys {
+    let mut keys = Keys::none();
+    keys.add(Key::Object(object), Mode::Change);
+    keys
 }
 
 /// Replicates an internal step under its conflict keys, unless `is_needed` is false once they are
@@ -162,6 +216,16 @@ async fn order_if(
 async fn make_durable(set: &impl LocalSet, gfid: Gfid) -> Result<(), NotServed> {
     let exists = || !matches!(set.store().object(gfid), Err(BrickError::Refused { .. }));
     order_if(set, fsync_step(gfid), exists).await
+}
+
+/// Makes every applied change durable on all in-sync replicas.
+pub(super) async fn sync_bricks(set: &impl LocalSet) -> Result<(), NotServed> {
+    let sync = FsyncStep {
+        gfid: Some(Gfid::POINTERS),
+        data_only: false,
+        whole_brick: true,
+    };
+    order_if(set, Step::Fsync(sync), || true).await
 }
 
 /// Executes one operation on replica set `to`. Returns `None` if that set does not reply.
@@ -188,26 +252,65 @@ pub fn list_entries(
     directory: Gfid,
     order_of: Gfid,
 ) -> Result<Vec<DirEntry>, BrickError> {
-    let mut entries = Vec::new();
-    let mut page = ReadDir {
+    let page = ReadDir {
         gfid: Some(directory),
-        max_bytes: PAGE_BYTES,
         named_as: Some(order_of),
         ..ReadDir::default()
     };
+    let mut entries = Vec::new();
+    each_entry(set, page, |entry| entries.push(entry))?;
+    Ok(entries)
+}
+
+/// Calls `each` with every entry of the local directory that `page` names, until it is removed.
+fn each_entry(
+    set: &impl LocalSet,
+    mut page: ReadDir,
+    mut each: impl FnMut(DirEntry),
+) -> Result<(), BrickError> {
+    page.max_bytes = PAGE_BYTES;
     loop {
         let listed = match set.store().read_dir(&page) {
-            Err(BrickError::Refused { .. }) => return Ok(entries),
+            Err(BrickError::Refused { .. }) => return Ok(()),
             other => other?,
         };
         if let Some(last) = listed.entries.last() {
             (page.after_hash, page.after_name) = (last.hash, last.name.clone());
         }
-        entries.extend(listed.entries);
+        listed.entries.into_iter().for_each(&mut each);
         if listed.end {
-            return Ok(entries);
+            return Ok(());
         }
     }
+}
+
+/// Calls `each` with the name and the attributes of every entry of the local `directory`.
+fn each_object(
+    set: &impl LocalSet,
+    directory: Gfid,
+    mut each: impl FnMut(Bytes, Object),
+) -> Result<(), BrickError> {
+    let page = ReadDir {
+        gfid: Some(directory),
+        plus: true,
+        ..ReadDir::default()
+    };
+    each_entry(set, page, |entry| {
+        if let Some(object) = entry.object {
+            each(entry.name, object);
+        }
+    })
+}
+
+/// Lists the names and the attributes of the entries of the local `directory`.
+fn list_objects(set: &impl LocalSet, directory: Gfid) -> Result<Vec<(Bytes, Object)>, BrickError> {
+    let mut objects = Vec::new();
+    each_object(set, directory, |name, object| objects.push((name, object)))?;
+    Ok(objects)
+}
+
+fn is_dir(object: &Object) -> bool {
+    object.mode & libc::S_IFMT == libc::S_IFDIR
 }
 
 /// Wraps an operation for the wire.
@@ -235,5 +338,6 @@ fn fsync_step(gfid: Gfid) -> Step {
     Step::Fsync(FsyncStep {
         gfid: Some(gfid),
         data_only: false,
+        whole_brick: false,
     })
 }

@@ -18,7 +18,7 @@ use crate::brick::HealSource;
 use crate::replica::clients::session_state::SessionTable;
 use crate::replica::keys::Keys;
 use crate::replica::primary::conflict_scheduler::KeyGuard;
-use crate::replica::primary::plan::{Context, OtherSets};
+use crate::replica::primary::plan::{Context, Migrations, OtherSets};
 use crate::replica::write_tracker::WriteTracker;
 use crate::replica::{Attempt, NotServed, Operation};
 
@@ -50,6 +50,14 @@ impl LocalSet for Distributor {
         self.is_serving()
     }
 
+    fn epoch(&self) -> u64 {
+        self.replica.epoch_id()
+    }
+
+    fn is_current(&self) -> bool {
+        self.replica.may_read()
+    }
+
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -64,6 +72,10 @@ impl LocalSet for Distributor {
 
     fn writes(&self) -> &WriteTracker {
         self.replica.write_tracker()
+    }
+
+    fn migrations(&self) -> &Migrations {
+        &self.migrations
     }
 
     fn recovery(&self) -> &Schedule {
@@ -116,6 +128,17 @@ impl LocalSet for Distributor {
         to: SetIndex,
     ) -> Option<SessionId> {
         self.replica.notify_client_of_migration(session, file, to)
+    }
+
+    async fn move_root(&self, to: SetIndex) -> bool {
+        if let Err(refusal) = self.ports.move_root(to) {
+            tracing::debug!(
+                refusal,
+                "the registry has not recorded the migration of the root directory"
+            );
+        }
+        self.layout
+            .wait_for(|it| it.home_of(Gfid::ROOT) != self.index())
     }
 
     async fn sleep(&self, duration: Duration) {

@@ -91,6 +91,12 @@ impl CurrentLayout {
         Ok(state.ok_or(VERSION_MISSING)?.newest_create_us)
     }
 
+    /// Waits for a layout that `is_wanted`, and returns whether it has arrived.
+    pub fn wait_for(&self, is_wanted: impl Fn(&Layout) -> bool) -> bool {
+        self.wait_until(|state| state.layout.as_deref().is_some_and(&is_wanted))
+            .is_some()
+    }
+
     /// Returns the locked state once `is_ready` holds, or `None` after `LAYOUT_TIMEOUT`.
     fn wait_until(&self, is_ready: impl Fn(&State) -> bool) -> Option<MutexGuard<'_, State>> {
         let (mut state, mut began) = (lock(&self.state), None);

@@ -6,6 +6,7 @@ use mortar_proto::data::{self, Object};
 
 use crate::distribute::Distributor;
 use crate::distribute::core::LocalSet;
+use crate::distribute::core::location::is_local_directory;
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::now_ms;
 use crate::replica::primary::plan;
@@ -70,8 +71,7 @@ impl Distributor {
         let Some(gfid) = object.gfid.filter(|_| is_dir && is_there) else {
             return false;
         };
-        let is_here = layout.home_of(gfid) == self.index();
         let has_pointers = || self.store().object(plan::pointer_dir_of(gfid)).is_ok();
-        is_here && (gfid == Gfid::ROOT || has_pointers())
+        (gfid == Gfid::ROOT || has_pointers()) && is_local_directory(self, layout, gfid)
     }
 }

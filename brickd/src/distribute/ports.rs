@@ -14,6 +14,10 @@ pub trait VolumePorts: Send + Sync {
     /// Records in the registry that the objects `gfids` are stored in this replica set, although
     /// layout `layout_version` maps them to another. Returns the registry's reason if it refuses.
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String>;
+    /// Records in the registry that set `to` stores the root directory instead of this one.
+    fn move_root(&self, to: SetIndex) -> Result<(), String>;
+    /// Records in the registry that the volume has a client of release 0.2.0 or older.
+    fn admit_old_clients(&self) -> Result<(), String>;
     /// Executes `ops` on replica set `set`, with `payload` as the data of their writes. Returns one
     /// result per operation up to the first failure, or `None` if the set does not reply within
     /// `timeout`.

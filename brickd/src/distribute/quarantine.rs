@@ -19,7 +19,7 @@ use mortar_common::name::QUARANTINE_DIR;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Activate, Create, DirEntry, Lookup, Rename, RenameMode};
+use mortar_proto::data::{self, Create, DirEntry, Lookup, Rename, RenameMode};
 use tracing::{debug, info, warn};
 
 use crate::brick::BrickError;
@@ -92,6 +92,11 @@ impl Distributor {
     /// epoch.
     pub fn set_epochs_of_volume(&self, sum: u64) {
         lock(&self.quarantine.schedule).epochs(sum);
+    }
+
+    /// Schedules an early scan, because an object seems to have lost its directory entry.
+    pub(super) fn request_quarantine_scan(&self) {
+        lock(&self.quarantine.schedule).request_scan();
     }
 
     /// Returns the number of local objects known to have lost their directory entry in another
@@ -185,7 +190,9 @@ impl Distributor {
             self.check_pointers(layout, self.pointer_targets_in(Gfid::REMOTE)?)
         {
             match existence {
-                Existence::Missing if self.has_content(&remote) => {
+                Existence::Missing
+                    if layout.is_draining(self.index()) || self.has_content(&remote) =>
+                {
                     suspects.insert(remote.name);
                 }
                 Existence::Missing | Existence::Exists => {}
@@ -237,12 +244,6 @@ impl Distributor {
                     let Some(directory) = directory else {
                         return Ok(());
                     };
-                    // The copy of a migration whose source was lost is now the only one.
-                    let activate = Activate {
-                        gfid: Some(gfid),
-                        away: remote.name.clone(),
-                    };
-                    self.request_one_op(self.index(), OpKind::Activate(activate));
                     if self.move_pointer_target(&remote, Gfid::REMOTE, directory) {
                         warn!(%name, %gfid, "object quarantined (moved to \
                             /.mortar-quarantine-SET, like lost+found): its directory entry in \
@@ -272,7 +273,7 @@ impl Distributor {
     /// Returns `None` if another set had to be queried and gave no definite reply.
     fn can_be_quarantined(&self, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
         let this = self.index();
-        if remote.is_directory || !layout.has_migrated() {
+        if !layout.has_migrated() || remote.is_directory && !layout.moves_directories() {
             return Some(layout.home_of(remote.object) == this);
         }
         let others: BTreeSet<SetIndex> = layout.sets().filter(|set| *set != this).collect();
@@ -302,8 +303,8 @@ impl Distributor {
     }
 
     /// Asks other replica sets whether they still hold the directory entries of the local objects
-    /// `remotes`. Returns each object with the result. A directory's entry may have been renamed
-    /// into any set, so it counts as missing only if no set has it.
+    /// `remotes`. Returns each object with the result. An entry may have been renamed or
+    /// migrated into any set, so it counts as missing only if no set has it.
     fn check_pointers(
         &self,
         layout: &Layout,
@@ -322,9 +323,11 @@ impl Distributor {
                     .zip(self.query_existence(set, &pointers)),
             );
         }
-        for set in layout.sets().collect::<BTreeSet<_>>() {
+        for set in layout.sets() {
             let may_be_there = |(remote, existence): &&mut (PointerTarget, Existence)| {
-                remote.is_directory && remote.pointer_set != set && *existence == Existence::Missing
+                (remote.is_directory || layout.moves_directories())
+                    && remote.pointer_set != set
+                    && *existence == Existence::Missing
             };
             let moved: Vec<_> = checked.iter_mut().filter(may_be_there).collect();
             let pointers: Vec<Gfid> = moved.iter().map(|(remote, _)| remote.pointer).collect();
@@ -375,7 +378,8 @@ impl Distributor {
                 parent: Some(Gfid::ROOT),
                 name: name.clone().into(),
             };
-            let result = self.request_one_op(SetIndex(0), OpKind::Lookup(lookup))?;
+            let result =
+                self.request_one_op(self.layout()?.home_of(Gfid::ROOT), OpKind::Lookup(lookup))?;
             let gfid = result.objects.first().and_then(|object| object.gfid);
             let is_ours = |gfid: &Gfid| {
                 let found = self.store().object(*gfid);
@@ -406,7 +410,7 @@ impl Distributor {
             ..Create::default()
         };
         let errno = self
-            .request_one_op(SetIndex(0), OpKind::Create(create))?
+            .request_one_op(layout.home_of(Gfid::ROOT), OpKind::Create(create))?
             .errno;
         if errno != 0 {
             warn!(

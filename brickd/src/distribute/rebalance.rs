@@ -1,37 +1,35 @@
-//! Rebalancing: a replica set that is fuller than the others migrates files to a set with more free
-//! space.
+//! Rebalance and drain: a replica set migrates objects to the sets with more free space, in rounds.
 //!
-//! The largest files migrate first. That keeps the number of pointers low, so most operations in a
-//! directory still involve only one set. `core/migration.rs` migrates a single file.
+//! Each round asks `share` how much should go where, has `core/selection.rs` choose the objects, and
+//! migrates them in batches.
 
-mod file;
+mod batch;
 mod queue;
-mod scan;
 mod share;
+mod workers;
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
 
-use mortar_common::FsError;
-use mortar_common::placement::SetIndex;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::control;
 use mortar_proto::data::StatFs;
-use mortar_proto::wire::LEVEL_HANDOVER;
-use tracing::{debug, info};
+use mortar_proto::wire::LEVEL_MIGRATIONS;
+use tracing::info;
 
-use super::core::migration::SkipReason;
-use crate::distribute::core::LocalSet;
-use crate::distribute::{Distributor, lock};
+use super::core::migration::{self, SkipReason};
+use super::core::selection::{self, Amount, Demand, Goal, Selection};
+use crate::brick::BrickError;
+use crate::distribute::core::{LocalSet, sync_bricks};
+use crate::distribute::{Distributor, lock, run};
 use crate::options::RebalanceThrottle;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::now_ms;
-use crate::replica::primary::scrub::Verifier;
-use queue::{FileOutcome, MigrationQueue};
-use scan::Candidate;
-use share::{Share, share_of};
 
+/// Maximum number of objects that a rebalance passes over because they could not be migrated.
+const STUCK_MAX: usize = 1 << 16;
 /// Minimum pause after a round that could not migrate anything.
 const PAUSE_MIN_MS: u64 = 2_000;
 /// The pause after such a round is this multiple of the time that the round worked in vain.
@@ -39,14 +37,25 @@ const PAUSE_FACTOR: u64 = 20;
 /// Maximum pause after such a round.
 const PAUSE_MAX_MS: u64 = 60_000;
 
-/// The rebalance settings of a volume.
+/// Why a replica set migrates objects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// `rebalance start`: to even out the sets.
+    Balance,
+    /// `remove-brick start`: to empty this set.
+    Drain,
+}
+
+/// The rebalance settings of a replica set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rebalance {
-    /// Identifies the `rebalance start` command.
+    /// Why it migrates objects.
+    pub purpose: Purpose,
+    /// Identifies the command that started it.
     pub run_id: u64,
     /// How much migration is throttled in favour of applications.
     pub pace: RebalanceThrottle,
-    /// Files smaller than this are not migrated.
+    /// Files smaller than this migrate only with their directory.
     pub file_bytes_min: u64,
 }
 
@@ -58,18 +67,8 @@ pub struct Rebalancer {
     /// The settings, or `None` if rebalancing is off.
     settings: Mutex<Option<Rebalance>>,
     progress: Mutex<control::Relocations>,
-    /// The target set that was last logged.
-    logged_target: Mutex<Option<SetIndex>>,
-}
-
-/// The combined result of the migrations of one round.
-#[derive(Default)]
-struct Outcome {
-    migrated: u64,
-    /// Why the latest file was skipped that may be migrated later.
-    last_skip: Option<SkipReason>,
-    /// The result of the round, if it ended early.
-    ended: Option<Round>,
+    /// The objects that the last rounds could not migrate. Others are chosen in their place.
+    stuck: Mutex<HashSet<Gfid>>,
 }
 
 /// The result of one rebalance round.
@@ -81,6 +80,8 @@ enum Round {
     Idle,
     /// The round ended early because a replica set is not ready.
     Blocked,
+    /// The round ended because a replica set did not reply in time.
+    Unanswered,
 }
 
 impl Round {
@@ -88,6 +89,7 @@ impl Round {
     fn pause_ms(self, scan_ms: u64, total_ms: u64) -> u64 {
         let wasted_ms = match self {
             Round::Moved => return 0,
+            Round::Unanswered => 0,
             Round::Idle => total_ms,
             // The rest of the round migrated files or waited for another set.
             Round::Blocked => scan_ms,
@@ -128,9 +130,13 @@ impl Distributor {
             let mut progress = lock(&state.progress);
             let run_id = settings.map_or(progress.run_id, |settings| settings.run_id);
             progress.is_done &= progress.run_id == run_id;
+            if progress.run_id != run_id && settings.is_some_and(|it| it.purpose == Purpose::Drain)
+            {
+                *progress = control::Relocations::default();
+            }
             progress.run_id = run_id;
             drop(progress);
-            let pause_ms = this.run_rebalance_round();
+            let pause_ms = settings.map_or(0, |it| this.run_rebalance_round(it));
             let current = lock(&state.settings);
             if *current == settings {
                 let until_ms = now_ms() + pause_ms;
@@ -148,7 +154,7 @@ impl Distributor {
 
     /// Returns what a migration to set `to` must wait for, if anything.
     fn migration_obstacle(&self, to: SetIndex) -> Option<&'static str> {
-        if self.pool_level() < LEVEL_HANDOVER {
+        if self.pool_level() < LEVEL_MIGRATIONS {
             return Some("waiting until all peers are upgraded to this release");
         }
         if !self.replica.is_fully_replicated() || !self.ports.is_set_in_sync(to) {
@@ -164,157 +170,150 @@ impl Distributor {
     }
 
     /// Runs one round and returns the pause before the next, in milliseconds.
-    fn run_rebalance_round(&self) -> u64 {
-        let (bytes, to) = match self.rebalance_share() {
-            None => {
-                self.set_rebalance_detail(
-                    "waiting for the other replica sets to report their free space",
-                );
-                return PAUSE_MIN_MS;
-            }
-            Some(Share::Fair) => {
-                *lock(&self.rebalancer.logged_target) = None;
-                self.report_rebalance_done(
-                    "nothing to migrate: this replica set is not fuller than the others",
-                );
-                return PAUSE_MIN_MS;
-            }
-            Some(Share::Surplus { bytes, to }) => (bytes, to),
-        };
-        let mut progress = lock(&self.rebalancer.progress);
-        (progress.is_done, progress.bytes_left) = (false, bytes);
-        drop(progress);
-        if let Some(obstacle) = self.migration_obstacle(to) {
-            self.set_rebalance_detail(obstacle);
-            return PAUSE_MIN_MS;
-        }
-        self.set_rebalance_detail("scanning for files to migrate");
+    fn run_rebalance_round(&self, settings: Rebalance) -> u64 {
         let began_ms = now_ms();
         let elapsed_ms = || now_ms().saturating_sub(began_ms);
-        let round = self.largest_files(bytes).map(|candidates| {
-            let scan_ms = elapsed_ms();
-            (self.migrate_candidates(candidates, bytes, to), scan_ms)
-        });
-        match round {
-            Ok((round, scan_ms)) => round.pause_ms(scan_ms, elapsed_ms()),
-            Err(failure) => {
-                self.set_rebalance_detail(&failure.to_string());
-                Round::Idle.pause_ms(0, elapsed_ms())
-            }
-        }
+        let selected = match (self.layout(), settings.purpose) {
+            (Some(layout), Purpose::Balance) => self.select_surplus(&layout, settings),
+            (Some(layout), Purpose::Drain) => self.select_all(&layout),
+            (None, _) => Ok(Err(Round::Blocked)),
+        };
+        let scan_ms = elapsed_ms();
+        let round = match selected {
+            Ok(Ok(selection)) => self.migrate_selection(selection, settings),
+            Ok(Err(round)) => round,
+            Err(failure) => self.report_rebalance_waiting(&failure.to_string()),
+        };
+        round.pause_ms(scan_ms, elapsed_ms())
     }
 
-    fn migrate_candidates(&self, candidates: Vec<Candidate>, bytes: u64, to: SetIndex) -> Round {
-        if !candidates.is_empty() && lock(&self.rebalancer.logged_target).replace(to) != Some(to) {
-            let (volume, set) = (&self.replica.setting().volume_name, self.index().0);
-            info!(
-                volume,
-                set,
-                to = to.0,
-                bytes,
-                "rebalance: migrating files to a less full replica set"
-            );
+    /// Chooses the objects that even out the sets, or ends the round.
+    fn select_surplus(
+        &self,
+        layout: &Layout,
+        settings: Rebalance,
+    ) -> Result<Result<Selection, Round>, BrickError> {
+        let demand = match self.sizes_of_sets(layout) {
+            Ok(sizes) => share::of_rebalance(self.index(), &sizes),
+            Err(round) => return Ok(Err(round)),
+        };
+        if demand.targets.is_empty() {
+            return self
+                .finish_rebalance(
+                    "nothing to migrate: this replica set is not fuller than the others",
+                )
+                .map(Err);
         }
-        self.set_rebalance_detail(&format!("migrating files to replica set {}", to.0));
-        lock(&self.rebalancer.progress).skipped = 0;
-        let pace = lock(&self.rebalancer.settings)
-            .map_or(RebalanceThrottle::Lazy, |settings| settings.pace);
-        let queue = MigrationQueue::new(candidates, bytes);
-        let began = Instant::now();
-        let outcome = Mutex::new(Outcome::default());
-        std::thread::scope(|scope| {
-            let worker = || {
-                let ends = self.run_migration_worker(&queue, to, &outcome, |left| {
-                    (bytes - left) as f64 / began.elapsed().as_secs_f64()
-                });
-                if let Err(round) = ends {
-                    queue.close();
-                    lock(&outcome).ended.get_or_insert(round);
-                }
-            };
-            for number in 1..pace.concurrent_files() {
-                let thread = std::thread::Builder::new().name(format!("rebalance-{number}"));
-                if let Err(error) = thread.spawn_scoped(scope, worker) {
-                    debug!(%error, "rebalance: cannot spawn a worker thread; migrating fewer files in \
-                         parallel");
-                }
+        self.set_work_left(demand.targets.iter().map(|it| it.wanted.bytes).sum());
+        if let Some(obstacle) = demand
+            .targets
+            .iter()
+            .find_map(|it| self.migration_obstacle(it.set))
+        {
+            return Ok(Err(self.report_rebalance_blocked(obstacle)));
+        }
+        let goal = match layout.moves_directories() {
+            true => Goal::Trees(settings.file_bytes_min),
+            false => Goal::Files(settings.file_bytes_min),
+        };
+        self.set_rebalance_detail("scanning for files to migrate");
+        let Some(survey) = selection::survey(self, goal, || self.may_rebalance())? else {
+            return Ok(Err(Round::Blocked));
+        };
+        let stuck = lock(&self.rebalancer.stuck).clone();
+        let selection = survey.select(goal, demand, &stuck);
+        if !selection.files.is_empty() || !selection.directories.is_empty() {
+            return Ok(Ok(selection));
+        }
+        if !stuck.is_empty() {
+            lock(&self.rebalancer.stuck).clear();
+            return Ok(Err(Round::Moved));
+        }
+        self.finish_rebalance(match goal {
+            Goal::Trees(_) | Goal::Drain => {
+                "nothing left to migrate: the remaining files and directories are too small or too large"
             }
-            worker();
-        });
-        let outcome = outcome.into_inner().unwrap_or_else(PoisonError::into_inner);
+            Goal::Files(_) => {
+                "nothing left to migrate: the remaining files are too small or too large. To migrate \
+                 directories too, upgrade all clients and start the rebalance again"
+            }
+        })
+        .map(Err)
+    }
+
+    /// Chooses the next objects of a drain, or ends the round.
+    fn select_all(&self, layout: &Layout) -> Result<Result<Selection, Round>, BrickError> {
+        if layout.is_draining(self.index()) && run(selection::is_empty(self))? {
+            return Ok(Err(self.report_rebalance_done("")));
+        }
+        lock(&self.rebalancer.progress).is_done = false;
+        let Some(survey) = selection::survey(self, Goal::Drain, || self.may_rebalance())? else {
+            return Ok(Err(Round::Blocked));
+        };
+        self.set_work_left(survey.total.bytes);
+        let demand: Demand = match self.sizes_of_sets(layout) {
+            Ok(sizes) => share::of_drain(survey.total, &sizes),
+            Err(round) => return Ok(Err(round)),
+        };
+        let mut room = Amount::default();
+        demand.targets.iter().for_each(|it| room.add(it.room));
+        let fits = survey.total.fits_in(room);
+        let has_objects = survey.total != Amount::default();
+        let selection = survey.select(Goal::Drain, demand, &HashSet::new());
+        if fits && !(selection.files.is_empty() && selection.directories.is_empty()) {
+            return Ok(Ok(selection));
+        }
+        Ok(Err(self.report_rebalance_blocked(match has_objects {
+            true => "waiting for free space in the other replica sets: add bricks, or remove files",
+            false => "waiting for operations between replica sets to finish, and for any split-brain to be resolved",
+        })))
+    }
+
+    fn migrate_selection(&self, selection: Selection, settings: Rebalance) -> Round {
+        if lock(&self.rebalancer.progress).files == 0 {
+            let (volume, set) = (&self.replica.setting().volume_name, self.index().0);
+            info!(volume, set, purpose = ?settings.purpose, "migrating objects to other replica sets");
+        }
+        let outcome = self.run_workers(selection, settings.pace);
+        // The next round must see the freed space. A failure shows there too.
+        let _ = run(sync_bricks(self));
         match (outcome.ended, outcome.migrated, outcome.last_skip) {
             (Some(round), ..) => round,
-            (None, 0, None) => self.report_rebalance_done(
-                "nothing left to migrate: the remaining files are too small, too large or have \
-                 hard links",
-            ),
-            (
-                None,
-                0,
-                Some(
-                    SkipReason::Transient(FsError::Busy | FsError::Again)
-                    | SkipReason::OpenedMeanwhile,
-                ),
-            ) => self.report_rebalance_waiting(
-                "waiting to retry files that are in use or temporarily cannot be migrated",
-            ),
-            (None, 0, Some(stays)) => self.report_rebalance_waiting(&format!(
-                "waiting for files that cannot be migrated now: {stays}"
-            )),
-            _ => Round::Moved,
+            (None, 0, skip) => {
+                let mut stuck = lock(&self.rebalancer.stuck);
+                let room = STUCK_MAX - stuck.len();
+                stuck.extend(outcome.stuck.into_iter().take(room));
+                drop(stuck);
+                match skip {
+                    None | Some(SkipReason::Transient(FsError::Busy | FsError::Again)) => self.report_rebalance_waiting(
+                        "waiting to retry files that are in use or temporarily cannot be migrated",
+                    ),
+                    Some(reason) => self.report_rebalance_waiting(&format!(
+                        "waiting for files that cannot be migrated now: {reason}"
+                    )),
+                }
+            }
+            (None, ..) => Round::Moved,
         }
     }
 
-    /// Runs one rebalance worker: migrates files from `queue` to replica set `to` until the queue
-    /// is empty, and adds the results to `outcome`. The callback `rate` computes the bytes per
-    /// second for the progress report, given the number of bytes still to migrate.
-    ///
-    /// # Errors
-    /// Returns `Err` to end the round for all workers: rebalancing has stopped, a replica is out of
-    /// sync, the brick has failed, or another set is full or unavailable.
-    fn run_migration_worker(
-        &self,
-        queue: &MigrationQueue,
-        to: SetIndex,
-        outcome: &Mutex<Outcome>,
-        rate: impl Fn(u64) -> f64,
-    ) -> Result<(), Round> {
-        let mut verifier = Verifier::default();
-        while let Some(file) = queue.next() {
-            let migrated = match (self.may_rebalance(), self.migration_obstacle(to)) {
-                (false, _) => Err(Round::Blocked),
-                (true, Some(obstacle)) => Err(self.report_rebalance_blocked(obstacle)),
-                (true, None) => Ok(self.migrate_file(&file, to, &mut verifier)),
-            };
-            let end = match migrated {
-                Ok(Ok(())) => FileOutcome::Migrated,
-                Ok(Err(_)) | Err(_) => FileOutcome::Skipped,
-            };
-            let left = queue.finish(&file, end);
-            let Err(stays) = migrated? else {
-                lock(outcome).migrated += 1;
-                let mut progress = lock(&self.rebalancer.progress);
-                progress.files += 1;
-                progress.bytes += file.bytes;
-                progress.bytes_left = left;
-                progress.bytes_per_s = rate(left) as u64;
-                continue;
-            };
-            debug!(%stays, gfid = %file.gfid, "rebalance skipped a file");
-            lock(&self.rebalancer.progress).skipped += 1;
-            match stays {
-                SkipReason::Transient(_) | SkipReason::OpenedMeanwhile => {
-                    lock(outcome).last_skip = Some(stays)
-                }
-                SkipReason::TargetUnavailable(FsError::SetDown) => {
-                    return Err(self.report_rebalance_blocked(&stays.to_string()));
-                }
-                SkipReason::TargetUnavailable(_) | SkipReason::Brick(_) => {
-                    return Err(self.report_rebalance_waiting(&stays.to_string()));
-                }
-            }
+    /// Reports that the rebalance is complete, unless a migration has yet to be settled.
+    fn finish_rebalance(&self, what: &str) -> Result<Round, BrickError> {
+        if migration::list_records(self)?
+            .iter()
+            .any(|it| it.phase.is_outgoing())
+        {
+            self.set_work_left(0);
+            return Ok(self.report_rebalance_blocked(
+                "waiting for another replica set to finish an interrupted migration",
+            ));
         }
-        Ok(())
+        Ok(self.report_rebalance_done(what))
+    }
+
+    fn set_work_left(&self, bytes: u64) {
+        let mut progress = lock(&self.rebalancer.progress);
+        (progress.is_done, progress.bytes_left) = (false, bytes);
     }
 
     fn report_rebalance_done(&self, what: &str) -> Round {
@@ -341,17 +340,19 @@ impl Distributor {
         Round::Blocked
     }
 
-    /// Queries the disk usage of all replica sets and returns how many bytes this set should
-    /// migrate, and to which set. Returns `None` if a set does not reply or the volume has only one
-    /// set.
-    fn rebalance_share(&self) -> Option<Share> {
-        let layout = self.layout()?;
-        let sets: BTreeSet<SetIndex> = layout.sets().collect();
-        let sizes = sets
-            .into_iter()
-            .map(|set| Some((set, self.statfs_of_set(set)?)));
-        let sizes = sizes.collect::<Option<Vec<(SetIndex, StatFs)>>>()?;
-        Some(share_of(self.index(), &sizes))
+    /// Queries the disk usage of the replica sets that are not being emptied. Ends the round if one
+    /// does not reply.
+    fn sizes_of_sets(&self, layout: &Layout) -> Result<Vec<(SetIndex, StatFs)>, Round> {
+        let sets = layout.sets().filter(|set| layout.accepts_objects(*set));
+        let sizes: Option<_> = sets
+            .map(|set| Some((set, self.statfs_of_set(set)?)))
+            .collect();
+        sizes.ok_or_else(|| {
+            self.set_rebalance_detail(
+                "waiting for the other replica sets to report their free space",
+            );
+            Round::Unanswered
+        })
     }
 }
 

@@ -3,12 +3,13 @@
 
 use bytes::Bytes;
 use mortar_common::name::PATHINFO_XATTR;
+use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
-use mortar_proto::wire::LEVEL_SETS;
+use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
-use super::core::{LocalSet, handover, invalidation, location, operation, other_sets};
+use super::core::{LocalSet, invalidation, location, migration, operation, other_sets};
 use super::{Distributor, run};
 use crate::brick::offline::handle_path;
 use crate::replica::keys::{Key, Keys, Mode};
@@ -19,14 +20,31 @@ use crate::replica::{Executed, NotServed, Operation, RequestHandler};
 const PATHINFO_ENTRIES_MAX: usize = 20_000;
 
 impl RequestHandler for Distributor {
-    /// Refuses clients that are too old to support added replica sets, once the layout has changed
-    /// or files have migrated. Such a client would miss files.
+    /// Refuses clients that are too old to support added replica sets or migrated objects. Such a
+    /// client would miss files. Any other old client is first recorded in the registry.
     fn refusal(&self, hello: &Hello) -> Option<&'static str> {
-        let layout = self.layout.get()?;
-        let is_too_old = hello.role() == Role::Client && hello.version_support().level < LEVEL_SETS;
-        (is_too_old && (layout.has_changed() || layout.has_migrated())).then_some(
-            "this volume has been expanded with more replica sets, which this client does not \
-             support: upgrade Mortar on the client",
+        let layout = self.layout.get().filter(|_| hello.role() == Role::Client)?;
+        let level = hello.version_support().level;
+        if level < LEVEL_SETS && (layout.has_changed() || layout.has_migrated()) {
+            return Some(
+                "this volume has been expanded with more replica sets, which this client does not \
+                 support: upgrade Mortar on the client",
+            );
+        }
+        if level >= LEVEL_MIGRATIONS || layout.admits_old_clients() {
+            return None;
+        }
+        if layout.moves_directories() {
+            return Some(
+                "this volume migrates directories between replica sets, which this client does not \
+                 support: upgrade Mortar on the client",
+            );
+        }
+        let is_admitted = self.ports.admit_old_clients().is_ok()
+            && self.layout.wait_for(Layout::admits_old_clients);
+        (!is_admitted).then_some(
+            "the first mount by an older release needs a registry quorum: see 'mortar registry \
+             status', or upgrade Mortar on the client",
         )
     }
 
@@ -52,7 +70,7 @@ impl RequestHandler for Distributor {
                 if let Some(layout) = self.layout.get() {
                     self.fix_link_counts(&layout, results, unlink_count);
                     self.attach_placement_hints(&layout, &request.ops, results);
-                    run(location::attach_homes(self, &layout, &request.ops, results));
+                    location::attach_homes(self, &layout, request, results);
                 }
             })
     }
@@ -65,11 +83,11 @@ impl Distributor {
         output: &mut Vec<u8>,
     ) -> Result<Executed, NotServed> {
         let executed = self.execute_once(operation, output);
-        let Some(file) = executed.as_ref().err().and_then(|it| it.frozen) else {
+        let Some(id) = executed.as_ref().err().and_then(|it| it.frozen) else {
             return executed;
         };
-        // A handover normally ends well before the client would retry.
-        drop(run(handover::lock(self, file)));
+        // A cutover normally ends well before the client would retry.
+        run(migration::wait_for_cutover(self, id));
         self.execute_once(operation, output)
     }
 
@@ -78,6 +96,9 @@ impl Distributor {
         operation: &Operation<'_>,
         output: &mut Vec<u8>,
     ) -> Result<Executed, NotServed> {
+        if self.layout.get().is_some_and(|it| it.has_migrated()) {
+            migration::load_table(self)?;
+        }
         if !plan::is_read(operation.op) {
             let layout = self.layout.for_change(operation.op)?;
             return run(operation::execute(self, layout.as_deref(), operation));
@@ -85,9 +106,10 @@ impl Distributor {
         run(invalidation::receive(self, operation.op))?;
         let layout = self.layout.get();
         let others = other_sets(self, layout.as_deref(), operation, &[]);
+        let collapses = self.migrations.collapses();
         let mut result = self.replica.execute_read(operation, others, output)?;
         if layout.is_some()
-            && let Some(keys) = self.keys_to_repeat_under(operation, &result)
+            && let Some(keys) = self.keys_to_repeat_under(operation, &result, collapses)
         {
             let _guard = self.replica.lock_keys(keys);
             result = self.replica.execute_read(operation, others, output)?;
@@ -114,12 +136,14 @@ impl Distributor {
 
     /// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`
     /// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
-    /// local object replaces in between.
+    /// local object replaces in between. `collapses` was read before the operation.
     fn keys_to_repeat_under(
         &self,
         operation: &Operation<'_>,
         result: &data::Result,
+        collapses: u64,
     ) -> Option<Keys> {
+        let has_collapsed = self.migrations.collapses() != collapses;
         let (directory, keys) = match &operation.op.op {
             Some(OpKind::Lookup(lookup)) if result.errno == libc::ENOENT => {
                 let parent = lookup.parent.or(operation.previous)?;
@@ -128,7 +152,9 @@ impl Distributor {
             Some(OpKind::Readdir(_)) => {
                 let before = result.objects.first()?;
                 let directory = before.gfid?;
-                if self.store().object(directory).ok()?.data_counter == before.data_counter {
+                if self.store().object(directory).ok()?.data_counter == before.data_counter
+                    && !has_collapsed
+                {
                     return None;
                 }
                 let mut keys = Keys::none();
@@ -137,7 +163,7 @@ impl Distributor {
             }
             _ => return None,
         };
-        let pointers = plan::pointer_dir_of(directory);
-        (!plan::is_internal(directory) && self.store().object(pointers).is_ok()).then_some(keys)
+        let has_pointers = || self.store().object(plan::pointer_dir_of(directory)).is_ok();
+        (!plan::is_internal(directory) && (has_collapsed || has_pointers())).then_some(keys)
     }
 }

@@ -11,8 +11,8 @@ use mortar_common::{BrickId, Gfid, PeerId, VolumeId};
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::{
-    AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, Peer, ReplicaSet, View, Volume,
-    command::What,
+    AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer, ReplicaSet,
+    SetOldClients, View, Volume, command::What,
 };
 use tracing::{debug, info};
 
@@ -64,6 +64,17 @@ impl SetPorts {
             },
             brick: setting.me,
         })
+    }
+
+    /// Proposes a registry command, and returns the reason if it is not confirmed.
+    fn commit(&self, what: What) -> Result<(), String> {
+        let host = self.host.upgrade().ok_or("brickd is shutting down")?;
+        let proposal = host.registry.propose(Command { what: Some(what) });
+        match host.control.block_on(proposal) {
+            Ok(outcome) if outcome.refusal.is_empty() => Ok(()),
+            Ok(outcome) => Err(outcome.refusal),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     fn peer_of(&self, brick: BrickId) -> Option<Peer> {
@@ -248,25 +259,31 @@ impl Ports for SetPorts {
 
 impl VolumePorts for SetPorts {
     fn record_misplaced(&self, layout_version: u64, gfids: &[Gfid]) -> Result<(), String> {
-        let host = self.host.upgrade().ok_or("brickd is shutting down")?;
         let object = |gfid: &Gfid| Misplaced {
             gfid_hi: gfid.hi,
             gfid_lo: gfid.lo,
             set: self.set.index,
         };
-        let what = Some(What::AddMisplaced(AddMisplaced {
+        self.commit(What::AddMisplaced(AddMisplaced {
             volume: self.volume.clone(),
             expect_layout_version: layout_version,
             objects: gfids.iter().map(object).collect(),
-        }));
-        match host
-            .control
-            .block_on(host.registry.propose(Command { what }))
-        {
-            Ok(outcome) if outcome.refusal.is_empty() => Ok(()),
-            Ok(outcome) => Err(outcome.refusal),
-            Err(error) => Err(error.to_string()),
-        }
+        }))
+    }
+
+    fn admit_old_clients(&self) -> Result<(), String> {
+        self.commit(What::SetOldClients(SetOldClients {
+            volume: self.volume.clone(),
+            are_admitted: true,
+        }))
+    }
+
+    fn move_root(&self, to: SetIndex) -> Result<(), String> {
+        self.commit(What::MoveRoot(MoveRoot {
+            volume: self.volume.clone(),
+            from: self.set.index,
+            to: to.0,
+        }))
     }
 
     fn is_set_in_sync(&self, set: SetIndex) -> bool {

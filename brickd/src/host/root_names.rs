@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::private;
-use mortar_common::{Gfid, VolumeId};
+use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::control::RootNames;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
@@ -152,6 +152,10 @@ impl BrickHost {
                     VolumeId::from_slice(&volume.id),
                 ) {
                     self.refresh_root_listing(volume, id, &layout);
+                    for brick in &volume.bricks {
+                        let running = self.lock_running().get(&BrickId(brick.id)).cloned();
+                        running.inspect(|it| it.offer_root_listing(self.roots.listing(id)));
+                    }
                 }
             }
         }

@@ -6,14 +6,14 @@ use mortar_proto::registry::{self as reg, RebalanceStatus, Volume};
 use tracing::error;
 
 use crate::brick::{BrickIdentity, Reserve};
-use crate::distribute::Rebalance;
+use crate::distribute::{Purpose, Rebalance};
 use crate::options::Options;
 use crate::replica::BrickMove;
 
 /// Returns the volume's layout (the mapping of hash slots to replica sets), or `None` if the volume
-/// has only one set or the layout is corrupt.
+/// never had several sets or the layout is corrupt.
 pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
-    if volume.sets.len() < 2 {
+    if !volume.is_distributed() {
         return None;
     }
     volume
@@ -22,13 +22,19 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
         .ok()
 }
 
-/// Returns the settings of the volume's running rebalance (throttle, and minimum size of files to
-/// migrate), or `None` if no rebalance is running.
-pub(super) fn rebalance_of(volume: &Volume) -> Option<Rebalance> {
-    let rebalance = volume.rebalance.as_ref()?;
+/// Returns the settings of the drain or the rebalance that replica set `set` must run, if any.
+pub(super) fn rebalance_of(volume: &Volume, set: u32) -> Option<Rebalance> {
+    let running = volume
+        .rebalance
+        .filter(|it| it.status() == RebalanceStatus::RebalanceRuns);
+    let (purpose, run_id) = match volume.set(set)?.drain {
+        0 => (Purpose::Balance, running?.id),
+        drain => (Purpose::Drain, drain),
+    };
     let options = Options::of(volume);
-    (rebalance.status() == RebalanceStatus::RebalanceRuns).then_some(Rebalance {
-        run_id: rebalance.id,
+    Some(Rebalance {
+        purpose,
+        run_id,
         pace: options.rebalance_pace,
         file_bytes_min: options.rebalance_file_bytes_min,
     })

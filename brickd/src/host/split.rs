@@ -146,7 +146,7 @@ impl BrickHost {
             let pairing = replica.pairing();
             matches!(pairing, Pairing::Standalone | Pairing::Starting)
         };
-        volume.sets.len() > 1
+        volume.is_distributed()
             && !self.local_replicas_of(volume).iter().any(is_unsettled)
             && self.standalone_changes(volume) == StandaloneChanges::None
     }

@@ -67,6 +67,7 @@ pub fn level_of(command: &Command) -> u32 {
         ) => 0,
         Some(What::ChangeCopies(_)) => wire::LEVEL_COPIES,
         Some(What::AddSets(_) | What::SetRebalance(_)) => wire::LEVEL_SETS,
+        Some(What::MoveSet(command)) if command.replaces != 0 => wire::LEVEL_MIGRATIONS,
         Some(What::MoveSet(_)) => wire::LEVEL_MOVES,
         Some(What::SetAdminAllow(_)) => wire::LEVEL_ACCESS,
         Some(What::TakeClaim(_) | What::EndClaim(_)) => wire::LEVEL_SERVICES,
@@ -74,6 +75,13 @@ pub fn level_of(command: &Command) -> u32 {
             wire::LEVEL_RECOVERY
         }
         Some(What::AddMisplaced(_) | What::SetSoleSync(_)) => wire::LEVEL_INTEGRITY,
+        Some(
+            What::SetOldClients(_)
+            | What::AllowDirectoryMoves(_)
+            | What::DrainSet(_)
+            | What::RetireSet(_)
+            | What::MoveRoot(_),
+        ) => wire::LEVEL_MIGRATIONS,
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod claims;
 pub mod definition;
+mod drain;
 mod replace;
 mod replicas;
 mod sets;
@@ -221,6 +222,11 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         What::SetSoleSync(command) => sets::set_sole_sync(view, command),
         What::FenceLayout(command) => sets::fence_layout(view, command),
         What::SetRebalance(command) => sets::set_rebalance(view, command),
+        What::AllowDirectoryMoves(command) => drain::allow_directory_moves(view, command),
+        What::SetOldClients(command) => drain::set_old_clients(view, command),
+        What::DrainSet(command) => drain::drain_set(view, command),
+        What::RetireSet(command) => drain::retire_set(view, command),
+        What::MoveRoot(command) => drain::move_root(view, command),
         What::SetAdminAllow(command) => {
             view.admin_allow.clone_from(&command.hosts);
             Ok(())

@@ -306,15 +306,9 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
             keys.add_entry(op.parent, &op.name);
             keys.add_object(op.pointer, Mode::Change);
         }
-        OpKind::Activate(op) => keys.add_object(op.gfid, Mode::Change),
         OpKind::Repoint(op) => keys.add_object(op.pointer, Mode::Change),
-        // Its keys are known only after planning.
-        OpKind::EndMove(_) => {}
-        OpKind::Relocate(op) => {
-            keys.add_entry(op.parent, &op.name);
-            keys.add_object(op.gfid, Mode::Remove);
-            keys.add_locks(op.gfid);
-        }
+        // Their keys are known only after planning.
+        OpKind::EndMove(_) | OpKind::Migrate(_) => {}
         OpKind::TakeOver(op) => {
             let object = op.object.as_ref().and_then(|step| step.object);
             keys.add_object(object.and_then(|object| object.gfid), Mode::Change);
@@ -336,6 +330,12 @@ pub fn keys_of_step(change: &Change) -> Keys {
         .step
         .as_ref()
         .map_or_else(Keys::none, |step| keys_of(step, SessionId(change.session)))
+}
+
+/// Returns the conflict keys needed to apply all of `steps` for `session`.
+pub fn keys_of_all<'a>(steps: impl IntoIterator<Item = &'a Step>, session: SessionId) -> Keys {
+    let keys = steps.into_iter().map(|step| keys_of(step, session));
+    keys.fold(Keys::none(), |all, keys| all.union(&keys))
 }
 
 /// Returns the conflict keys (locks that order conflicting changes) needed to apply `step`, the

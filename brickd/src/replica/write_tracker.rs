@@ -1,13 +1,17 @@
-//! Tracks the byte ranges that applications write in files that are being migrated.
+//! Tracks what changes in objects while they are copied for a migration: the byte ranges of files,
+//! and the pointers of directories.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
 
+use crate::replica::primary::plan::pointer_dir_of;
 use crate::steps::{END_OF_FILE, Effect, step_info};
 
 /// Granularity of the tracking.
@@ -15,16 +19,46 @@ const BLOCK_BYTES: u64 = 64 << 10;
 /// Maximum number of ranges per file. Beyond it, the whole file counts as dirty.
 const RANGES_MAX: usize = 1 << 16;
 
+/// Maximum number of changes remembered for the pointers of one directory.
+const POINTER_CHANGES_MAX: usize = 1 << 16;
+
+/// The changes to the pointers of one directory.
+#[derive(Debug, Default)]
+pub struct DirtyPointers {
+    /// The names that were created, removed or replaced.
+    pub names: BTreeSet<Bytes>,
+    /// The pointers that were redirected or linked, in any directory.
+    pub changed: BTreeSet<Gfid>,
+}
+
+impl DirtyPointers {
+    /// Returns the number of changes.
+    pub fn count(&self) -> usize {
+        self.names.len() + self.changed.len()
+    }
+
+    /// Returns whether changes were dropped because of the size limit.
+    pub fn is_partial(&self) -> bool {
+        self.count() >= POINTER_CHANGES_MAX
+    }
+}
+
+#[derive(Default)]
+struct Tracked {
+    objects: HashMap<Gfid, DirtyRanges>,
+    pointer_dirs: HashMap<Gfid, DirtyPointers>,
+}
+
 /// Sorted, disjoint dirty byte ranges of one file, as a map from start to end.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct DirtyRanges(BTreeMap<u64, u64>);
 
-/// The files that are being migrated, each with the ranges written since they were last taken.
+/// The objects that are being migrated, each with its changes since they were last taken.
 #[derive(Default)]
 pub struct WriteTracker {
-    /// Whether any file is tracked. Lets the write path skip the lock.
+    /// Whether any object is tracked. Lets the write path skip the lock.
     is_tracking: AtomicBool,
-    files: Mutex<HashMap<Gfid, DirtyRanges>>,
+    tracked: Mutex<Tracked>,
 }
 
 impl DirtyRanges {
@@ -77,27 +111,38 @@ impl DirtyRanges {
 }
 
 impl WriteTracker {
-    /// Starts recording which byte ranges of file `gfid` are written, so that its migration can
-    /// copy them again.
-    pub fn track(&self, gfid: Gfid) {
-        self.lock().insert(gfid, DirtyRanges::default());
+    /// Starts recording the writes to `gfid`. Returns `false` if another migration tracks it.
+    pub fn track(&self, gfid: Gfid) -> bool {
+        let mut tracked = self.lock();
+        let Entry::Vacant(entry) = tracked.objects.entry(gfid) else {
+            return false;
+        };
+        entry.insert(DirtyRanges::default());
         self.is_tracking.store(true, Ordering::SeqCst);
+        true
     }
 
-    /// Stops tracking file `gfid` and discards its dirty ranges.
+    /// Starts recording the changes to the pointers of the tracked `directory`.
+    pub fn track_pointers(&self, directory: Gfid) {
+        let (mut tracked, dir) = (self.lock(), pointer_dir_of(directory));
+        tracked.pointer_dirs.insert(dir, DirtyPointers::default());
+    }
+
+    /// Stops tracking `gfid` and discards its changes.
     pub fn untrack(&self, gfid: Gfid) {
-        let mut files = self.lock();
-        files.remove(&gfid);
-        self.is_tracking.store(!files.is_empty(), Ordering::SeqCst);
+        let mut tracked = self.lock();
+        tracked.objects.remove(&gfid);
+        tracked.pointer_dirs.remove(&pointer_dir_of(gfid));
+        let is_tracking = !tracked.objects.is_empty();
+        self.is_tracking.store(is_tracking, Ordering::SeqCst);
     }
 
-    /// Returns whether file `gfid` is tracked, that is, being migrated.
+    /// Returns whether `gfid` is tracked, that is, being migrated.
     pub fn is_tracked(&self, gfid: Gfid) -> bool {
-        self.lock().contains_key(&gfid)
+        self.lock().objects.contains_key(&gfid)
     }
 
-    /// Records the byte ranges that `change` has written to a file being migrated, so that the
-    /// migration copies them again. Ignores writes to other files.
+    /// Records what `change` has done to tracked objects, so that their migrations copy it again.
     pub fn record_change(&self, change: &Change) {
         if !self.is_tracking.load(Ordering::SeqCst) {
             return;
@@ -105,12 +150,23 @@ impl WriteTracker {
         let Some(step) = &change.step else {
             return;
         };
-        let mut files = self.lock();
+        let mut tracked = self.lock();
+        let has_room = |dirty: &&mut DirtyPointers| !dirty.is_partial();
         for effect in step_info(step).effects() {
             if let Effect::Writes(gfid, range) = effect
-                && let Some(changed) = files.get_mut(gfid)
+                && let Some(changed) = tracked.objects.get_mut(gfid)
             {
                 changed.add(range);
+            } else if let Effect::Name { parent, name, .. } = effect
+                && let Some(dirty) = tracked.pointer_dirs.get_mut(parent).filter(has_room)
+            {
+                dirty.names.insert(Bytes::copy_from_slice(name));
+            } else if let Effect::Changes(gfid) | Effect::Renames(gfid) = effect
+                && gfid.is_pointer()
+            {
+                for dirty in tracked.pointer_dirs.values_mut().filter(has_room) {
+                    dirty.changed.insert(*gfid);
+                }
             }
         }
     }
@@ -118,22 +174,28 @@ impl WriteTracker {
     /// Returns the byte ranges of the migrating file `gfid` that were written since they were last
     /// taken for copying, and clears them. The result is empty if the file is not being migrated.
     pub fn take(&self, gfid: Gfid) -> DirtyRanges {
-        self.lock()
-            .get_mut(&gfid)
-            .map(std::mem::take)
-            .unwrap_or_default()
+        let mut tracked = self.lock();
+        let dirty = tracked.objects.get_mut(&gfid);
+        dirty.map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Returns the changes to the pointers of `directory` since they were last taken, and clears them.
+    pub fn take_pointers(&self, directory: Gfid) -> DirtyPointers {
+        let mut tracked = self.lock();
+        let dirty = tracked.pointer_dirs.get_mut(&pointer_dir_of(directory));
+        dirty.map(std::mem::take).unwrap_or_default()
     }
 
     /// Marks the `taken` ranges of file `gfid` dirty again, because they still have to be copied.
     /// Does nothing if the file is no longer tracked.
     pub fn put_back(&self, gfid: Gfid, taken: DirtyRanges) {
-        if let Some(changed) = self.lock().get_mut(&gfid) {
+        if let Some(changed) = self.lock().objects.get_mut(&gfid) {
             changed.append(taken);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Gfid, DirtyRanges>> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Tracked> {
+        self.tracked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

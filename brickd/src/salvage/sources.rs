@@ -1,17 +1,19 @@
 //! The bricks of a salvage, and where each object is on them.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::{CStr, CString};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
 use mortar_common::name::PRIVATE_DIR;
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, pointer};
+use mortar_proto::registry::{View, Volume};
 
 use super::SalvageError;
-use crate::brick::offline::{Dir, Node, OfflineBrick};
-use crate::replica::primary::plan::{Direction, HANDOVER_DIR, STAGED_GID, STAGED_MODE};
+use crate::brick::Brick;
+use crate::brick::offline::{Dir, OfflineBrick};
 
 /// One brick, with its internal directories.
 pub struct Source {
@@ -19,17 +21,19 @@ pub struct Source {
     pub brick: OfflineBrick,
     /// The names in the root that clients see.
     pub root_names: Vec<CString>,
-    /// The directory of objects whose entry is in another set.
-    pub remote: Option<Dir>,
+    /// The directories with objects whose entry is a pointer: that of the remote objects, and each
+    /// migration record with its phase.
+    holders: Vec<(Dir, Option<Phase>)>,
     pointers: Option<Dir>,
-    handovers: Option<Dir>,
 }
 
-/// A link in a brick's directory of remote objects.
+/// A link in a brick's directory of remote objects, or in a migration record.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RemoteLink {
     pub set: SetIndex,
     pub name: CString,
+    /// The position of its directory in [`Source::holders`].
+    holder: usize,
 }
 
 /// One brick of each replica set that is available.
@@ -37,6 +41,8 @@ pub struct Sources {
     pub by_set: BTreeMap<SetIndex, Source>,
     /// The links of each remote object.
     pub remote_links: BTreeMap<Gfid, Vec<RemoteLink>>,
+    /// The volume's definition on each brick. Releases up to 0.2.0 store none.
+    definitions: Vec<Volume>,
 }
 
 impl Source {
@@ -50,33 +56,33 @@ impl Source {
             match brick.root.node(&name).ok().and_then(|node| node.gfid) {
                 Some(Gfid::REMOTE) => remote = open()?,
                 Some(Gfid::POINTERS) => pointers = open()?,
+                // An alias of an entry in the volume's root.
+                Some(gfid) if gfid.is_pointer() => {}
                 _ if name.to_bytes() == PRIVATE_DIR.as_bytes() => {}
                 _ => root_names.push(name),
             }
         }
-        let handovers = subdirectory(pointers.as_ref(), HANDOVER_DIR).map_err(unreadable)?;
+        let mut holders = Vec::from_iter(remote.map(|dir| (dir, None)));
+        if let Some(records) =
+            subdirectory(pointers.as_ref(), MIGRATIONS_DIR).map_err(unreadable)?
+        {
+            for name in records.names().map_err(unreadable)? {
+                let phase = Record::from_name(name.as_bytes()).map(|it| it.phase);
+                holders.push((records.open_dir(&name).map_err(unreadable)?, phase));
+            }
+        }
         Ok(Source {
             path: path.to_owned(),
             brick,
             root_names,
-            remote,
+            holders,
             pointers,
-            handovers,
         })
     }
 
     /// Opens the directory with the pointers of `directory`, if it has any.
     pub fn pointers_of(&self, directory: Gfid) -> io::Result<Option<Dir>> {
         subdirectory(self.pointers.as_ref(), &directory.to_string())
-    }
-
-    fn handover_of(&self, file: Gfid) -> Option<Direction> {
-        let name = CString::new(file.to_string()).ok()?;
-        Direction::from_text(self.handovers.as_ref()?.read_link(&name).ok()?.as_bytes())
-    }
-
-    fn has_committed(&self, file: Gfid) -> bool {
-        matches!(self.handover_of(file), Some(Direction::Outgoing { .. }))
     }
 }
 
@@ -103,29 +109,61 @@ impl Sources {
         }
         let mut remote_links: BTreeMap<Gfid, Vec<RemoteLink>> = BTreeMap::new();
         for (&set, source) in &by_set {
-            let Some(remote) = &source.remote else {
-                continue;
-            };
-            let names = remote.names().map_err(|error| {
-                let why = format!("its directory of remote objects cannot be read: {error}");
-                SalvageError::Brick(source.path.clone(), why)
-            })?;
-            for name in names {
-                // No pointer leads to an entry without a readable gfid, so it ends in lost+found.
-                let gfid = remote.node(&name).ok().and_then(|node| node.gfid);
-                let links = remote_links.entry(gfid.unwrap_or_default()).or_default();
-                links.push(RemoteLink { set, name });
+            for (holder, (dir, _)) in source.holders.iter().enumerate() {
+                let names = dir.names().map_err(|error| {
+                    let why = format!("its directory of remote objects cannot be read: {error}");
+                    SalvageError::Brick(source.path.clone(), why)
+                })?;
+                for name in names {
+                    // No pointer leads to an entry without a readable gfid, so it ends in lost+found.
+                    let gfid = dir.node(&name).ok().and_then(|node| node.gfid);
+                    let links = remote_links.entry(gfid.unwrap_or_default()).or_default();
+                    links.push(RemoteLink { set, name, holder });
+                }
             }
         }
+        let stored = paths
+            .iter()
+            .map(|path| Brick::stored_definition(path).unwrap_or_default());
+        let views = stored.filter_map(|json| serde_json::from_slice::<View>(&json).ok());
         Ok(Sources {
             by_set,
             remote_links,
+            definitions: views.flat_map(|view| view.volumes.into_values()).collect(),
         })
     }
 
+    /// Returns the replica sets that the volume had, as far as its bricks tell.
+    pub fn expected_sets(&self) -> BTreeSet<SetIndex> {
+        let defined = self.definitions.iter().map(Volume::next_set_index);
+        let count = defined
+            .chain(self.by_set.keys().map(|set| set.0.saturating_add(1)))
+            .max();
+        let is_retired = |set: &u32| {
+            self.definitions
+                .iter()
+                .any(|it| it.retired_sets.contains(set))
+        };
+        (0..count.unwrap_or_default())
+            .filter(|set| !is_retired(set))
+            .map(SetIndex)
+            .collect()
+    }
+
+    /// Returns the set whose top directory is the volume's root.
+    pub fn root_set(&self) -> SetIndex {
+        let newest = self.definitions.iter().max_by_key(|it| it.layout_version);
+        SetIndex(newest.map_or(0, |it| it.root_set))
+    }
+
     /// Returns the directory that contains `link`.
-    pub fn dir_of(&self, link: &RemoteLink) -> Option<&Dir> {
-        self.by_set.get(&link.set)?.remote.as_ref()
+    pub fn dir_of(&self, link: &RemoteLink) -> &Dir {
+        &self.by_set[&link.set].holders[link.holder].0
+    }
+
+    /// Returns the phase of the migration whose record contains `link`, if any.
+    pub fn phase_of(&self, link: &RemoteLink) -> Option<Phase> {
+        self.by_set[&link.set].holders[link.holder].1
     }
 
     fn links_of(&self, object: Gfid) -> impl Iterator<Item = &RemoteLink> {
@@ -139,29 +177,15 @@ impl Sources {
         current.min_by_key(|link| link.name.as_bytes() != pointer.remote_name)
     }
 
-    /// Returns the copy that replaces `file` of `set`, if that set has committed its migration.
-    pub fn successor(&self, file: Gfid, set: SetIndex) -> Option<&RemoteLink> {
-        let has_committed = self.by_set.get(&set)?.has_committed(file);
-        let mut copies = self.links_of(file).filter(|_| has_committed);
-        copies.find(|link| link.set != set && !self.is_unfinished(link))
-    }
-
-    /// Returns whether `link` belongs to a migration of `file`, and another set has the valid version.
-    pub fn is_superseded(&self, file: Gfid, link: &RemoteLink) -> bool {
-        let direction = self.by_set[&link.set].handover_of(file);
-        let is_unfinished = self.is_unfinished(link);
-        if !is_unfinished && !matches!(direction, Some(Direction::Incoming(_))) {
-            return self.successor(file, link.set).is_some();
-        }
-        self.by_set.iter().any(|(set, other)| {
-            let has_original = *set != link.set && other.brick.has_handle(file);
-            has_original && (is_unfinished || !other.has_committed(file))
+    /// Returns whether `link` belongs to a migration of `object`, and another set has a better version.
+    pub fn is_superseded(&self, object: Gfid, link: &RemoteLink) -> bool {
+        let mut others = self.by_set.iter().filter(|(set, _)| **set != link.set);
+        others.any(|(set, other)| {
+            let there = self.links_of(object).find(|it| it.set == *set);
+            let is_better =
+                rank(there.and_then(|it| self.phase_of(it))) < rank(self.phase_of(link));
+            is_better && other.brick.has_handle(object)
         })
-    }
-
-    fn is_unfinished(&self, link: &RemoteLink) -> bool {
-        let node = self.dir_of(link).and_then(|dir| dir.node(&link.name).ok());
-        node.is_some_and(|node| is_unfinished_copy(&node))
     }
 
     /// Returns whether any of the bricks stores `object`.
@@ -186,9 +210,15 @@ impl Sources {
     }
 }
 
-/// Returns whether `node` is a migration's copy that does not have all the data.
-pub fn is_unfinished_copy(node: &Node) -> bool {
-    (node.stat.st_mode, node.stat.st_gid) == (STAGED_MODE, STAGED_GID)
+/// Orders the versions of a migrating object by the phase of their record. The lowest is the newest.
+fn rank(phase: Option<Phase>) -> u8 {
+    match phase {
+        None | Some(Phase::Active) => 0,
+        Some(Phase::Copying | Phase::Committed) => 1,
+        Some(Phase::Sealed) => 2,
+        Some(Phase::Sent) => 3,
+        Some(Phase::Staging) => 4,
+    }
 }
 
 pub fn read_pointer(dir: &Dir, name: &CStr) -> io::Result<Pointer> {

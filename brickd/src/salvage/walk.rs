@@ -8,12 +8,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use mortar_common::Gfid;
+use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 
 use super::Summary;
 use super::copy::{self, Metadata, Target};
-use super::sources::{RemoteLink, Sources, is_unfinished_copy, read_pointer};
+use super::sources::{RemoteLink, Sources, read_pointer};
 use crate::brick::offline::{Dir, Node};
 
 /// A temporary directory of the destination. It holds a link to each file that has several names.
@@ -84,7 +85,8 @@ impl<'a> Walk<'a> {
 
     /// Copies the tree below the root, then everything that it does not reach.
     pub fn run(mut self) -> io::Result<Summary> {
-        let root = self.sources.by_set.get(&SetIndex(0));
+        let root_set = self.sources.root_set();
+        let root = self.sources.by_set.get(&root_set);
         let mut links_name = LINKS_DIR.to_owned();
         let is_taken = |name: &str| {
             root.is_some_and(|it| {
@@ -101,7 +103,7 @@ impl<'a> Walk<'a> {
         let mut root_metadata = None;
         if let Some(root) = root {
             let origin = Origin {
-                set: SetIndex(0),
+                set: root_set,
                 dir: &root.brick.root,
                 name: c".",
             };
@@ -132,13 +134,15 @@ impl<'a> Walk<'a> {
                 let is_copied = self.reached.contains(link)
                     || self.directories.contains(&(link.set, *gfid))
                     || sources.is_superseded(*gfid, link);
-                if let Some(origin) = self.origin_of(link).filter(|_| !is_copied) {
+                if !is_copied {
+                    let origin = self.origin_of(link);
                     self.copy_to_lost_and_found(origin, &mut lost_and_found)?;
                 }
             }
         }
-        // Only the first set's top directory is the volume's root.
-        for (&set, source) in sources.by_set.range(SetIndex(1)..) {
+        // Only one set's top directory is the volume's root.
+        let root_set = sources.root_set();
+        for (&set, source) in sources.by_set.iter().filter(|(set, _)| **set != root_set) {
             for name in &source.root_names {
                 let dir = &source.brick.root;
                 self.copy_to_lost_and_found(Origin { set, dir, name }, &mut lost_and_found)?;
@@ -255,13 +259,18 @@ impl<'a> Walk<'a> {
                     found => found,
                 }
             }
-            (Stored::Locally | Stored::AsPointer, _) => {
-                let file = dir.node(name)?.gfid;
-                file.and_then(|file| sources.successor(file, set))
-            }
+            (Stored::Locally | Stored::AsPointer, _) => None,
         };
+        match link.and_then(|link| sources.phase_of(link)) {
+            Some(Phase::Staging) => {
+                self.problem_here("this is the unfinished copy of a migration, and lacks data")
+            }
+            Some(Phase::Sent) => self
+                .problem_here("this has migrated to another set, which may have a newer version"),
+            Some(Phase::Copying | Phase::Committed | Phase::Sealed | Phase::Active) | None => {}
+        }
         self.reached.extend(link);
-        let origin = link.and_then(|link| self.origin_of(link));
+        let origin = link.map(|link| self.origin_of(link));
         let to = Target {
             dir: level.copy.as_fd(),
             name,
@@ -269,12 +278,12 @@ impl<'a> Walk<'a> {
         self.copy_object(origin.unwrap_or(Origin { set, dir, name }), to)
     }
 
-    fn origin_of(&self, link: &'a RemoteLink) -> Option<Origin<'a>> {
-        Some(Origin {
+    fn origin_of(&self, link: &'a RemoteLink) -> Origin<'a> {
+        Origin {
             set: link.set,
-            dir: self.sources.dir_of(link)?,
+            dir: self.sources.dir_of(link),
             name: &link.name,
-        })
+        }
     }
 
     fn copy_object(&mut self, from: Origin<'_>, to: Target<'_>) -> io::Result<Option<Level>> {
@@ -322,9 +331,6 @@ impl<'a> Walk<'a> {
         }
         if missing > 0 {
             self.problem_here(&format!("{missing} unreadable bytes are replaced by zeros"));
-        }
-        if is_unfinished_copy(&node) {
-            self.problem_here("this is the unfinished copy of a migration, and lacks data");
         }
         self.finish(&Metadata::read(from.dir, from.name)?, to.dir, to.name);
         Ok(None)

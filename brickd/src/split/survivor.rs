@@ -292,6 +292,8 @@ impl<'a> SurvivorOps<'a> {
     /// Renames the entry `from`, which must refer to `gfid`, to `to` on the surviving replica.
     pub fn rename(&self, from: &Dentry, gfid: Gfid, to: &Dentry, how: RenameMode) -> OpResult {
         let rename = Rename {
+            to_home: 0,
+            skips_root_lock: false,
             from_parent: Some(from.parent),
             from_name: from.name.clone(),
             gfid: Some(gfid),

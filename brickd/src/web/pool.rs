@@ -74,7 +74,7 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
 fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
     let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
     let mut sum = (0, 0);
-    for set in 0..volume.sets.len() as u32 {
+    for set in volume.sets.iter().map(|set| set.index) {
         let known = bricks.iter().filter(|it| it.bytes_total > 0);
         let of_set: Vec<&BrickState> = known.filter(|it| volume.set_of(it.id) == set).collect();
         let disks = of_set
@@ -137,7 +137,7 @@ fn clients<'a>(
     bricks: &'a [BrickState],
 ) -> impl Iterator<Item = ClientState> + 'a {
     let mut mounts: Vec<ClientState> = Vec::new();
-    for set in 0..volume.sets.len() as u32 {
+    for set in volume.sets.iter().map(|set| set.index) {
         let of_set = bricks.iter().filter(|it| volume.set_of(it.id) == set);
         // Only the primary serves clients, so prefer its list.
         let Some(most) =

@@ -22,8 +22,8 @@ pub(super) struct Walk {
     pub homes: BTreeMap<Gfid, SetIndex>,
     /// The missing objects of pointers.
     pub dangling: Vec<Gfid>,
-    /// The paths of pointers behind a local object.
-    pub hidden: Vec<String>,
+    /// The paths of pointers behind a local object, or to one.
+    pub needless: Vec<String>,
 }
 
 impl World {
@@ -40,20 +40,23 @@ impl World {
             .collect()
     }
 
-    /// Walks the volume from its root. Does not follow forwarding records.
+    /// Walks the volume from its root. Misses objects whose pointers are being redirected.
     pub fn walk(&self) -> Walk {
         let mut walk = Walk::default();
-        let mut pending = vec![(String::new(), Gfid::ROOT)];
-        while let Some((path, directory)) = pending.pop() {
+        let layout = self.layout();
+        let mut pending = vec![(String::new(), Gfid::ROOT, layout.home_of(Gfid::ROOT))];
+        while let Some((path, directory, set)) = pending.pop() {
             assert!(path.matches('/').count() < DEPTH_MAX, "cycle at {path}");
-            let set = self.layout.home_of(directory);
             let local = self.entries(set, directory).into_iter();
             let mut entries: BTreeMap<_, _> = local.map(|(name, it)| (name, (it, set))).collect();
             for (name, id) in self.entries(set, pointer_dir_of(directory)) {
                 let pointer = read_pointer(&self.set(set).store, id).unwrap().unwrap();
-                let home = pointer.home.unwrap_or(self.layout.home_of(pointer.object));
+                let home = pointer.home.unwrap_or(layout.home_of(pointer.object));
+                if home == set {
+                    walk.needless.push(format!("{path}/{name}"));
+                }
                 match entries.contains_key(&name) {
-                    true => walk.hidden.push(format!("{path}/{name}")),
+                    true => walk.needless.push(format!("{path}/{name}")),
                     false => drop(entries.insert(name, (pointer.object, home))),
                 }
             }
@@ -69,7 +72,7 @@ impl World {
                     _ => Kind::File(object.size),
                 };
                 if kind == Kind::Directory {
-                    pending.push((path.clone(), gfid));
+                    pending.push((path.clone(), gfid, home));
                 }
                 walk.homes.insert(gfid, home);
                 walk.tree.0.insert(path, Node { gfid, kind });
@@ -81,21 +84,21 @@ impl World {
     /// Checks a volume whose recovery has finished, and returns its walk.
     pub fn check_settled(&self) -> Walk {
         let walk = self.walk();
-        assert!(walk.hidden.is_empty(), "hidden pointers: {:?}", walk.hidden);
+        let is_live = |path: &&String| walk.tree.0.contains_key(*path);
+        assert_eq!(
+            walk.needless.iter().find(is_live),
+            None,
+            "a needless pointer"
+        );
         for set in self.indexes() {
             for directory in [
                 Gfid::RENAME_INTENTS,
                 Gfid::STAGED_POINTERS,
-                Gfid::FORWARDING,
+                Gfid::EXCHANGES,
+                Gfid::MIGRATIONS,
             ] {
                 let left = self.entries(set, directory);
                 assert!(left.is_empty(), "{set:?} has {left:?} in {directory}");
-            }
-            for (name, _) in self.entries(set, Gfid::HANDOVERS) {
-                let file: Gfid = name.parse().unwrap();
-                let is_leaked_copy =
-                    self.set(set).store.object(file).is_ok() && walk.homes.get(&file) != Some(&set);
-                assert!(is_leaked_copy, "{set:?} has a handover record for {file}");
             }
             let orphans = self.set(set).store.orphans().unwrap();
             assert!(orphans.is_empty(), "{set:?} has the orphans {orphans:?}");
@@ -120,15 +123,18 @@ impl World {
     }
 
     /// Checks that no space is leaked: every link has a name, and nothing with data lacks one. An
-    /// interrupted create may leave an empty object. An `interrupted` migration may leave its copy
-    /// for the quarantine.
-    pub fn check_no_leaks(&self, walk: &Walk, interrupted: &[Gfid]) {
+    /// interrupted create may leave an empty object. A hard link whose directory migrates before its
+    /// retry may leave a link for the quarantine, so objects that `may_leak` are exempt.
+    pub fn check_no_leaks(&self, walk: &Walk, may_leak: impl Fn(Gfid) -> bool) {
         for set in self.indexes() {
-            for (name, gfid) in self.entries(set, Gfid::REMOTE) {
+            for (name, gfid) in self
+                .entries(set, Gfid::REMOTE)
+                .into_iter()
+                .filter(|it| !may_leak(it.1))
+            {
                 let object = self.set(set).store.object(gfid).unwrap();
                 if walk.homes.get(&gfid) != Some(&set) {
-                    let is_kept = interrupted.contains(&gfid);
-                    assert!(object.size == 0 || is_kept, "{set:?} leaks {name}");
+                    assert!(object.size == 0, "{set:?} leaks {name}");
                 } else if object.mode & libc::S_IFMT == libc::S_IFREG {
                     assert_eq!(object.nlink, walk.names_of(gfid), "links of {name}");
                 }

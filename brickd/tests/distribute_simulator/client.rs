@@ -1,5 +1,6 @@
-//! A simulated mount: turns actions into requests, retransmits them, and follows migrated files.
+//! A simulated mount: turns actions into requests, retransmits them, and follows migrated objects.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ pub(super) struct Client {
     pub world: Rc<World>,
     pub session: u64,
     seq: u64,
+    /// Where this mount has last found each object that is not where the layout says.
+    homes: BTreeMap<Gfid, SetIndex>,
     /// The time at which the caller of the current action is killed.
     pub killed_at_ms: u64,
 }
@@ -32,13 +35,14 @@ impl Client {
             world: Rc::clone(world),
             session,
             seq: 0,
+            homes: BTreeMap::new(),
             killed_at_ms: u64::MAX / 2,
         }
     }
 
     /// Generates the gfid of an object that is placed in `set`.
     pub fn new_gfid(&self, set: SetIndex) -> Gfid {
-        let slot = self.world.layout.slot_in(set, 0).unwrap();
+        let slot = self.world.layout().slot_in(set, 0).unwrap();
         let random = self.world.draw(1..1 << 16) << 2;
         Gfid::new(slot, self.world.clock_ms.get(), random)
     }
@@ -105,8 +109,72 @@ impl Client {
                 return self.run_on_file(action, path, tree).await;
             }
         };
-        let set = self.world.layout.home_of(tree.parent_of(path));
-        object_of(self.call(set, op(kind), Bytes::new()).await?)
+        object_of(self.call_in(tree.parent_of(path), kind).await?)
+    }
+
+    fn home_of(&self, gfid: Gfid) -> SetIndex {
+        self.homes
+            .get(&gfid)
+            .copied()
+            .unwrap_or(self.world.layout().home_of(gfid))
+    }
+
+    /// Sends `kind` to the set of `directory`, and follows the directories that it names.
+    async fn call_in(
+        &mut self,
+        directory: Gfid,
+        mut kind: OpKind,
+    ) -> Result<data::Result, FsError> {
+        // The kernel repeats a call once after ESTALE.
+        let mut retries = 0..1;
+        loop {
+            let mut named = vec![(directory, self.home_of(directory))];
+            if let OpKind::Rename(rename) = &mut kind {
+                let to = rename.to_parent.unwrap();
+                named.push((to, self.home_of(to)));
+                rename.to_home = SetIndex::to_home(Some(self.home_of(to)));
+            }
+            let result = self
+                .call(named[0].1, op(kind.clone()), Bytes::new())
+                .await?;
+            if result.errno != libc::ESTALE {
+                return Ok(result);
+            }
+            for (gfid, _) in &named {
+                self.search(*gfid).await?;
+            }
+            if matches!(kind, OpKind::Create(_)) && self.home_of(directory) != named[0].1 {
+                return Err(FsError::SetDown);
+            }
+            if named
+                .iter()
+                .all(|(gfid, home)| self.home_of(*gfid) == *home)
+                && retries.next().is_none()
+            {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Asks the sets for `gfid`, as a mount does.
+    async fn search(&mut self, gfid: Gfid) -> Result<(), FsError> {
+        let mut sets: Vec<SetIndex> = self.world.indexes().chain([self.home_of(gfid)]).collect();
+        while let Some(set) = sets.pop().filter(|_| gfid != Gfid::ROOT) {
+            match self
+                .call(set, getattr_op(gfid), Bytes::new())
+                .await?
+                .objects
+                .first()
+            {
+                Some(hint) if hint.elsewhere => sets.extend(SetIndex::from_home(hint.home)),
+                Some(_) => {
+                    self.homes.insert(gfid, set);
+                    break;
+                }
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     /// Executes an action that must find the file at `path`, which may migrate meanwhile.
@@ -116,7 +184,7 @@ impl Client {
         path: &str,
         tree: &Tree,
     ) -> Result<data::Object, FsError> {
-        let (file, layout) = (tree.0[path], self.world.layout.clone());
+        let file = tree.0[path];
         // A mount may remember any former home, or expect the file in the target of a migration.
         let has_copy = |set: &SetIndex| self.world.set(*set).store.object(file.gfid).is_ok();
         let mut known_home = self.world.pick(self.world.indexes().filter(has_copy));
@@ -126,7 +194,7 @@ impl Client {
                 Some(home) => home,
                 None => self.look_up(path, tree).await?,
             };
-            let (set, op, payload) = match (action, file.kind) {
+            let result = match (action, file.kind) {
                 (Action::Link(_, to), _) => {
                     let link = Link {
                         gfid: Some(file.gfid),
@@ -135,8 +203,7 @@ impl Client {
                         home: SetIndex::to_home(Some(home)),
                         ..Link::default()
                     };
-                    let set = layout.home_of(tree.parent_of(to));
-                    (set, op(OpKind::Link(link)), Bytes::new())
+                    self.call_in(tree.parent_of(to), OpKind::Link(link)).await?
                 }
                 (Action::Append(_), Kind::File(offset)) => {
                     let write = Write {
@@ -145,12 +212,12 @@ impl Client {
                         len: 1,
                         ..Write::default()
                     };
-                    (home, op(OpKind::Write(write)), vec![content(offset)].into())
+                    self.call(home, op(OpKind::Write(write)), vec![content(offset)].into())
+                        .await?
                 }
-                (Action::Fsync(_), _) => (home, fsync_op(file.gfid), Bytes::new()),
-                _ => (home, getattr_op(file.gfid), Bytes::new()),
+                (Action::Fsync(_), _) => self.call(home, fsync_op(file.gfid), Bytes::new()).await?,
+                _ => self.call(home, getattr_op(file.gfid), Bytes::new()).await?,
             };
-            let result = self.call(set, op, payload).await?;
             if result.errno != libc::ESTALE {
                 return object_of(result);
             }
@@ -162,12 +229,12 @@ impl Client {
 
     /// Returns the home set that the directory entry of `path` reports.
     async fn look_up(&mut self, path: &str, tree: &Tree) -> Result<SetIndex, FsError> {
-        let (parent, layout) = (tree.parent_of(path), self.world.layout.clone());
-        let lookup = op(OpKind::Lookup(Lookup {
+        let (parent, layout) = (tree.parent_of(path), self.world.layout());
+        let lookup = OpKind::Lookup(Lookup {
             parent: Some(parent),
             name: Bytes::copy_from_slice(split(path).1.as_bytes()),
-        }));
-        let found = self.call(layout.home_of(parent), lookup, Bytes::new());
+        });
+        let found = self.call_in(parent, lookup);
         let (found, file) = (object_of(found.await?)?, tree.0[path].gfid);
         let home = SetIndex::from_home(found.home).unwrap_or_else(|| layout.home_of(file));
         (found.gfid == Some(file))

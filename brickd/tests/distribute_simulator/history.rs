@@ -1,7 +1,7 @@
 //! One seeded history: clients, background work and faults, and the promises checked afterwards.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
 
 use mortar_common::Gfid;
@@ -15,10 +15,10 @@ use super::model::{Action, Kind, Node, Tree};
 use super::set::CLIENT_SESSIONS;
 use super::workload::{race, verify};
 use super::{Bug, Owner, Scheduler, World};
-use brickd::brick::Store;
 use brickd::distribute::core::LocalSet;
-use brickd::distribute::core::migration::{Migration, SkipReason, migrate};
+use brickd::distribute::core::migration::{Batch, SMALL_FILE_BYTES, migrate};
 use brickd::distribute::core::recovery::{IntentKind, begin_if_due, recover};
+use brickd::distribute::core::selection::{self, Amount, Demand, Goal, Target};
 use brickd::replica::clients::session_state::Reclaim;
 
 /// Maximum length of a history. A longer one has a deadlock or a livelock.
@@ -29,7 +29,9 @@ pub(super) const HISTORY_MAX_MS: u64 = 400_000;
 pub(super) enum Scenario {
     /// Each client has its own names, and every result must equal that of a local file system.
     Failovers,
-    /// The same, but all clients die at once. Their last actions must be all or nothing.
+    /// The same, while one set is emptied and removed.
+    Drain,
+    /// The same as the first, but all clients die at once. Their last actions must be all or nothing.
     KilledClients,
     /// The same, and some sets lose power too. Synced files must survive.
     PowerLoss,
@@ -42,6 +44,8 @@ pub(super) enum Scenario {
 pub(super) struct History {
     scheduler: Scheduler,
     scenario: Scenario,
+    /// Whether directories migrate.
+    moves_trees: bool,
     ledger: Rc<RefCell<Ledger>>,
 }
 
@@ -53,12 +57,14 @@ impl History {
         let mut history = History {
             scheduler: Scheduler { world, tasks },
             scenario,
+            moves_trees: scenario == Scenario::Drain || !seed.is_multiple_of(4),
             ledger: Rc::default(),
         };
         history.create_shared_directories();
         history.run_clients();
         let destroyed = history.inject_last_fault();
         history.settle();
+        history.finish_drain();
         history.check(&destroyed);
         history.ledger.take().totals
     }
@@ -74,6 +80,7 @@ impl History {
         });
         self.settle();
         self.scheduler.world.sets.iter().for_each(|set| set.sync());
+        self.ledger.borrow_mut().initial = self.scheduler.world.walk().tree;
     }
 
     fn run_clients(&mut self) {
@@ -81,12 +88,14 @@ impl History {
         for session in CLIENT_SESSIONS {
             let (client, ledger) = (Client::new(&world, session), Rc::clone(&self.ledger));
             match self.scenario {
-                Scenario::Contention => self.scheduler.spawn(Owner::Client, race(client, ledger)),
+                Scenario::Contention => self
+                    .scheduler
+                    .spawn(Owner::Client, race(client, ledger, self.moves_trees)),
                 _ => self.scheduler.spawn(Owner::Client, verify(client, ledger)),
             }
         }
         let end_ms = match self.scenario {
-            Scenario::Failovers | Scenario::Contention => u64::MAX,
+            Scenario::Failovers | Scenario::Drain | Scenario::Contention => u64::MAX,
             Scenario::KilledClients | Scenario::PowerLoss | Scenario::LostSet => {
                 world.draw(500..8_000)
             }
@@ -99,6 +108,7 @@ impl History {
                 1 => world.set(set).sync(),
                 2..15 => self.spawn_migration(set),
                 15..30 => self.tick(set),
+                30 if self.scenario == Scenario::Drain => self.advance_drain(set),
                 _ => self.step(),
             }
         }
@@ -111,7 +121,10 @@ impl History {
         let world = Rc::clone(&self.scheduler.world);
         let first = world.any_set();
         match self.scenario {
-            Scenario::Failovers | Scenario::KilledClients | Scenario::Contention => {}
+            Scenario::Failovers
+            | Scenario::Drain
+            | Scenario::KilledClients
+            | Scenario::Contention => {}
             Scenario::PowerLoss => {
                 for set in world.indexes().filter(|it| *it == first || world.one_in(3)) {
                     world.trace(|| format!("set {} loses power", set.0));
@@ -164,50 +177,111 @@ impl History {
                 let free = Step::Free(FreeStep { gfid });
                 let keys = brickd::replica::keys::keys_of(&free, Default::default());
                 let guard = primary.lock_keys(keys).await;
-                primary.order(free, Some(guard)).await.unwrap();
+                if primary.sessions(|sessions| sessions.may_free(gfid.unwrap())) {
+                    primary.order(free, Some(guard)).await.unwrap();
+                }
             });
         }
     }
 
-    /// Starts migrating a random file out of `set`, unless that set is migrating one.
+    /// Starts migrating a random batch out of `set`, unless that set is migrating two.
     fn spawn_migration(&mut self, set: SetIndex) {
         let world = Rc::clone(&self.scheduler.world);
-        let (store, to) = (&world.set(set).store, world.any_set());
-        if to == set || self.scheduler.is_running(Owner::Migration(set)) {
+        let to = world.any_set();
+        let running = self
+            .scheduler
+            .tasks
+            .iter()
+            .filter(|it| it.owner == Owner::Migration(set));
+        if to == set || running.count() > usize::from(world.one_in(8)) {
             return;
         }
-        let (mut directories, mut files) = (vec![Gfid::ROOT, Gfid::REMOTE], Vec::new());
-        while let Some(parent) = directories.pop() {
-            for (name, gfid) in world.entries(set, parent) {
-                match store.object(gfid).unwrap().mode & libc::S_IFMT {
-                    libc::S_IFDIR => directories.push(gfid),
-                    libc::S_IFREG => files.push((parent, name, gfid)),
-                    _ => {}
-                }
-            }
-        }
-        let Some((parent, name, file)) = world.pick(files) else {
+        let primary = self.scheduler.primary(set);
+        let survey = selection::survey(&primary, Goal::Drain, || true)
+            .unwrap()
+            .unwrap();
+        let all = Amount {
+            bytes: u64::MAX,
+            objects: u64::MAX,
+        };
+        let target = Target {
+            set: to,
+            wanted: all,
+            slack: all,
+            room: all,
+        };
+        let demand = Demand {
+            targets: vec![target],
+            bytes_per_inode: 0,
+        };
+        let selected = survey.select(Goal::Drain, demand, &HashSet::new());
+        let directories = selected
+            .directories
+            .into_iter()
+            .filter(|_| self.moves_trees);
+        let Some(mut work) = world.pick(selected.files.into_iter().chain(directories)) else {
             return;
         };
-        self.ledger.borrow_mut().unfinished.push(file);
-        let (primary, ledger) = (self.scheduler.primary(set), Rc::clone(&self.ledger));
+        if !world.layout().is_draining(set) {
+            let chosen = world.pick(work.units.clone());
+            work.units
+                .retain(|it| Some(it) == chosen.as_ref() || world.one_in(3));
+        }
+        let ledger = Rc::clone(&self.ledger);
         self.scheduler.spawn(Owner::Migration(set), async move {
-            let migration = Migration {
-                file,
-                parent,
-                name: name.into(),
+            let batch = Batch {
+                units: &work.units,
                 to,
                 attempt: world.draw(1..u64::MAX),
+                precopy_bytes: world.draw(0..2) * SMALL_FILE_BYTES,
+                verify: &|_| Ok(()),
                 throttle: &|_| Ok(()),
             };
-            let result = migrate(&primary, &migration).await;
-            world.trace(|| format!("migration of {file} from {set:?} to {to:?}: {result:?}"));
-            let mut ledger = ledger.borrow_mut();
-            ledger.totals.migrations += u64::from(result.is_ok());
-            if !matches!(result, Err(SkipReason::TargetUnavailable(_))) {
-                ledger.migration_ended(file);
+            world.trace(|| format!("{set:?} begins to migrate {work:?}"));
+            let result = migrate(&primary, &batch).await;
+            world.trace(|| format!("migration from {set:?} of {work:?}: {result:?}"));
+            let totals = &mut ledger.borrow_mut().totals;
+            for object in result.unwrap_or_default().objects {
+                totals.migrations += 1;
+                totals.migrated_directories +=
+                    u64::from(object.mode & libc::S_IFMT == libc::S_IFDIR);
             }
         });
+    }
+
+    /// Starts to drain `set` unless a drain has begun, or removes it once it is empty.
+    fn advance_drain(&mut self, set: SetIndex) {
+        let world = Rc::clone(&self.scheduler.world);
+        let layout = world.layout();
+        if (0..world.sets.len() as u32).all(|it| layout.accepts_objects(SetIndex(it))) {
+            world.trace(|| format!("{set:?} is drained"));
+            world.change_layout(|it| it.with_draining(vec![set]));
+        }
+        let primary = self.scheduler.primary(set);
+        self.scheduler.spawn(Owner::Primary(set), async move {
+            if layout.is_draining(set) && selection::is_empty(&primary).await.unwrap() {
+                world.trace(|| format!("{set:?} is removed"));
+                world.change_layout(|it| it.with_retired(vec![set]).with_draining(Vec::new()));
+            }
+        });
+    }
+
+    /// Migrates until no set is draining. An interrupted create can leave an empty object, which only
+    /// the quarantine would remove.
+    fn finish_drain(&mut self) {
+        let world = Rc::clone(&self.scheduler.world);
+        while let Some(set) = world.indexes().find(|it| world.layout().is_draining(*it)) {
+            let homes = world.walk().homes;
+            let remote = world.entries(set, Gfid::REMOTE);
+            let has_root = world.layout().home_of(Gfid::ROOT) == set;
+            if !remote.is_empty() && !has_root && !homes.values().any(|it| *it == set) {
+                return;
+            }
+            self.spawn_migration(set);
+            self.settle();
+            self.advance_drain(set);
+            self.settle();
+        }
     }
 
     /// Runs all tasks and all recovery to completion.
@@ -263,9 +337,10 @@ impl History {
                 "{actual:#?} is none of {expected:#?}"
             );
         }
-        if self.scenario == Scenario::Failovers {
+        if matches!(self.scenario, Scenario::Failovers | Scenario::Drain) {
             assert!(walk.dangling.is_empty(), "dangling: {:?}", walk.dangling);
-            world.check_no_leaks(&walk, &ledger.unfinished);
+            let is_linked = |gfid| ledger.files.get(&gfid).is_some_and(|it| it.links > 0);
+            world.check_no_leaks(&walk, |gfid| self.moves_trees && is_linked(gfid));
         }
     }
 }

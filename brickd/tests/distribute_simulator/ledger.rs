@@ -20,11 +20,11 @@ pub(super) struct Promise {
 /// What the clients have recorded.
 #[derive(Default)]
 pub(super) struct Ledger {
+    /// The tree before the clients began.
+    pub initial: Tree,
     pub files: BTreeMap<Gfid, Promise>,
     /// For each client, the trees that its part of the volume may have now.
     pub expected: BTreeMap<String, Vec<Tree>>,
-    /// The files with a migration that a failover or a timeout has interrupted. Some are listed more than once.
-    pub unfinished: Vec<Gfid>,
     pub totals: Totals,
 }
 
@@ -33,15 +33,11 @@ pub(super) struct Ledger {
 pub(super) struct Totals {
     pub actions: u64,
     pub migrations: u64,
+    pub migrated_directories: u64,
     pub failovers: u64,
 }
 
 impl Ledger {
-    pub fn migration_ended(&mut self, file: Gfid) {
-        let at = self.unfinished.iter().position(|it| *it == file);
-        self.unfinished.swap_remove(at.unwrap());
-    }
-
     /// Records what `action` may do from now on, even if it fails. It was resolved in `tree`.
     pub fn begin(&mut self, action: &Action, tree: &Tree) {
         self.totals.actions += 1;

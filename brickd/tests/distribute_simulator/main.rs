@@ -23,8 +23,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use brickd::distribute::core::recovery::IntentKind;
+use brickd::replica::primary::plan::error_reply;
 use bytes::Bytes;
-use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::FsError;
+use mortar_common::placement::{Layout, Mobility, SetIndex};
 use mortar_proto::data::{self, Request};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -45,9 +47,11 @@ enum Bug {
     /// A set replies to another set's link, mkdir or unlink before it is durable.
     UnsyncedRemoteLink,
     /// A migration is committed or activated, but not durably.
-    UnsyncedHandover,
+    UnsyncedCommit,
     /// The target set serves a complete copy before the source has committed its migration.
     EarlyActivation,
+    /// A cutover does not wait for renames and migrations that concern its pointers.
+    NoInterlock,
     /// Writes during a migration are not copied again.
     UntrackedWrites,
     /// A retransmitted request is executed again.
@@ -59,7 +63,8 @@ enum Bug {
 /// The state that all tasks of one history share.
 struct World {
     sets: Vec<SimSet>,
-    layout: Arc<Layout>,
+    /// All sets and clients adopt a new layout at once.
+    layout: RefCell<Arc<Layout>>,
     random: RefCell<StdRng>,
     /// Advances by a millisecond whenever a task runs.
     clock_ms: Cell<u64>,
@@ -89,7 +94,9 @@ impl World {
         let set = |_| SimSet::new(random.random_range(0..3_600_000));
         Rc::new(World {
             sets: (0..sets).map(set).collect(),
-            layout: Arc::new(Layout::even(sets).with_migrated(true)),
+            layout: RefCell::new(Arc::new(
+                Layout::even(sets).with_mobility(Mobility::Everything),
+            )),
             random: RefCell::new(random),
             clock_ms: Cell::new(0),
             bug,
@@ -104,8 +111,17 @@ impl World {
         &self.sets[index.0 as usize]
     }
 
+    fn layout(&self) -> Arc<Layout> {
+        self.layout.borrow().clone()
+    }
+
+    fn change_layout(&self, change: impl FnOnce(Layout) -> Layout) {
+        self.layout
+            .replace(Arc::new(change(Layout::clone(&self.layout()))));
+    }
+
     fn indexes(&self) -> impl Iterator<Item = SetIndex> + use<> {
-        (0..self.sets.len() as u32).map(SetIndex)
+        self.layout().sets()
     }
 
     fn draw(&self, range: Range<u64>) -> u64 {
@@ -123,7 +139,7 @@ impl World {
     }
 
     fn any_set(&self) -> SetIndex {
-        SetIndex(self.draw(0..self.sets.len() as u64) as u32)
+        self.pick(self.indexes()).unwrap()
     }
 
     fn trace(&self, line: impl FnOnce() -> String) {
@@ -141,6 +157,10 @@ impl World {
         cancels: Vec<u64>,
         patience_ms: u64,
     ) -> Option<Vec<data::Result>> {
+        if self.layout().is_retired(to) {
+            suspend().await;
+            return Some(vec![error_reply(FsError::Stale)]);
+        }
         let (reply, deadline_ms) = (Rc::default(), self.clock_ms.get() + patience_ms);
         self.inbox.borrow_mut().push(Message {
             to,

@@ -90,16 +90,7 @@ impl Tree {
             gfid: client.new_gfid(world.any_set()),
             kind,
         };
-        // Exchanges and whiteouts need both directories in one set.
-        let set_of = |path: &str| world.layout.home_of(self.parent_of(path));
-        let beside = |path: &str| {
-            let is_beside = |it: &&String| !is_shared(it) && set_of(it) == set_of(path);
-            world.pick(self.0.keys().filter(is_beside).cloned())
-        };
-        let whiteout = |to: String| {
-            let (gfid, kind) = (client.new_gfid(set_of(&to)), Kind::Whiteout);
-            Some(Action::Whiteout(beside(&to)?, to, Node { gfid, kind }))
-        };
+        let whiteout = |to: String| Some(Action::Whiteout(existing()?, to, new(Kind::Whiteout)));
         Some(match world.draw(0..27) {
             0..3 => Action::Create(any, new(Kind::File(0))),
             3 => Action::Create(any, new(Kind::Directory)),
@@ -111,10 +102,7 @@ impl Tree {
             11 | 12 => Action::Rename(existing()?, any, RenameMode::RenameNoreplace),
             13..17 => Action::Append(existing()?),
             17..21 => Action::Fsync(existing()?),
-            21..24 => {
-                let from = existing()?;
-                Action::Exchange(beside(&from)?, from)
-            }
+            21..24 => Action::Exchange(existing()?, existing()?),
             24 => whiteout(any)?,
             25 => whiteout(existing()?)?,
             _ => Action::Stat(existing()?),

@@ -9,19 +9,22 @@ use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
+use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Activate, Change, Op, Request, SessionOpenStep, Time};
+use mortar_proto::data::{self, Change, GfidList, Migrate, Op, Request, SessionOpenStep, Time};
 
 use super::{Bug, Message, World, suspend};
 use brickd::brick::{HealSource, Store};
 use brickd::distribute::core::recovery::Schedule;
-use brickd::distribute::core::{LocalSet, invalidation, location, op, operation, other_sets};
+use brickd::distribute::core::{
+    LocalSet, invalidation, location, migration, op, operation, other_sets,
+};
 use brickd::replica::clients::session_state::{CacheLookup, SessionTable};
 use brickd::replica::keys::{KeyQueue, Keys, keys_of_op};
 use brickd::replica::primary::order::Origin;
 use brickd::replica::primary::plan::fake_store::FakeStore;
 use brickd::replica::primary::plan::{
-    self, Context, OtherSets, Plan, PlanError, Prerequisite, Space,
+    self, Context, Migrations, OtherSets, Plan, PlanError, Prerequisite, Space,
 };
 use brickd::replica::write_tracker::WriteTracker;
 use brickd::replica::{Attempt, Lease, NotServed, Operation, error_result};
@@ -48,6 +51,7 @@ pub(super) struct PrimaryMemory {
     objects: Locks,
     pub recovery: Schedule,
     writes: WriteTracker,
+    migrations: Migrations,
     /// The sessions of this primary's requests that have timed out, with the set that they went to.
     abandoned: RefCell<Vec<(SetIndex, u64)>>,
 }
@@ -148,10 +152,14 @@ pub(super) struct Primary {
 
 impl Primary {
     pub fn new(world: &Rc<World>, index: SetIndex) -> Self {
+        let memory = world.set(index).memory.borrow().clone();
+        memory
+            .migrations
+            .set_draining(world.layout().is_draining(index));
         Primary {
             world: Rc::clone(world),
             index,
-            memory: world.set(index).memory.borrow().clone(),
+            memory,
         }
     }
 
@@ -188,20 +196,25 @@ impl Primary {
                 break;
             }
         }
-        location::attach_homes(&self, &world.layout, &request.ops, &mut results).await;
+        location::attach_homes(&self, &world.layout(), request, &mut results);
         suspend().await;
         message.reply.replace(Some(results));
     }
 
     async fn execute(&self, operation: &Operation<'_>) -> Result<data::Result, NotServed> {
-        let layout = Some(&*self.world.layout);
+        let layout = self.world.layout();
+        let layout = Some(&*layout);
+        migration::load_table(self)?;
         if !plan::is_read(operation.op) {
             return Ok(operation::execute(self, layout, operation).await?.result);
         }
         invalidation::receive(self, operation.op).await?;
         let (keys, others) = (Keys::none(), other_sets(self, layout, operation, &[]));
         let context = self.context(operation, &keys, others);
-        plan::read(operation.op, &context, &mut Vec::new()).or_else(error_result)
+        match plan::read(operation.op, &context, &mut Vec::new()) {
+            Err(PlanError::Frozen(_)) => Err(NotServed::not_ready("frozen")),
+            read => read.or_else(error_result),
+        }
     }
 
     fn context<'a>(
@@ -234,7 +247,7 @@ impl Primary {
         suspend().await;
         let (state, set) = (self.state(), self.index.0);
         self.world.trace(|| format!("set {set} applies {step:?}"));
-        let is_sync = matches!(&step, Step::Fsync(fsync) if !self.skips_fsync(fsync.gfid));
+        let is_sync = matches!(&step, Step::Fsync(fsync) if !self.skips_fsync(fsync));
         let time_ms = self.world.clock_ms.get() + state.clock_skew_ms;
         let change = Change {
             session: origin.session,
@@ -260,26 +273,30 @@ impl Primary {
         suspend().await;
     }
 
-    /// Returns whether the planted bug skips the fsync of `gfid`.
-    fn skips_fsync(&self, gfid: Option<Gfid>) -> bool {
-        let gfid = gfid.unwrap_or_default();
+    /// Returns whether the planted bug skips `fsync`.
+    fn skips_fsync(&self, fsync: &data::FsyncStep) -> bool {
+        let gfid = fsync.gfid.unwrap_or_default();
         let is_deleted = self.sessions(|sessions| sessions.is_orphan(gfid));
-        let is_migrating = |set: &SimSet| set.memory.borrow().writes.is_tracked(gfid);
+        let records = migration::list_records(self).unwrap();
         match self.world.bug {
             Some(Bug::UnsyncedIntent) => gfid == Gfid::RENAME_INTENTS,
             Some(Bug::UnsyncedDeletion) => is_deleted,
             Some(Bug::UnsyncedPointer) => {
-                let is_record_dir = matches!(gfid, Gfid::RENAME_INTENTS | Gfid::HANDOVERS);
-                gfid.is_pointer() && !is_record_dir && !is_deleted
+                let is_symlink = self
+                    .store()
+                    .object(gfid)
+                    .is_ok_and(|it| it.mode & libc::S_IFMT == libc::S_IFLNK);
+                is_symlink && !is_deleted
             }
-            Some(Bug::UnsyncedHandover) => gfid == Gfid::HANDOVERS,
-            Some(Bug::UnsyncedCopy) => {
-                !is_migrating(self.state()) && self.world.sets.iter().any(is_migrating)
+            Some(Bug::UnsyncedCommit) => {
+                gfid == Gfid::MIGRATIONS && records.iter().any(|it| it.phase.is_outgoing())
             }
+            Some(Bug::UnsyncedCopy) => records.iter().any(|it| !it.phase.is_outgoing()),
             Some(Bug::UnsyncedRemoteLink) => gfid == Gfid::REMOTE,
             Some(
                 Bug::UntrackedWrites
                 | Bug::EarlyActivation
+                | Bug::NoInterlock
                 | Bug::NoReplyCache
                 | Bug::NoRecovery(_),
             )
@@ -296,7 +313,7 @@ impl LocalSet for Primary {
     }
 
     fn layout(&self) -> Option<Arc<Layout>> {
-        Some(Arc::clone(&self.world.layout))
+        Some(self.world.layout())
     }
 
     fn pool_level(&self) -> u32 {
@@ -305,6 +322,18 @@ impl LocalSet for Primary {
 
     fn is_primary(&self) -> bool {
         true
+    }
+
+    fn epoch(&self) -> u64 {
+        1
+    }
+
+    fn is_current(&self) -> bool {
+        true
+    }
+
+    fn migrations(&self) -> &Migrations {
+        &self.memory.migrations
     }
 
     fn now(&self) -> Duration {
@@ -362,8 +391,10 @@ impl LocalSet for Primary {
                 Err(PlanError::Frozen(_)) => return Err(NotServed::not_ready("frozen")),
                 Err(error) => return Ok(Attempt::Refused(error.fs_error())),
                 Ok(Plan::MoreKeys(more)) => keys = more,
-                Ok(Plan::Prerequisite(Prerequisite::Local(step))) => {
-                    self.apply(*step, Origin::default(), &[]).await;
+                Ok(Plan::Prerequisite(Prerequisite::Local(steps))) => {
+                    for step in steps {
+                        self.apply(step, Origin::default(), &[]).await;
+                    }
                 }
                 Ok(Plan::Prerequisite(Prerequisite::Remote(request))) => {
                     return Ok(Attempt::NeedsReply(request));
@@ -410,6 +441,10 @@ impl LocalSet for Primary {
         if world.bug == Some(Bug::EarlyActivation) {
             ops.extend(ops.iter().find_map(activation_of));
         }
+        let is_query = |it: &Op| matches!(&it.op, Some(OpKind::Migrate(it)) if matches!(it.action, Some(Action::ListBusy(_))));
+        if world.bug == Some(Bug::NoInterlock) && ops.iter().any(is_query) {
+            return Some(vec![data::Result::default()]);
+        }
         let is_change = !ops.iter().all(plan::is_read);
         let abandoned = self.memory.abandoned.borrow().clone().into_iter();
         let cancels = abandoned.filter_map(|(set, id)| (is_change && set == to).then_some(id));
@@ -437,6 +472,16 @@ impl LocalSet for Primary {
         unreachable!("the simulated clients open no files")
     }
 
+    async fn move_root(&self, to: SetIndex) -> bool {
+        suspend().await;
+        if self.world.layout().home_of(Gfid::ROOT) == self.index {
+            self.world.trace(|| format!("the root moves to {to:?}"));
+            self.world.change_layout(|it| it.with_root(to));
+        }
+        suspend().await;
+        !self.world.one_in(5)
+    }
+
     async fn sleep(&self, duration: Duration) {
         // Waits are shortened: they only give other tasks time.
         for _ in 0..=duration.as_millis().min(10) {
@@ -445,13 +490,15 @@ impl LocalSet for Primary {
     }
 }
 
-/// Returns the operation that activates the copy which `completion` completes, if it completes one.
-fn activation_of(completion: &Op) -> Option<Op> {
-    let Some(OpKind::TakeOver(take_over)) = &completion.op else {
+/// Returns the operation that activates the copies which `seal` completes, if it completes any.
+fn activation_of(seal: &Op) -> Option<Op> {
+    let Some(OpKind::Migrate(Migrate {
+        id,
+        action: Some(Action::Seal(_)),
+    })) = seal.op
+    else {
         return None;
     };
-    Some(op(OpKind::Activate(Activate {
-        gfid: take_over.object.as_ref()?.object?.gfid,
-        away: take_over.away.clone(),
-    })))
+    let action = Some(Action::Activate(GfidList::default()));
+    Some(op(OpKind::Migrate(Migrate { id, action })))
 }

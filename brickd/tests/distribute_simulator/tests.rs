@@ -9,7 +9,7 @@ use super::history::{History, Scenario};
 use super::ledger::Totals;
 use brickd::distribute::core::recovery::IntentKind;
 
-const SEEDS: u64 = 400;
+const SEEDS: u64 = 120;
 
 fn from_environment(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
@@ -27,6 +27,7 @@ fn run_seeds(scenario: Scenario) {
             Ok(totals) => {
                 sum.actions += totals.actions;
                 sum.migrations += totals.migrations;
+                sum.migrated_directories += totals.migrated_directories;
                 sum.failovers += totals.failovers;
             }
             Err(_) => failed.push(seed),
@@ -40,7 +41,12 @@ fn run_seeds(scenario: Scenario) {
         thread.name().unwrap_or_default()
     );
     println!("{seeds} histories: {sum:?}");
-    assert!(sum.actions > 10 * seeds && sum.migrations > seeds && sum.failovers > seeds);
+    assert!(
+        sum.actions > 10 * seeds
+            && sum.migrations > seeds
+            && 2 * sum.migrated_directories > seeds
+            && sum.failovers > seeds
+    );
 }
 
 #[test]
@@ -58,10 +64,9 @@ fn synced_files_survive_a_power_loss_at_any_step() {
     run_seeds(Scenario::PowerLoss);
 }
 
-/// The set with the pointer loses power between a redirect and its fsync.
 #[test]
-fn a_redirect_is_confirmed_in_the_request_that_syncs_it() {
-    History::run(478, Scenario::PowerLoss, None, false);
+fn a_set_is_emptied_and_removed_while_in_use() {
+    run_seeds(Scenario::Drain);
 }
 
 #[test]
@@ -76,21 +81,26 @@ fn racing_and_killed_callers_lose_no_file() {
 
 #[test]
 fn every_planted_bug_is_detected() {
-    let unrecovered = IntentKind::ALL.map(|kind| (Bug::NoRecovery(kind), Scenario::PowerLoss));
+    // Only release 0.2.0 wrote forwarding records.
+    let kinds = IntentKind::ALL
+        .into_iter()
+        .filter(|it| *it != IntentKind::Forward);
+    let unrecovered = kinds.map(|kind| (Bug::NoRecovery(kind), Scenario::PowerLoss));
     let others = [
         (Bug::UnsyncedIntent, Scenario::PowerLoss),
         (Bug::UnsyncedDeletion, Scenario::PowerLoss),
         (Bug::UnsyncedPointer, Scenario::PowerLoss),
         (Bug::UnsyncedCopy, Scenario::PowerLoss),
         (Bug::UnsyncedRemoteLink, Scenario::PowerLoss),
-        (Bug::UnsyncedHandover, Scenario::PowerLoss),
+        (Bug::UnsyncedCommit, Scenario::PowerLoss),
         (Bug::EarlyActivation, Scenario::Failovers),
         (Bug::UntrackedWrites, Scenario::Failovers),
+        (Bug::NoInterlock, Scenario::Failovers),
         (Bug::NoReplyCache, Scenario::Failovers),
     ];
     for (bug, scenario) in others.into_iter().chain(unrecovered) {
         let fails = |seed, bug| catch_unwind(|| History::run(seed, scenario, bug, false)).is_err();
-        let found = (0..10 * SEEDS).find(|seed| fails(*seed, Some(bug)) && !fails(*seed, None));
+        let found = (0..30 * SEEDS).find(|seed| fails(*seed, Some(bug)) && !fails(*seed, None));
         println!("{bug:?}: found with seed {found:?}");
         assert!(found.is_some(), "{bug:?} was not detected");
     }

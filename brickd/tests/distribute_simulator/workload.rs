@@ -17,7 +17,7 @@ const ACTIONS: u32 = 60;
 /// Runs random actions on the client's own names, and compares each result with the model.
 pub(super) async fn verify(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
     let (world, prefix) = (Rc::clone(&client.world), format!("c{}-", client.session));
-    let mut tree = world.walk().tree.owned_by(&prefix);
+    let mut tree = ledger.borrow().initial.clone();
     for _ in 0..ACTIONS {
         let action = tree.random_action(&world, &prefix, &client);
         let Some(((expected, after), action)) = action.and_then(|it| Some((tree.after(&it)?, it)))
@@ -54,19 +54,21 @@ pub(super) async fn verify(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
 }
 
 /// Runs random actions on names that all clients use, and kills some of the callers.
-pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
+pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>, moves_trees: bool) {
     let world = Rc::clone(&client.world);
     for _ in 0..ACTIONS {
         let tree = world.walk().tree;
         let action = tree.random_action(&world, "n", &client);
-        let set_of = |path: &str| world.layout.home_of(tree.parent_of(path));
+        let set_of = |path: &str| world.layout().home_of(tree.parent_of(path));
         let makes_no_cycle = |from: &String, to: &String| {
             tree.0[from].kind != Kind::Directory || is_shared(split(to).0)
         };
         let is_tracked = |action: &Action| match action {
             Action::Append(_) | Action::Whiteout(..) => false,
             // Within one set, a replace may remove a file that the client has not seen.
-            Action::Rename(from, to, RenameMode::RenameReplace) if set_of(from) == set_of(to) => {
+            Action::Rename(from, to, RenameMode::RenameReplace)
+                if moves_trees || set_of(from) == set_of(to) =>
+            {
                 false
             }
             // Mounts prevent directory cycles with a lock that is not simulated.

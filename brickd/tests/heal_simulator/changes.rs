@@ -112,6 +112,7 @@ pub fn random_step(random: &mut Random, tree: &Tree) -> (Step, Vec<u8>) {
         6 => Step::Fsync(FsyncStep {
             gfid: file,
             data_only: false,
+            whole_brick: false,
         }),
         7 => Step::Free(FreeStep {
             gfid: random.pick(&view.orphans),

@@ -560,6 +560,7 @@ impl Scene {
         let step = FsyncStep {
             gfid: self.live_file()?.gfid,
             data_only: false,
+            whole_brick: false,
         };
         Some((Step::Fsync(step), Vec::new()))
     }

@@ -44,12 +44,11 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         | Op::SessionOpen(_)
         | Op::SessionClose(_)
         | Op::Keepalive(_)
+        | Op::Migrate(_)
         | Op::MergeEnd(_) => None,
         Op::Arrive(op) => op.parent,
         Op::EndMove(op) => op.gfid,
         Op::Repoint(op) => op.pointer,
-        Op::Activate(op) => op.gfid,
-        Op::Relocate(op) => op.parent,
         Op::TakeOver(op) => op.object.as_ref()?.object.as_ref()?.gfid,
         Op::MakeAway(op) => op.step.as_ref().and_then(|step| step.gfid),
     }

@@ -72,14 +72,14 @@ impl Router {
     pub fn open(view: Arc<ViewWatch>, mount: MountInfo) -> Result<Arc<Router>, String> {
         let router = Router::new(view, mount);
         let root = router.home_of(Gfid::ROOT);
-        let sets = router.set_count();
-        if sets < 2 {
+        let sets = router.sets();
+        if sets.len() < 2 {
             router.open_session(root, INITIAL_OPEN_TIMEOUT)?;
             return Ok(Arc::new(router));
         }
         let until = Instant::now() + INITIAL_OPEN_TIMEOUT;
         while let Err(problem) = router.open_session(root, PER_SET_OPEN_TIMEOUT) {
-            let mut others = (0..sets).map(SetIndex).filter(|set| *set != root);
+            let mut others = sets.iter().copied().filter(|set| *set != root);
             if others.any(|set| router.open_session(set, PER_SET_OPEN_TIMEOUT).is_ok()) {
                 tracing::warn!(
                     "mounting although the replica set that holds the root directory is down: \
@@ -165,14 +165,14 @@ impl Router {
         }
     }
 
-    /// Returns the session with the replica set that the layout assigns to `gfid`, creating the
-    /// session if needed.
+    /// Returns the session with the replica set that the cache or else the layout assigns to `gfid`,
+    /// creating the session if needed.
     ///
     /// # Errors
     /// [`FsError::Io`] if no thread can be spawned for a new session; [`FsError::NotConnected`] if
     /// a new session is needed after the router was closed.
     pub fn session_of(&self, gfid: Gfid) -> Result<Arc<Session>, FsError> {
-        self.session_with(self.home_of(gfid))
+        self.session_with(self.migrated_to(gfid).unwrap_or_else(|| self.home_of(gfid)))
     }
 
     /// Returns the session with replica set `set`. A missing session is created and opens in the
@@ -238,11 +238,11 @@ impl Router {
         sessions.iter().flatten().cloned().collect()
     }
 
-    /// Returns the volume's layout, or `None` if the volume has a single replica set or no longer
-    /// exists.
+    /// Returns the volume's layout, or `None` if the volume never had several replica sets or no
+    /// longer exists.
     pub fn layout(&self) -> Option<Layout> {
         match self.view.current().0 {
-            Volume::Present(volume) if volume.sets.len() > 1 => Some(volume.layout.clone()),
+            Volume::Present(volume) if volume.is_distributed => Some(volume.layout.clone()),
             Volume::Present(_) | Volume::Absent => None,
         }
     }
@@ -259,12 +259,9 @@ impl Router {
         self.view.path_info(set, path)
     }
 
-    /// Returns the number of replica sets in the volume, or 0 if the volume no longer exists.
-    pub fn set_count(&self) -> u32 {
-        match self.view.current().0 {
-            Volume::Present(volume) => volume.sets.len() as u32,
-            Volume::Absent => 0,
-        }
+    /// Returns the volume's replica sets, or none if the volume no longer exists.
+    pub fn sets(&self) -> Vec<SetIndex> {
+        self.view.sets()
     }
 
     /// Closes all sessions and prevents new ones from being created. Blocks until all are closed.

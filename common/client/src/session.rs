@@ -349,7 +349,7 @@ impl Session {
         if self.closing.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);
         }
-        if waiting.ends_when_down() && self.is_down() {
+        if waiting.ends_when_down() && self.is_down() && !self.view.is_retired(self.set) {
             return Err(FsError::SetDown);
         }
         waiting.check()

@@ -66,8 +66,10 @@ impl fmt::Display for Host {
 pub struct VolumeView {
     /// Started, stopped or never started.
     pub status: VolumeStatus,
-    /// The replica sets, by index.
+    /// The replica sets, sorted by index.
     pub sets: Vec<Arc<SetView>>,
+    /// Whether the volume has, or has had, several replica sets.
+    pub is_distributed: bool,
     /// The mapping of slots to replica sets.
     pub layout: Layout,
     /// Incremented whenever the layout changes.
@@ -230,9 +232,25 @@ impl ViewWatch {
     /// not exist.
     pub fn set(&self, set: SetIndex) -> Option<Arc<SetView>> {
         match &self.shared.lock().volume {
-            Some(Volume::Present(volume)) => volume.sets.get(set.0 as usize).cloned(),
+            Some(Volume::Present(volume)) => {
+                let at = volume.sets.binary_search_by_key(&set, |it| it.index);
+                at.ok().map(|at| volume.sets[at].clone())
+            }
             Some(Volume::Absent) | None => None,
         }
+    }
+
+    /// Returns the indexes of the volume's replica sets, in ascending order.
+    pub fn sets(&self) -> Vec<SetIndex> {
+        match &self.shared.lock().volume {
+            Some(Volume::Present(volume)) => volume.sets.iter().map(|it| it.index).collect(),
+            Some(Volume::Absent) | None => Vec::new(),
+        }
+    }
+
+    /// Returns whether replica set `set` has been emptied and removed.
+    pub fn is_retired(&self, set: SetIndex) -> bool {
+        matches!(&self.shared.lock().volume, Some(Volume::Present(it)) if it.layout.is_retired(set))
     }
 
     /// Blocks until this client knows version `layout_version` or later of the volume's layout, or
@@ -405,6 +423,7 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
     Some(VolumeView {
         status: volume.status(),
         sets: volume.sets.iter().map(read_set).collect(),
+        is_distributed: volume.is_distributed(),
         layout,
         layout_version: volume.layout_version,
         io_timeout: numeric_option(volume, "client.io-timeout").map(Duration::from_secs),

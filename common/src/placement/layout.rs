@@ -4,7 +4,7 @@
 //! version, and the side with the older one waits for the newer. A name is therefore never
 //! evaluated under a different layout than the requester's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{SLOTS, Slot};
 use crate::Gfid;
@@ -12,6 +12,9 @@ use crate::ids::is_before;
 
 /// Maximum number of misplaced objects per volume. Every registry view carries the list.
 pub const MISPLACED_MAX: usize = 10_000;
+
+/// Number of former layouts at which a volume must begin to forget some.
+pub const FORMER_LAYOUTS_MAX: usize = 64;
 
 /// The index of a replica set in its volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -59,14 +62,32 @@ pub struct Layout {
     ranges: Vec<SlotRange>,
     /// Earlier layouts, oldest first.
     former: Vec<PastLayout>,
-    /// Whether files may have been migrated to other sets.
-    migrated: bool,
+    mobility: Mobility,
+    /// Whether a client of release 0.2.0 or older has ever been admitted.
+    had_old_clients: bool,
+    /// The set that stores the root directory.
+    root: SetIndex,
+    /// Sets that are being emptied, and get no new objects.
+    draining: Vec<SetIndex>,
+    /// Sets that were emptied and removed. They may still own slots.
+    retired: Vec<SetIndex>,
     /// Whether a layout change is being prepared.
     fenced: bool,
     /// Sets that were lost and restarted empty.
     lost_sets: Vec<SetIndex>,
     /// The actual set of each object whose gfid maps to a different one.
     misplaced: BTreeMap<Gfid, SetIndex>,
+}
+
+/// Which objects may have migrated away from the replica set that the layout assigns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mobility {
+    /// The volume has never been rebalanced.
+    Nothing,
+    /// Only regular files, which clients of release 0.2.0 can follow.
+    Files,
+    /// Objects of any type.
+    Everything,
 }
 
 /// An earlier layout and the time at which it was replaced.
@@ -117,14 +138,22 @@ impl Layout {
         if next < u32::from(SLOTS) {
             return Err(LayoutError::Gap(next));
         }
-        Ok(Layout {
+        Ok(Layout::of_ranges(ranges))
+    }
+
+    fn of_ranges(ranges: Vec<SlotRange>) -> Self {
+        Layout {
             ranges,
             former: Vec::new(),
-            migrated: false,
+            mobility: Mobility::Nothing,
+            had_old_clients: true,
+            root: SetIndex(0),
+            draining: Vec::new(),
+            retired: Vec::new(),
             fenced: false,
             lost_sets: Vec::new(),
             misplaced: BTreeMap::new(),
-        })
+        }
     }
 
     /// Attaches the volume's earlier layouts, oldest first. They are needed because an object stays
@@ -139,10 +168,52 @@ impl Layout {
         Ok(Layout { former, ..self })
     }
 
-    /// Sets the flag that a rebalance may have migrated files away from the replica set that the
-    /// layout assigns. Protocol messages about such a file then name its actual set.
-    pub fn with_migrated(self, migrated: bool) -> Self {
-        Layout { migrated, ..self }
+    /// Sets which objects may have migrated. Protocol messages about them name their actual set.
+    pub fn with_mobility(self, mobility: Mobility) -> Self {
+        Layout { mobility, ..self }
+    }
+
+    /// Sets whether a client of release 0.2.0 or older has ever been admitted.
+    pub fn with_old_clients(self, had_old_clients: bool) -> Self {
+        Layout {
+            had_old_clients,
+            ..self
+        }
+    }
+
+    /// Returns whether a client of release 0.2.0 or older may be mounted.
+    pub fn admits_old_clients(&self) -> bool {
+        self.had_old_clients && !self.moves_directories()
+    }
+
+    /// Sets the replica set that stores the root directory.
+    pub fn with_root(self, root: SetIndex) -> Self {
+        Layout { root, ..self }
+    }
+
+    /// Sets the list of replica sets that are being emptied.
+    pub fn with_draining(self, draining: Vec<SetIndex>) -> Self {
+        Layout { draining, ..self }
+    }
+
+    /// Returns whether `set` is being emptied, and must get no new objects.
+    pub fn is_draining(&self, set: SetIndex) -> bool {
+        self.draining.contains(&set)
+    }
+
+    /// Returns whether `set` may get new objects.
+    pub fn accepts_objects(&self, set: SetIndex) -> bool {
+        !self.is_draining(set) && !self.is_retired(set)
+    }
+
+    /// Sets the list of replica sets that have been removed.
+    pub fn with_retired(self, retired: Vec<SetIndex>) -> Self {
+        Layout { retired, ..self }
+    }
+
+    /// Returns whether `set` has been emptied and removed.
+    pub fn is_retired(&self, set: SetIndex) -> bool {
+        self.retired.contains(&set)
     }
 
     /// Sets whether the layout is fenced, which blocks object creation while the next layout is
@@ -199,7 +270,12 @@ impl Layout {
     /// Returns whether a rebalance may have migrated files away from the replica set that the
     /// layout assigns.
     pub fn has_migrated(&self) -> bool {
-        self.migrated
+        self.mobility != Mobility::Nothing
+    }
+
+    /// Returns whether directories, symlinks and special files may have migrated too.
+    pub fn moves_directories(&self) -> bool {
+        self.mobility == Mobility::Everything
     }
 
     /// Returns whether this layout has replaced an earlier one, as happens when replica sets are
@@ -225,14 +301,7 @@ impl Layout {
             last: begin(set + 1) - 1,
             set: SetIndex(set),
         };
-        Layout {
-            ranges: (0..sets).map(share).collect(),
-            former: Vec::new(),
-            migrated: false,
-            fenced: false,
-            lost_sets: Vec::new(),
-            misplaced: BTreeMap::new(),
-        }
+        Layout::of_ranges((0..sets).map(share).collect())
     }
 
     /// Builds a layout that assigns each hash slot to the replica set returned by `set_of`.
@@ -249,32 +318,26 @@ impl Layout {
                 }),
             }
         }
-        Layout {
-            ranges,
-            former: Vec::new(),
-            migrated: false,
-            fenced: false,
-            lost_sets: Vec::new(),
-            misplaced: BTreeMap::new(),
-        }
+        Layout::of_ranges(ranges)
     }
 
-    /// Returns the slot assignment after adding `more` replica sets to the existing `sets`. Each
-    /// existing set keeps its lowest hash slots and gives the same fraction of its slots to the new
-    /// sets. The result has only slot ranges: history, flags and exception lists are not carried
-    /// over.
-    pub fn with_more_sets(&self, sets: u32, more: u32) -> Self {
-        let mut reassigned: Vec<Slot> = Vec::new();
-        for set in (0..sets).map(SetIndex) {
-            let slots: Vec<Slot> = self.slots_of(set).collect();
-            let all = u64::from(sets) + u64::from(more);
-            let kept = (slots.len() as u64 * u64::from(sets)).div_ceil(all.max(1));
-            reassigned.extend(&slots[kept as usize..]);
+    /// Returns the slot assignment after adding `more` replica sets, numbered from `first`. They get
+    /// the slots of retired sets, and what the other sets have beyond an equal share. The result has
+    /// only slot ranges: history, flags and exception lists are not carried over.
+    pub fn with_more_sets(&self, first: u32, more: u32) -> Self {
+        let share = usize::from(SLOTS) / (self.sets().count() + more as usize);
+        let (mut owned, mut reassigned) = (BTreeMap::new(), Vec::new());
+        for slot in (0..SLOTS).map(Slot::new) {
+            let set = self.set_of(slot);
+            let count: &mut usize = owned.entry(set).or_default();
+            *count += 1;
+            if *count > share || self.is_retired(set) {
+                reassigned.push(slot);
+            }
         }
-        reassigned.sort_unstable();
         Layout::from_fn(|slot| match reassigned.binary_search(&slot) {
             Ok(at) => {
-                SetIndex(sets + (at as u64 * u64::from(more) / reassigned.len() as u64) as u32)
+                SetIndex(first + (at as u64 * u64::from(more) / reassigned.len() as u64) as u32)
             }
             Err(_) => self.set_of(slot),
         })
@@ -293,9 +356,12 @@ impl Layout {
 
     /// Returns the replica set that the layout assigns to `gfid`: the set that owned its hash slot
     /// when the object was created. An entry in the list of misplaced objects overrides this.
-    /// Objects created while the volume had a single set map to set 0. Migrations by a rebalance
-    /// are ignored.
+    /// Objects created while the volume had a single set map to set 0. Migrations are ignored,
+    /// except that of the root directory.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
+        if gfid == Gfid::ROOT {
+            return self.root;
+        }
         if !gfid.is_placed() {
             return SetIndex(0);
         }
@@ -308,10 +374,9 @@ impl Layout {
     }
 
     /// Returns a hash slot for new objects that should be stored in the same replica set as
-    /// `directory`. Prefers the slot in the directory's gfid, and otherwise picks another slot of
-    /// that set. Returns slot 0 if the set owns no slots.
-    pub fn slot_of(&self, directory: Gfid) -> Slot {
-        let home = self.home_of(directory);
+    /// `directory`, which is `home`. Prefers the slot in the directory's gfid, and otherwise picks
+    /// another slot of that set. Returns slot 0 if the set owns no slots.
+    pub fn slot_of(&self, directory: Gfid, home: SetIndex) -> Slot {
         match directory.is_placed() && self.set_of(directory.slot()) == home {
             true => directory.slot(),
             false => self.slot_in(home, directory.lo).unwrap_or_default(),
@@ -340,10 +405,11 @@ impl Layout {
         None
     }
 
-    /// Returns the replica set of each range of hash slots, in slot order. A set appears once per
-    /// range.
-    pub fn sets(&self) -> impl Iterator<Item = SetIndex> {
-        self.ranges.iter().map(|range| range.set)
+    /// Returns the volume's replica sets in ascending order, without the retired ones.
+    pub fn sets(&self) -> impl Iterator<Item = SetIndex> + use<> {
+        let mut sets: BTreeSet<SetIndex> = self.ranges.iter().map(|range| range.set).collect();
+        sets.retain(|set| !self.is_retired(*set));
+        sets.into_iter()
     }
 }
 
@@ -372,7 +438,7 @@ mod tests {
         }
         assert_eq!(
             layout.sets().map(|set| set.0).collect::<Vec<_>>(),
-            [0, 2, 1]
+            [0, 1, 2]
         );
     }
 
@@ -432,6 +498,18 @@ mod tests {
     }
 
     #[test]
+    fn every_set_keeps_slots_however_often_sets_come_and_go() {
+        let (mut layout, mut retired) = (Layout::even(1), Vec::new());
+        for added in 1..300 {
+            layout = layout
+                .with_retired(retired.clone())
+                .with_more_sets(added, 1);
+            assert_eq!(layout.sets().count(), added as usize + 1 - retired.len());
+            retired.extend((added % 3 == 0).then_some(SetIndex(added / 3)));
+        }
+    }
+
+    #[test]
     fn object_keeps_its_home_set_across_layout_changes() {
         let gfid = |clock_us| Gfid::new(Slot::new(SLOTS - 1), clock_us, 4);
         let (first, second) = (Layout::even(1), Layout::even(2));
@@ -450,10 +528,10 @@ mod tests {
         );
         // New objects in a directory are placed in the directory's home set.
         for directory in created {
-            let slot = layout.slot_of(directory);
+            let slot = layout.slot_of(directory, layout.home_of(directory));
             assert_eq!(layout.set_of(slot), layout.home_of(directory));
         }
-        assert_eq!(layout.slot_of(created[4]), created[4].slot());
+        assert_eq!(layout.slot_of(created[4], SetIndex(2)), created[4].slot());
         assert!(layout.has_changed() && !first.has_changed());
     }
 

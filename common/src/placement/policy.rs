@@ -1,16 +1,17 @@
 //! The placement policy for new objects. No other module encodes policy, and existing objects are
 //! unaffected by it, so the rules may change in any release.
 //!
-//! Nearly all work happens within one directory, so a tree should stay in one replica set. New
-//! trees are placed randomly, weighted by free space.
+//! Nearly all work happens within one directory, so a small directory stays in one replica set. The
+//! entries of a wide directory are hashed, which spreads a large tree at every depth.
 
-use super::{Layout, SLOTS, SetIndex, Slot};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// New subdirectories of a top-level directory stay in its slot until the slot holds this many
-/// bytes.
-const TREE_BYTES: u64 = 1 << 30;
-/// New objects stop using their directory's slot once it holds this many bytes.
-pub const SLOT_BYTES: u64 = 64 << 30;
+use super::{SLOTS, SetIndex, Slot};
+
+/// A directory keeps this many subdirectories in its own replica set.
+pub const LOCAL_DIRECTORIES: u32 = 4;
+/// A directory keeps this many other entries in its own replica set.
+pub const LOCAL_FILES: u32 = 256;
 /// New files are placed independently if the recent files in their directory average at least this
 /// size.
 const BIG_FILE_BYTES: u64 = 16 << 20;
@@ -24,18 +25,45 @@ pub fn is_nearly_full(free: u64, total: u64) -> bool {
     free < total / NEARLY_FULL_DIVISOR
 }
 
-/// The depth of a directory below the volume's root.
+/// The depth of a directory in the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Depth {
     /// The root directory.
     Root,
-    /// A direct child of the root.
-    Top,
-    /// Any deeper directory.
+    /// Any other directory.
     Deeper,
 }
 
-/// The placement policy that a user has set on a directory with the xattr [`PlacementPolicy::XATTR`].
+/// The approximate number of a directory's entries whose objects are in its own replica set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LocalEntries {
+    /// Subdirectories.
+    pub directories: u32,
+    /// All other entries.
+    pub files: u32,
+}
+
+impl LocalEntries {
+    /// Counts one more entry.
+    pub fn add(&mut self, kind: NewKind) {
+        let count = match kind {
+            NewKind::Directory => &mut self.directories,
+            NewKind::File => &mut self.files,
+        };
+        *count = count.saturating_add(1);
+    }
+
+    /// Returns whether further entries of this kind are hashed.
+    pub fn is_full(self, kind: NewKind) -> bool {
+        match kind {
+            NewKind::Directory => self.directories >= LOCAL_DIRECTORIES,
+            NewKind::File => self.files >= LOCAL_FILES,
+        }
+    }
+}
+
+/// The placement policy that a user has set on a directory with the xattr
+/// [`PlacementPolicy::XATTR`], or on the volume with `cluster.placement`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PlacementPolicy {
     /// No policy is set.
@@ -73,7 +101,7 @@ pub enum NewKind {
 /// The inputs for placing a new object, as known to the parent directory's home set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ParentInfo {
-    /// The directory's depth below the root.
+    /// Whether the directory is the root.
     pub depth: Depth,
     /// The placement policy set on the directory.
     pub policy: PlacementPolicy,
@@ -81,10 +109,8 @@ pub struct ParentInfo {
     pub spill_over: Option<Slot>,
     /// The directory's slot.
     pub slot: Slot,
-    /// The bytes stored in that slot.
-    pub slot_bytes: u64,
-    /// The slot that the directory's set currently uses for overflow from full slots.
-    pub overflow_slot: Slot,
+    /// Its entries in its own set.
+    pub entries: LocalEntries,
     /// The mean size of the files recently created in the directory; 0 = too few samples.
     pub recent_file_bytes: u64,
 }
@@ -94,7 +120,7 @@ pub struct ParentInfo {
 pub enum Placement {
     /// Place the object in this slot.
     In(Slot),
-    /// Choose a replica set independently of the parent directory; see [`SetSelector::choose_slot`].
+    /// Choose a replica set independently of the parent directory; see [`SetSelector::choose`].
     Independent,
 }
 
@@ -132,90 +158,102 @@ impl Placement {
 /// Decides whether a new file or subdirectory is stored with its parent `directory` or placed
 /// independently, in any replica set. A placement policy set by the user overrides the defaults.
 ///
-/// By default, the object stays in its parent's hash slot, or goes to a substitute slot if space is
-/// short. These objects are placed independently instead:
+/// By default, the object stays with its parent, or spills over if space is short. These objects are
+/// placed independently instead:
 /// - entries of the root directory;
-/// - files in a directory whose recent files were large;
-/// - subdirectories of a large top-level directory.
+/// - subdirectories after the first [`LOCAL_DIRECTORIES`], and files after the first [`LOCAL_FILES`];
+/// - files in a directory whose recent files were large.
 pub fn place_new(directory: &ParentInfo, kind: NewKind) -> Placement {
-    let with_parent = match (directory.spill_over, directory.slot_bytes < SLOT_BYTES) {
-        (Some(spill_over), _) => Placement::In(spill_over),
-        (None, true) => Placement::In(directory.slot),
-        (None, false) => Placement::In(directory.overflow_slot),
+    let is_wide = directory.depth == Depth::Root
+        || directory.entries.is_full(kind) && directory.spill_over.is_none();
+    let is_independent = match (directory.policy, kind) {
+        (PlacementPolicy::Together, _) => false,
+        (PlacementPolicy::Spread, NewKind::File) => true,
+        (PlacementPolicy::None, NewKind::File) => {
+            is_wide || directory.recent_file_bytes >= BIG_FILE_BYTES
+        }
+        (PlacementPolicy::Spread | PlacementPolicy::None, NewKind::Directory) => is_wide,
     };
-    match (directory.policy, kind) {
-        (PlacementPolicy::Together, _) => {
-            return Placement::In(directory.spill_over.unwrap_or(directory.slot));
-        }
-        (PlacementPolicy::Spread, NewKind::File) => return Placement::Independent,
-        (PlacementPolicy::Spread, NewKind::Directory) | (PlacementPolicy::None, _) => {}
-    }
-    match (directory.depth, kind) {
-        (_, NewKind::File) if directory.recent_file_bytes >= BIG_FILE_BYTES => {
-            Placement::Independent
-        }
-        (Depth::Root, _) => Placement::Independent,
-        (Depth::Top, NewKind::Directory) if directory.slot_bytes >= TREE_BYTES => {
-            Placement::Independent
-        }
-        (Depth::Top | Depth::Deeper, _) => with_parent,
+    match is_independent {
+        true => Placement::Independent,
+        false => Placement::In(directory.spill_over.unwrap_or(directory.slot)),
     }
 }
 
-/// The free and used space of a replica set.
+/// The space of a replica set that is available for new objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SetSpace {
-    /// Free bytes; 0 = the set gets no new objects.
+    /// The set.
+    pub set: SetIndex,
+    /// Its capacity.
+    pub total_bytes: u64,
+    /// Its free bytes.
     pub free_bytes: u64,
-    /// Used bytes.
-    pub used_bytes: u64,
-}
-
-/// The space of all replica sets, by index, for weighted random selection.
-#[derive(Clone, Debug)]
-pub struct SetSelector {
-    sets: Vec<SetSpace>,
-    /// Prefix sums of the free bytes of the eligible sets.
-    free_upto: Vec<u128>,
+    /// Its inodes; 0 = unlimited.
+    pub total_inodes: u64,
+    /// Its free inodes.
+    pub free_inodes: u64,
 }
 
 impl SetSpace {
-    fn accepts_new_objects(&self) -> bool {
-        let total = self.free_bytes.saturating_add(self.used_bytes);
-        self.free_bytes > 0 && !is_nearly_full(self.free_bytes, total)
+    fn is_full(&self) -> bool {
+        self.free_bytes == 0 || self.total_inodes > 0 && self.free_inodes == 0
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        is_nearly_full(self.free_bytes, self.total_bytes)
+            || is_nearly_full(self.free_inodes, self.total_inodes)
     }
 }
 
+/// Maps hashes to replica sets by weighted rendezvous hashing.
+#[derive(Clone, Debug)]
+pub struct SetSelector {
+    /// The eligible sets and their weights.
+    weights: Vec<(SetIndex, f64)>,
+    valid_for_bytes: u64,
+}
+
 impl SetSelector {
-    /// Creates a selector that picks replica sets for new objects, weighted by their free space.
-    /// `sets` is indexed by replica set. Nearly full sets are never picked, unless all sets are
-    /// nearly full.
-    pub fn new(sets: Vec<SetSpace>) -> Self {
-        let all_are_nearly_full = !sets.iter().any(SetSpace::accepts_new_objects);
-        let sum = |free: &mut u128, space: &SetSpace| {
-            if all_are_nearly_full || space.accepts_new_objects() {
-                *free += u128::from(space.free_bytes);
-            }
-            Some(*free)
-        };
-        let free_upto = sets.iter().scan(0, sum).collect();
-        SetSelector { sets, free_upto }
+    /// Creates a selector that weights `sets` by capacity, and leaves out the nearly full ones. If all
+    /// are nearly full, it weights them by free space.
+    pub fn new(mut sets: Vec<SetSpace>) -> Self {
+        sets.retain(|it| !it.is_full());
+        let roomy = sets.iter().filter(|it| !it.is_nearly_full());
+        let mut weights: Vec<_> = roomy.map(|it| (it.set, it.total_bytes as f64)).collect();
+        if weights.is_empty() {
+            weights.extend(sets.iter().map(|it| (it.set, it.free_bytes as f64)));
+        }
+        let eligible = sets
+            .iter()
+            .filter(|it| weights.iter().any(|(set, _)| *set == it.set));
+        let valid_for_bytes = eligible
+            .map(|it| it.free_bytes / 4)
+            .min()
+            .unwrap_or(u64::MAX);
+        SetSelector {
+            weights,
+            valid_for_bytes,
+        }
     }
 
-    /// Chooses a hash slot for an object that is placed independently of its directory. The name
-    /// hash `hash` picks two replica sets, weighted by free space, and the slot comes from the one
-    /// with fewer used bytes. Returns `None` if no set has free space.
-    pub fn choose_slot(&self, hash: u64, layout: &Layout) -> Option<Slot> {
-        let free = self.free_upto.last().copied().filter(|free| *free > 0)?;
-        let drawn = |hash: u64| {
-            let at = (u128::from(hash) * free) >> 64;
-            self.free_upto.partition_point(|upto| *upto <= at)
+    /// Returns how many bytes may be written before the selector should be created again, because a
+    /// set may have become nearly full.
+    pub fn valid_for_bytes(&self) -> u64 {
+        self.valid_for_bytes
+    }
+
+    /// Returns the set for an object with the name hash `hash`, or `None` if no set has free space.
+    pub fn choose(&self, hash: u64) -> Option<SetIndex> {
+        let score = |&(set, weight): &(SetIndex, f64)| {
+            let draw = xxh3_64_with_seed(&hash.to_le_bytes(), u64::from(set.0));
+            // The least of exponentially distributed scores wins in proportion to its rate.
+            let uniform = (draw as f64 + 1.0) / 2f64.powi(64);
+            (-uniform.ln() / weight, set)
         };
-        // The two halves of a good hash are independent.
-        let (one, other) = (drawn(hash), drawn(hash.rotate_left(32)));
-        let used = |set: usize| self.sets.get(set).map(|space| space.used_bytes);
-        let set = if used(other) < used(one) { other } else { one };
-        layout.slot_in(SetIndex(set as u32), hash.rotate_left(16))
+        let scores = self.weights.iter().map(score);
+        let least = scores.min_by(|one, other| one.0.total_cmp(&other.0));
+        least.map(|(_, set)| set)
     }
 }
 
@@ -224,112 +262,79 @@ mod tests {
     use super::*;
 
     const HERE: Slot = Slot(7);
-    const OVERFLOW: Slot = Slot(8);
 
-    fn directory(depth: Depth) -> ParentInfo {
+    fn directory(directories: u32, files: u32) -> ParentInfo {
         ParentInfo {
-            depth,
+            depth: Depth::Deeper,
             policy: PlacementPolicy::None,
             spill_over: None,
             slot: HERE,
-            slot_bytes: 0,
-            overflow_slot: OVERFLOW,
+            entries: LocalEntries { directories, files },
             recent_file_bytes: 0,
         }
     }
 
     #[test]
-    fn trees_are_spread_near_the_root_and_kept_together_below() {
+    fn wide_directories_are_hashed_unless_a_policy_says_otherwise() {
         use Placement::{In, Independent};
-        let full = |depth, slot_bytes| ParentInfo {
-            slot_bytes,
-            ..directory(depth)
-        };
+        use PlacementPolicy::{Spread, Together};
+        let (small, wide) = (directory(3, 255), directory(4, 256));
+        let (depth, recent_file_bytes, spill_over) = (Depth::Root, BIG_FILE_BYTES, Some(Slot(9)));
         for (directory, file, subdirectory) in [
-            (directory(Depth::Root), Independent, Independent),
-            (directory(Depth::Top), In(HERE), In(HERE)),
-            (full(Depth::Top, TREE_BYTES), In(HERE), Independent),
-            (full(Depth::Top, SLOT_BYTES), In(OVERFLOW), Independent),
-            (directory(Depth::Deeper), In(HERE), In(HERE)),
-            (full(Depth::Deeper, TREE_BYTES), In(HERE), In(HERE)),
-            (full(Depth::Deeper, SLOT_BYTES), In(OVERFLOW), In(OVERFLOW)),
+            (small, In(HERE), In(HERE)),
+            (directory(4, 0), In(HERE), Independent),
+            (directory(0, 256), Independent, In(HERE)),
+            (ParentInfo { depth, ..small }, Independent, Independent),
+            (
+                ParentInfo {
+                    recent_file_bytes,
+                    ..small
+                },
+                Independent,
+                In(HERE),
+            ),
+            (
+                ParentInfo {
+                    spill_over,
+                    ..small
+                },
+                In(Slot(9)),
+                In(Slot(9)),
+            ),
+            (
+                ParentInfo {
+                    policy: Spread,
+                    ..small
+                },
+                Independent,
+                In(HERE),
+            ),
+            (
+                ParentInfo {
+                    policy: Together,
+                    depth,
+                    recent_file_bytes,
+                    ..wide
+                },
+                In(HERE),
+                In(HERE),
+            ),
+            (
+                ParentInfo {
+                    policy: Together,
+                    spill_over,
+                    ..wide
+                },
+                In(Slot(9)),
+                In(Slot(9)),
+            ),
         ] {
-            assert_eq!(place_new(&directory, NewKind::File), file, "{directory:?}");
-            assert_eq!(
-                place_new(&directory, NewKind::Directory),
-                subdirectory,
-                "{directory:?}"
-            );
+            let placed = [NewKind::File, NewKind::Directory].map(|it| place_new(&directory, it));
+            assert_eq!(placed, [file, subdirectory], "{directory:?}");
         }
-    }
-
-    #[test]
-    fn explicit_policy_takes_precedence() {
-        let with_policy = |policy, depth| ParentInfo {
-            policy,
-            recent_file_bytes: BIG_FILE_BYTES,
-            slot_bytes: SLOT_BYTES,
-            ..directory(depth)
-        };
-        for depth in [Depth::Root, Depth::Top, Depth::Deeper] {
-            for kind in [NewKind::File, NewKind::Directory] {
-                let together = place_new(&with_policy(PlacementPolicy::Together, depth), kind);
-                assert_eq!(together, Placement::In(HERE), "{depth:?} {kind:?}");
-            }
-            assert_eq!(
-                place_new(&with_policy(PlacementPolicy::Spread, depth), NewKind::File),
-                Placement::Independent
-            );
-            assert_eq!(
-                place_new(&with_policy(PlacementPolicy::None, depth), NewKind::File),
-                Placement::Independent
-            );
-        }
-        let below = place_new(
-            &with_policy(PlacementPolicy::Spread, Depth::Deeper),
-            NewKind::Directory,
-        );
-        assert_eq!(below, Placement::In(OVERFLOW));
-        assert_eq!(
-            PlacementPolicy::parse(b"together\n"),
-            Some(PlacementPolicy::Together)
-        );
-        assert_eq!(
-            PlacementPolicy::parse(b"spread"),
-            Some(PlacementPolicy::Spread)
-        );
+        assert_eq!(PlacementPolicy::parse(b"together\n"), Some(Together));
+        assert_eq!(PlacementPolicy::parse(b"spread"), Some(Spread));
         assert_eq!(PlacementPolicy::parse(b"Spread it"), None);
-    }
-
-    #[test]
-    fn nearly_full_set_gets_no_new_objects() {
-        let spill_over = Slot(9);
-        for policy in [PlacementPolicy::None, PlacementPolicy::Together] {
-            let nearly_full = ParentInfo {
-                spill_over: Some(spill_over),
-                policy,
-                ..directory(Depth::Deeper)
-            };
-            for kind in [NewKind::File, NewKind::Directory] {
-                assert_eq!(place_new(&nearly_full, kind), Placement::In(spill_over));
-            }
-        }
-        let layout = Layout::even(2);
-        let space = |free_bytes| SetSpace {
-            free_bytes,
-            used_bytes: 1_000 - free_bytes,
-        };
-        let drawn = |free: [u64; 2]| {
-            let selector = SetSelector::new(free.map(space).to_vec());
-            let hashes = (0..200u32)
-                .map(|number| super::super::name_hash(crate::Gfid::ROOT, &number.to_le_bytes()));
-            let slots = hashes.filter_map(|hash| selector.choose_slot(hash, &layout));
-            let sets = slots.map(|slot| layout.set_of(slot).0);
-            sets.collect::<std::collections::BTreeSet<u32>>()
-        };
-        assert_eq!(drawn([99, 100]), [1].into());
-        assert_eq!(drawn([90, 50]), [0, 1].into(), "both are nearly full");
-        assert!(drawn([0, 0]).is_empty());
     }
 
     #[test]
@@ -338,7 +343,7 @@ mod tests {
         for placement in [
             Placement::Independent,
             Placement::In(HERE),
-            Placement::In(OVERFLOW),
+            Placement::In(Slot(8)),
             Placement::In(Slot::new(0)),
             Placement::In(last),
         ] {
@@ -352,25 +357,23 @@ mod tests {
     }
 
     #[test]
-    fn sets_are_chosen_in_proportion_to_free_space() {
-        let layout = Layout::even(3);
-        let space = |free_bytes| SetSpace {
-            free_bytes,
-            used_bytes: 0,
+    fn sets_with_room_are_chosen_in_proportion_to_capacity() {
+        let percent = |sets: [(u64, u64, u64); 2]| {
+            let space = |(set, (total_bytes, free_bytes, free_inodes))| SetSpace {
+                set: SetIndex(set),
+                total_bytes,
+                free_bytes,
+                total_inodes: 1000,
+                free_inodes,
+            };
+            let selector = SetSelector::new((0..).zip(sets).map(space).collect());
+            let chosen: Option<Vec<_>> = (0..40_000).map(|hash| selector.choose(hash)).collect();
+            Some((chosen?.iter().filter(|it| it.0 == 1).count() + 1000) / 2000 * 5)
         };
-        let selector = SetSelector::new(vec![space(0), space(1 << 40), space(3 << 40)]);
-        let mut got = [0; 3];
-        for number in 0..30_000u32 {
-            let hash = super::super::name_hash(crate::Gfid::ROOT, &number.to_le_bytes());
-            let slot = selector.choose_slot(hash, &layout).unwrap();
-            got[layout.set_of(slot).0 as usize] += 1;
-        }
-        assert_eq!(got[0], 0);
-        let share = got[2] as f64 / 30_000.0;
-        assert!((0.72..0.78).contains(&share), "{got:?}");
-        assert_eq!(
-            SetSelector::new(vec![space(0)]).choose_slot(5, &Layout::even(1)),
-            None
-        );
+        assert_eq!(percent([(1000, 900, 500), (3000, 400, 500)]), Some(75));
+        assert_eq!(percent([(1000, 99, 500), (1000, 100, 500)]), Some(100));
+        assert_eq!(percent([(1000, 900, 500), (1000, 900, 99)]), Some(0));
+        assert_eq!(percent([(1000, 60, 500), (1000, 20, 500)]), Some(25));
+        assert_eq!(percent([(1000, 0, 500), (1000, 900, 0)]), None);
     }
 }

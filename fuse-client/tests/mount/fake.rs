@@ -192,6 +192,8 @@ impl FakeReplicaSet {
             primary: self.shared.primary.load(Ordering::SeqCst),
         };
         let set = ReplicaSet {
+            drain: 0,
+            replaced: 0,
             index: 0,
             bricks: BRICKS.to_vec(),
             epoch: Some(epoch),

@@ -105,6 +105,7 @@ pub fn product_change(change: &Change) -> data::Change {
         Step::Fsync => Does::Fsync(FsyncStep {
             gfid: Some(object_of(change.key)),
             data_only: false,
+            whole_brick: false,
         }),
         Step::Set { before, value } if change.key < FILES => set_block(change.key, before, value),
         Step::Set { before, value } => set_name(change.key, before, value),

@@ -291,7 +291,7 @@ impl<'a> CrossSetCheck<'a> {
                 .query_objects(member, CheckAsk::CheckExplain, &[Gfid::ROOT])
                 .await?;
             let names = page.objects.into_iter().flat_map(|root| root.names);
-            let is_stray = |gfid: &Gfid| !gfid.is_in_every_set();
+            let is_stray = |gfid: &Gfid| !gfid.is_in_every_set() && !gfid.is_pointer();
             for name in names.filter(|name| name.gfid.as_ref().is_some_and(is_stray)) {
                 let path = format!("/{}", name.name);
                 report.add([CheckFinding {

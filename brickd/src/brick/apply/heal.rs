@@ -57,18 +57,18 @@ impl Inner {
         let presence = self.with_xattr_target(&target, xattr::presence)?;
         let healed = state_of(object, presence);
         self.update(&inode, |state| {
-            let (listed, gone, counted) = (state.on_dirty_list, state.freed, state.charged_bytes);
+            let (listed, gone) = (state.on_dirty_list, state.freed);
             *state = healed;
-            (state.on_dirty_list, state.freed, state.charged_bytes) = (listed, gone, counted);
+            (state.on_dirty_list, state.freed) = (listed, gone);
             state.mark_dirty(Dirty::Times);
         });
         Ok(())
     }
 
-    /// Completes the migration of a file from another replica set by restoring its original
-    /// attributes and xattrs. Fails with ENOENT if the file does not exist here.
+    /// Completes the copy of a migrating object by restoring its original attributes and xattrs.
+    /// Fails with ENOENT if the copy does not exist.
     ///
-    /// The file's version counters are set to this change's number, because counters of different
+    /// The object's version counters are set to this change's number, because counters of different
     /// replica sets are not comparable.
     pub(super) fn adopt_migrated(
         &self,

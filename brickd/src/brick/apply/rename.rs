@@ -72,6 +72,12 @@ impl Inner {
         let inode = self.cached_inode(moved)?;
         self.listings
             .add_entry(to.parent, to.name.bytes(), inode.file_type);
+        if step.unseen {
+            for inode in [&inode, &from.parent_inode, &to.parent_inode] {
+                self.update(inode, |state| state.touch_unseen(stamp.number));
+            }
+            return Ok(());
+        }
         self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);
         if let (RenameMode::RenameExchange, Some(other)) = (step.how(), step.replaced) {
             let other = self.cached_inode(other)?;

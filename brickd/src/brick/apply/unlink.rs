@@ -13,7 +13,6 @@ use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::{Dirty, Touch, lock};
-use crate::brick::slot_usage::chargeable_bytes;
 
 /// Largest file that is freed in one go ([`crate::brick::reclaim`]). Larger files are truncated
 /// incrementally.
@@ -206,9 +205,7 @@ impl Inner {
             true => self.pin_for_reclaim(gfid, &stat),
             false => None,
         };
-        let was_counted = self.inode_cache.remove(gfid);
-        let was_counted = was_counted.unwrap_or_else(|| chargeable_bytes(gfid, &stat));
-        self.slot_bytes.change(gfid.slot(), was_counted, 0);
+        self.inode_cache.remove(gfid);
         if stat.st_mode & libc::S_IFMT != libc::S_IFREG || blocks <= FREE_WHOLE_BYTES_MAX {
             self.drop_handle(gfid)?;
             self.queue_reclaim(kept);

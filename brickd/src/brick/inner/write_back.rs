@@ -130,7 +130,6 @@ impl Inner {
         for inode in all {
             let mut state = inode.state();
             state.on_dirty_list = false;
-            self.update_slot_usage(&inode, &mut state);
             done = done.and(self.write_back_or_requeue(&inode, &mut state));
         }
         done
@@ -202,7 +201,6 @@ impl Inner {
                 self.inode_cache.add_to_dirty_list(inode.gfid, &mut state);
                 continue;
             }
-            self.update_slot_usage(&inode, &mut state);
             if state.dirty == Dirty::Clean {
                 continue;
             }

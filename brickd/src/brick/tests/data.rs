@@ -149,12 +149,14 @@ fn every_kind_of_object_can_be_synced() {
             fix.apply(Step::Fsync(FsyncStep {
                 gfid: Some(gfid),
                 data_only,
+                whole_brick: false,
             }));
         }
     }
     fix.apply(Step::Fsync(FsyncStep {
         gfid: Some(Gfid::ROOT),
         data_only: false,
+        whole_brick: false,
     }));
     let file = fix.file(Gfid::ROOT, "s");
     let step = WriteStep {

@@ -81,6 +81,7 @@ fn counters_are_never_reused_after_a_crash() {
         fix.apply(Step::Fsync(FsyncStep {
             gfid: Some(changed),
             data_only: false,
+            whole_brick: false,
         }));
         fix.write(changed, 0, b"lost count");
         let before = fix.object(changed);

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
@@ -143,8 +144,11 @@ async fn notify_home(
         set.sleep(MIGRATION_POLL).await;
         if let Some(pointer) = deleted_pointer_to(set, file) {
             invalidation = Invalidation::removed(pointer);
-        } else if let Some(home) = set.sessions(|sessions| sessions.migrated_to(file)) {
-            invalidation.file.home = Some(home);
+        } else if invalidation.removed_link.is_empty() {
+            invalidation.file.home = result
+                .objects
+                .first()
+                .and_then(|it| SetIndex::from_home(it.home));
         }
     }
     None
@@ -193,6 +197,10 @@ pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
     });
     let keys = keys.union(&keys_of(&touch, SessionId(0)));
     let guard = set.lock_keys(keys).await;
+    if set.migrations().record_of(gfid).is_some() {
+        // The read that follows waits for the cutover, or names the new home.
+        return Ok(());
+    }
     let is_linked = !notice.name.is_empty() && {
         let linked = set.store().lookup(Gfid::REMOTE, &notice.name);
         linked.is_ok_and(|linked| linked.gfid == Some(gfid))

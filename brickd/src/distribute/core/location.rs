@@ -1,31 +1,36 @@
-//! Tells clients which replica set stores each object in a reply. A migrated file is no longer
+//! Tells clients which replica set stores each object in a reply. A migrated object is no longer
 //! where the volume's layout says.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use mortar_client::session::Requester;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
-use mortar_proto::data::{self, Op};
+use mortar_proto::data::{self, Request};
 
 use super::{LocalSet, getattr_op, inspect};
 use crate::replica::keys::Keys;
 
 /// Sets the location field `home` of every local object in `results`. If the last operation failed
 /// because its object has migrated, adds the new location to that result.
-pub async fn attach_homes(
+pub fn attach_homes(
     set: &impl LocalSet,
     layout: &Layout,
-    ops: &[Op],
+    request: &Request,
     results: &mut [data::Result],
 ) {
     if !layout.has_migrated() {
         return;
     }
-    if let Some((op, last)) = ops.iter().zip(results.iter_mut()).next_back()
+    if let Some((op, last)) = request.ops.iter().zip(results.iter_mut()).next_back()
         && matches!(last.errno, libc::ESTALE | libc::ENOENT)
     {
-        let location = inspect(set, &Keys::none(), |context| context.migrated_location(op));
+        let requester = match request.for_set {
+            true => Requester::ReplicaSet,
+            false => Requester::Client,
+        };
+        let location = inspect(set, &Keys::none(), |it| it.migrated_location(op, requester));
         last.objects.extend(location);
     }
     let is_stored = |gfid| set.store().object(gfid).is_ok();
@@ -36,31 +41,44 @@ pub async fn attach_homes(
     }
 }
 
-/// Returns whether a remote directory entry leads to the local link `name` of `file`, or `None` if
-/// the entry's set does not reply. Returns `false` while the file's migration to this set is
-/// unfinished.
+/// Returns whether a directory entry leads to the link `name` of `object` in [`Gfid::REMOTE`], or
+/// `None` if a set that may have it does not reply.
 pub(super) async fn pointer_resolves_here(
     set: &impl LocalSet,
-    file: Gfid,
+    object: Gfid,
     name: &Bytes,
     timeout: Duration,
 ) -> Option<bool> {
-    let Some((pointer_id, entry_set)) = pointer::pointer_to(file, name) else {
+    let Some((pointer_id, hint)) = pointer::pointer_to(object, name) else {
         return Some(false);
     };
-    let (entry_set, ops) = (SetIndex(entry_set), [pointer_id, file].map(getattr_op));
-    let results = set.request(entry_set, ops.into(), &[], timeout).await?;
-    let [pointer, object] = &results[..] else {
-        return Some(false);
-    };
-    let Some(target) = pointer.objects.first().filter(|it| it.nlink > 0) else {
-        return Some(false);
-    };
-    let home = SetIndex::from_home(target.home).unwrap_or(set.layout()?.home_of(file));
-    // If the pointer's set still stores the file itself, its migration is not finished.
-    let has_left = entry_set == set.index() || object.errno == libc::ESTALE;
-    let name_matches = pointer.ok == Some(data::result::Ok::Bytes(name.clone()));
-    Some(home == set.index() && name_matches && has_left)
+    let layout = set.layout()?;
+    let mut sets: Vec<SetIndex> = layout.sets().collect();
+    sets.sort_by_key(|it| it.0 != hint);
+    for entry_set in sets {
+        let ops = [pointer_id, object].map(getattr_op);
+        let results = set.request(entry_set, ops.into(), &[], timeout).await?;
+        let [pointer, original] = &results[..] else {
+            continue;
+        };
+        let Some(target) = pointer.objects.first().filter(|it| it.nlink > 0) else {
+            return Some(false);
+        };
+        let home = SetIndex::from_home(target.home).unwrap_or(layout.home_of(object));
+        // Release 0.2.0 created the pointer behind the original, before it made the copy.
+        let has_left = entry_set == set.index() || original.errno == libc::ESTALE;
+        let name_matches = pointer.ok == Some(data::result::Ok::Bytes(name.clone()));
+        return Some(home == set.index() && name_matches && has_left);
+    }
+    Some(false)
+}
+
+/// Returns whether the directory `gfid`, which is not internal, is stored in this set.
+pub fn is_local_directory(set: &impl LocalSet, layout: &Layout, gfid: Gfid) -> bool {
+    match layout.moves_directories() && !gfid.is_in_every_set() {
+        true => set.store().object(gfid).is_ok(),
+        false => layout.home_of(gfid) == set.index(),
+    }
 }
 
 /// Returns whether `object`, part of a reply to a client, is stored in this replica set (`set`) but

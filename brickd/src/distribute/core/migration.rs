@@ -1,81 +1,122 @@
-//! Live migration of one file to another replica set, even while applications have it open.
-//! `replica/primary/plan/migration.rs` handles its directory entry.
+//! Live migration of a batch of objects to another replica set, even while applications use them.
 //!
-//! Each client that has the file open is first asked for its session with the target set. From then
-//! on the client knows that the file may be in either set. During the migration, anything that
-//! either set loses counts as lost.
+//! Each object of a batch is first *detached*: all its names become pointers, so that its links are
+//! in [`Gfid::REMOTE`]. A directory takes its small files and its pointers along, and its other
+//! entries are detached too. Both sets then keep a [`Record`], and each step is durable before the next:
 //!
-//! The file is copied while applications write to it. The dirty ranges are then copied repeatedly
-//! until few are left. The rest is copied in the cutover, which blocks access to the file for a few
-//! milliseconds. The file's opens and locks are transferred to the target set, so that no other
-//! client can take a lock in between. The cutover commits the migration, and [`super::handover`]
-//! finishes it.
+//! | step | source | target |
+//! |---|---|---|
+//! | 1. copy large files and directories while they are in use | copying | staging |
+//! | 2. cutover: freeze the objects, copy the rest, check that no pointer is changing | copying | sealed |
+//! | 3. commit | committed | sealed |
+//! | 4. activate the copies | committed | active |
+//! | 5. redirect requests, then the pointers in every set | sent | active |
+//! | 6. remove the originals | | |
+//!
+//! A failure before step 3 aborts the migration. After it, every later primary repeats the remaining
+//! steps, unless the target has lost the copies. Requests wait during steps 2 to 4, because the target
+//! may be serving already. Recovery later collapses the pointers that have met their objects.
+//!
+//! Opens and locks move with their files, so that no other client can take a lock in between. Each
+//! client that has a file open is first asked for its session with the target set. From then on it
+//! knows that the file may be in either set, and anything that either set loses counts as lost.
 
 mod copy;
+mod cutover;
+mod messages;
+mod prepare;
+mod record;
+mod source;
+mod target;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mortar_common::migration::{Phase, Record};
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, SessionId, pointer};
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Lock, Relocate, TakeOver};
+use mortar_common::{FsError, Gfid, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::{BeginMigration, Object};
 use tracing::info;
 
+use self::copy::Copier;
 pub use self::copy::PIECE_BYTES;
-use self::copy::{Copier, CopyMode};
-use super::operation::execute_internal;
-use super::recovery::{Intent, IntentKind};
-use super::{LocalSet, fsync_op, handover, inspect, location, op};
+pub use self::messages::receive;
+pub use self::record::list_records;
+pub use self::record::load_table;
+use super::recovery::IntentKind;
+use super::{LocalSet, key_of, order_planned, sync_bricks};
 use crate::brick::BrickError;
-use crate::replica::clients::session_state::Holders;
-use crate::replica::keys::{Keys, keys_of_op};
-use crate::replica::primary::plan::{self, CopyState, Plan};
-use crate::replica::write_tracker::DirtyRanges;
+use crate::replica::NotServed;
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::{Context, PlanError};
 
 /// Timeout of a request to another replica set.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time for which the cutover blocks a file. After that, the migration is aborted and
-/// retried later.
-const CUTOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of locks transferred with a file. A file with more is not migrated.
-const LOCKS_MAX: usize = 256;
-/// Maximum number of cutover attempts for a file that new clients keep opening.
-const CUTOVER_ATTEMPTS_MAX: u32 = 5;
+/// Maximum number of objects that one cutover copies. It bounds the pause of applications.
+pub const BATCH_OBJECTS_MAX: u64 = 64;
+/// Maximum size of the files that one cutover copies.
+pub const BATCH_BYTES_MAX: u64 = 4 << 20;
+/// A file up to this size is copied during the cutover, and may migrate with its directory.
+pub const SMALL_FILE_BYTES: u64 = 256 << 10;
 
-/// A request to migrate a local file.
-pub struct Migration<'a> {
-    /// The file.
-    pub file: Gfid,
-    /// The directory that holds the file's only link. [`Gfid::REMOTE`] if its entry is in another set.
-    pub parent: Gfid,
-    /// The name of that link.
-    pub name: Bytes,
+/// An object to migrate.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Unit {
+    /// The object.
+    pub object: Gfid,
+    /// The directory and the name of each of its local links. The root directory has none, and
+    /// neither has a file that is unlinked but open.
+    pub links: Vec<(Gfid, Bytes)>,
+}
+
+/// A request to migrate local objects together.
+pub struct Batch<'a> {
+    /// The objects.
+    pub units: &'a [Unit],
     /// The target replica set.
     pub to: SetIndex,
     /// A random number that distinguishes this attempt from all others.
     pub attempt: u64,
+    /// A file or a list of pointers above this size is copied before the cutover.
+    pub precopy_bytes: u64,
+    /// Called with each regular file before it is copied. Fails if the file must stay.
+    pub verify: &'a dyn Fn(Gfid) -> Result<(), SkipReason>,
     /// Called with the duration of each piece of work outside the cutover. It may pause, or fail to
     /// abort the migration.
     pub throttle: &'a dyn Fn(Duration) -> Result<(), SkipReason>,
 }
 
-/// Why a file was not migrated.
+/// The result of a migration.
+#[derive(Debug, Default)]
+pub struct Migrated {
+    /// The objects that have migrated, including the files of directories.
+    pub objects: Vec<Object>,
+    /// The units that were left out of the batch.
+    pub skipped: Vec<SkipReason>,
+}
+
+/// Why an object was not migrated.
 #[derive(Debug, thiserror::Error)]
 pub enum SkipReason {
-    /// The file is in use or has changed. It may be migrated later.
+    /// The object is in use or has changed. It may be migrated later.
     #[error("{0}")]
     Transient(FsError),
-    /// A client opened the file just before the cutover.
-    #[error("the file was opened during its migration")]
-    OpenedMeanwhile,
-    /// The target set cannot accept any file at present.
+    /// No directory entry leads to one of the object's links.
+    #[error("an object has lost a directory entry, and must be quarantined first")]
+    Unreferenced,
+    /// The file is damaged or in conflict.
+    #[error("a file is damaged or in conflict: see 'mortar volume heal VOLUME info'")]
+    Damaged,
+    /// The target set cannot accept any object at present.
     #[error("a replica set that the migration needs is full or unavailable: {0}")]
     TargetUnavailable(FsError),
     /// The local brick failed.
     #[error(transparent)]
-    Brick(#[from] BrickError),
+    Brick(BrickError),
 }
 
 impl From<FsError> for SkipReason {
@@ -84,225 +125,159 @@ impl From<FsError> for SkipReason {
     }
 }
 
-/// Maps each local session that has the file open to the same client's session with the target set,
-/// or to `None` if the client did not report one.
-type TargetSessions = HashMap<SessionId, Option<SessionId>>;
-
-/// Migrates a file. The caller must not run two migrations of one file at the same time, nor any
-/// below the pool level `LEVEL_HANDOVER`.
-///
-/// # Errors
-/// The reason why the file has stayed here. If this replica is no longer primary, or the target set
-/// has stopped replying, the file may migrate nevertheless.
-pub async fn migrate(set: &impl LocalSet, migration: &Migration<'_>) -> Result<(), SkipReason> {
-    let (file, has_remote_entry) = (migration.file, migration.parent == Gfid::REMOTE);
-    if has_remote_entry {
-        match location::pointer_resolves_here(set, file, &migration.name, REMOTE_TIMEOUT).await {
-            Some(true) => {}
-            Some(false) => return Err(FsError::Again.into()),
-            None => return Err(SkipReason::TargetUnavailable(FsError::SetDown)),
+impl From<PlanError> for SkipReason {
+    fn from(error: PlanError) -> Self {
+        match error {
+            PlanError::Brick(failure) => SkipReason::Brick(failure),
+            PlanError::Refused(error) => SkipReason::Transient(error),
+            PlanError::Prerequisite(_) | PlanError::Frozen(_) => FsError::Again.into(),
         }
     }
-    let mut target_sessions = TargetSessions::new();
-    set.writes().track(file);
-    let result = copy_and_cut_over(set, migration, &mut target_sessions).await;
-    set.writes().untrack(file);
-    let pending = inspect(set, &Keys::none(), |context| context.handover(file));
-    if !matches!(pending, Ok(None)) {
-        set.recovery().request(IntentKind::Handover);
-    } else if result.is_err() && set.is_primary() && set.store().object(file).is_ok() {
-        // If it is uncertain that the file stayed here, clients find out by themselves.
-        for session in target_sessions.into_keys() {
+}
+
+impl From<BrickError> for SkipReason {
+    fn from(error: BrickError) -> Self {
+        PlanError::from(error).into()
+    }
+}
+
+impl From<NotServed> for SkipReason {
+    fn from(_: NotServed) -> Self {
+        FsError::Again.into()
+    }
+}
+
+/// A detached object of a running migration.
+struct Root {
+    gfid: Gfid,
+    /// Its attributes when it was detached.
+    object: Object,
+    /// Its links in [`Gfid::REMOTE`].
+    links: Vec<Bytes>,
+    /// For a directory: the files that it takes along.
+    children: Vec<(Bytes, Gfid)>,
+    /// Whether its copy is created before the cutover.
+    is_precopied: bool,
+}
+
+/// The source side of a migration, up to its commit.
+struct Run<'a, S> {
+    set: &'a S,
+    batch: &'a Batch<'a>,
+    record: Record,
+    /// The epoch in which it began. Writes are tracked only while this replica is primary.
+    epoch: u64,
+    roots: Vec<Root>,
+    tracked: Vec<Gfid>,
+    has_detached: Cell<bool>,
+    /// For each local session and file that it has open: the same client's session with the target.
+    announced: HashMap<(SessionId, Gfid), Option<SessionId>>,
+    skipped: Vec<SkipReason>,
+}
+
+/// Migrates a batch of objects. The pool level must be at least `LEVEL_MIGRATIONS`.
+///
+/// # Errors
+/// The reason why all objects have stayed here. If this replica is no longer primary, or the target
+/// set has stopped replying, they may migrate nevertheless.
+pub async fn migrate(set: &impl LocalSet, batch: &Batch<'_>) -> Result<Migrated, SkipReason> {
+    let (epoch, id) = (set.epoch(), Gfid::MIGRATIONS.pointer(batch.attempt));
+    load_table(set)?;
+    let mut run = Run {
+        set,
+        batch,
+        record: Record {
+            id,
+            phase: Phase::Copying,
+            peer: batch.to,
+            moves_root: false,
+        },
+        epoch,
+        roots: Vec::new(),
+        tracked: Vec::new(),
+        has_detached: Cell::new(false),
+        announced: HashMap::new(),
+        skipped: Vec::new(),
+    };
+    set.migrations().claim(id);
+    let result = run.copy_and_cut_over().await;
+    run.tracked.iter().for_each(|it| set.writes().untrack(*it));
+    if source::settle(set, id).await.is_err() {
+        set.recovery().request(IntentKind::Migration);
+    }
+    set.migrations().unclaim(id);
+    if result.is_err() || !run.skipped.is_empty() {
+        set.recovery().request(IntentKind::Pointer);
+    }
+    for (session, file) in run.announced.into_keys() {
+        // If it is uncertain that the file has stayed here, clients find out by themselves.
+        let has_stayed = set.migrations().record_of(file).is_none();
+        if has_stayed && set.epoch() == epoch && set.store().object(file).is_ok() {
             set.announce_migration(session, file, set.index()).await;
         }
     }
-    if has_remote_entry {
-        // Update the remote pointer or, after a failure, unlink the partial copy.
-        set.recovery().request(IntentKind::Forward);
-    } else if result.is_err() {
-        // Deleting the pointer also unlinks the partial copy.
-        let (directory, name) = (migration.parent, migration.name.clone());
-        let hidden = Intent::HiddenPointer { directory, name };
-        if hidden.advance(set).await.is_err() {
-            set.recovery().request(IntentKind::HiddenPointer);
+    let skipped = run.skipped;
+    result.map(|objects| Migrated { objects, skipped })
+}
+
+/// Settles the migration `record` after a failure in either set. Returns whether it is gone.
+pub(super) async fn recover(set: &impl LocalSet, record: Record) -> Result<bool, SkipReason> {
+    if !record.phase.is_outgoing() {
+        return target::settle(set, record.id).await;
+    }
+    if !set.migrations().claim(record.id) {
+        return Ok(false);
+    }
+    let settled = source::settle(set, record.id).await;
+    set.migrations().unclaim(record.id);
+    settled.map(|()| true)
+}
+
+impl<S: LocalSet> Run<'_, S> {
+    async fn copy_and_cut_over(&mut self) -> Result<Vec<Object>, SkipReason> {
+        self.prepare().await?;
+        if self.roots.is_empty() {
+            return Ok(Vec::new());
         }
-    }
-    result
-}
-
-async fn copy_and_cut_over(
-    set: &impl LocalSet,
-    migration: &Migration<'_>,
-    target_sessions: &mut TargetSessions,
-) -> Result<(), SkipReason> {
-    let mut relocate = migration.relocate(set.index());
-    let copy_name = relocate.away.clone();
-    let copier = Copier {
-        set,
-        migration,
-        copy_name,
-    };
-    collect_target_sessions(set, migration, target_sessions).await?;
-    // Durably record the future location. It takes effect when the local file is unlinked.
-    let prepared = execute_internal(set, &op(OpKind::Relocate(relocate.clone()))).await;
-    prepared.unwrap_or(Err(FsError::Again))?;
-    copier.copy_whole_file().await?;
-    relocate.goes = true;
-    for _ in 0..CUTOVER_ATTEMPTS_MAX {
-        let mut left = copier.catch_up().await?;
-        collect_target_sessions(set, migration, target_sessions).await?;
-        match cut_over(&copier, &relocate, &mut left, target_sessions).await {
-            Err(SkipReason::OpenedMeanwhile) => set.writes().put_back(migration.file, left),
-            outcome => return outcome,
+        let (set, moves_root) = (self.set, self.roots.iter().any(|it| it.gfid == Gfid::ROOT));
+        self.record.moves_root = moves_root;
+        record::create(set, self.record).await?;
+        // This also leaves little for the syncs of the cutover.
+        sync_bricks(set).await?;
+        let mut copier = Copier::new(set, self.batch, self.record);
+        let source = set.index().0;
+        let begin = Action::Begin(BeginMigration { source, moves_root });
+        copier.send(begin).await?;
+        for root in self.roots.iter().filter(|it| it.is_precopied) {
+            copier.precopy(root).await?;
         }
-    }
-    Err(FsError::Busy.into())
-}
-
-impl Migration<'_> {
-    /// Returns the operation that records the file's future location. `source` is this replica set.
-    fn relocate(&self, source: SetIndex) -> Relocate {
-        let pointer_id = self.file.pointer(self.attempt);
-        let away = match self.parent {
-            Gfid::REMOTE => pointer::next_remote_name(&self.name, self.attempt as u16),
-            _ => pointer::build_remote_name(&self.name, pointer_id, source.0),
-        };
-        Relocate {
-            parent: Some(self.parent),
-            name: self.name.clone(),
-            gfid: Some(self.file),
-            pointer: Some(pointer_id),
-            away: away.into(),
-            home: SetIndex::to_home(Some(self.to)),
-            goes: false,
-        }
-    }
-}
-
-/// Announces the migration to each client that has the file open, and stores that client's session
-/// with the target set in `target_sessions`. Fails with `Busy` if a client reports no session.
-async fn collect_target_sessions(
-    set: &impl LocalSet,
-    migration: &Migration<'_>,
-    target_sessions: &mut TargetSessions,
-) -> Result<(), SkipReason> {
-    for session in holders_of(set, migration.file)?.sessions {
-        let known = match target_sessions.get(&session) {
-            Some(known) => *known,
-            None => (set.announce_migration(session, migration.file, migration.to)).await,
-        };
-        target_sessions.insert(session, known);
-        known.ok_or(FsError::Busy)?;
-    }
-    Ok(())
-}
-
-/// Returns the opens and locks of `file`. Fails while clients are still reclaiming them.
-fn holders_of(set: &impl LocalSet, file: Gfid) -> Result<Holders, FsError> {
-    let holders = set.sessions(|sessions| sessions.holders(file));
-    holders.ok_or(FsError::Again)
-}
-
-/// Completes the target set's copy, then commits the migration and hands the file over. `left` holds
-/// ranges that are still to be copied.
-async fn cut_over<S: LocalSet>(
-    copier: &Copier<'_, S>,
-    relocate: &Relocate,
-    left: &mut DirtyRanges,
-    target_sessions: &TargetSessions,
-) -> Result<(), SkipReason> {
-    let (set, file) = (copier.set, copier.migration.file);
-    let _lock = handover::lock(set, file).await;
-    commit(copier, relocate, left, target_sessions).await?;
-    match handover::finish(set, file).await {
-        Ok(Some(CopyState::Active)) => Ok(()),
-        Ok(Some(CopyState::Missing) | None) => Err(FsError::Again.into()),
-        Err(_) => {
-            let to = copier.migration.to.0;
-            info!(gfid = %file, to, "access to a migrating file is blocked until its target replica set replies");
-            Err(SkipReason::TargetUnavailable(FsError::SetDown))
-        }
-    }
-}
-
-/// Blocks all changes, opens, locks and renames of the file until its handover record is written.
-/// Calling the target set meanwhile cannot deadlock, because it hides the copy from clients.
-async fn commit<S: LocalSet>(
-    copier: &Copier<'_, S>,
-    relocate: &Relocate,
-    left: &mut DirtyRanges,
-    target_sessions: &TargetSessions,
-) -> Result<(), SkipReason> {
-    let (set, commit) = (copier.set, op(OpKind::Relocate(relocate.clone())));
-    let mut held = keys_of_op(&commit, SessionId(0), None);
-    loop {
-        let _guard = set.lock_keys(held.clone()).await;
-        let plan = inspect(set, &held, |context| plan::plan(&commit, context));
-        match plan.map_err(|error| error.fs_error())? {
-            Plan::MoreKeys(keys) => held = keys,
-            Plan::Prerequisite(_) => return Err(FsError::Again.into()),
-            Plan::Ready(planned) => {
-                let record = planned.step().cloned().ok_or(FsError::Again)?;
-                send_final_state(copier, left, target_sessions).await?;
-                let ordered = set.order(record, None).await;
-                return ordered.map_err(|_| FsError::Again.into());
+        let (_locks, objects) = self.cut_over(&mut copier).await?;
+        match source::decide(set, self.record.id).await {
+            Ok(Some(record)) if record.phase == Phase::Sent => Ok(objects),
+            Ok(_) => Err(FsError::Again.into()),
+            Err(reason) => {
+                let to = self.batch.to.0;
+                info!(to, %reason, "access to migrating objects is blocked until their target replica set replies");
+                Err(reason)
             }
         }
     }
+
+    /// Orders the steps that `plan` returns, unless the epoch has changed.
+    async fn order(
+        &self,
+        keys: Keys,
+        plan: impl Fn(&Context<'_>) -> Result<Vec<Step>, PlanError>,
+    ) -> Result<(), SkipReason> {
+        let in_epoch = |context: &Context<'_>| match self.set.epoch() == self.epoch {
+            true => plan(context),
+            false => Err(FsError::Again.into()),
+        };
+        Ok(order_planned(self.set, Some(self.record.id), keys, in_epoch).await?)
+    }
 }
 
-/// Sends the uncopied ranges, the attributes, opens and locks to the target set, and fsyncs the
-/// copy. Fails after `CUTOVER_TIMEOUT`, because applications are blocked meanwhile.
-async fn send_final_state<S: LocalSet>(
-    copier: &Copier<'_, S>,
-    left: &mut DirtyRanges,
-    target_sessions: &TargetSessions,
-) -> Result<(), SkipReason> {
-    let (set, file) = (copier.set, copier.migration.file);
-    let deadline = set.now() + CUTOVER_TIMEOUT;
-    let mode = CopyMode::Deadline(deadline);
-    let (sessions, locks) = translate_holders(holders_of(set, file)?, target_sessions)?;
-    left.append(set.writes().take(file));
-    let copied = copier.copy_dirty_ranges(left, mode).await;
-    if set.now() >= deadline {
-        // Skip only this file: others may be smaller.
-        return Err(FsError::Busy.into());
-    }
-    copied?;
-    let mut whole = set.store().heal_object(file)?;
-    whole.reserved = set.store().preallocated_ranges(file)?;
-    let take_over = op(OpKind::TakeOver(TakeOver {
-        object: Some(whole),
-        sessions,
-        locks,
-        away: copier.copy_name.clone(),
-    }));
-    copier
-        .send(vec![take_over, fsync_op(file)], &[], mode)
-        .await
-}
-
-/// Rewrites a migrating file's opens and locks (`holders`) to use each client's session with the
-/// target replica set. Fails if `target_sessions` lacks a session, or if there are more than
-/// `LOCKS_MAX` locks.
-fn translate_holders(
-    holders: Holders,
-    target_sessions: &TargetSessions,
-) -> Result<(Vec<u64>, Vec<Lock>), SkipReason> {
-    if holders.locks.len() > LOCKS_MAX {
-        return Err(FsError::NoLocks.into());
-    }
-    let translate = |session: u64| {
-        let known = target_sessions.get(&SessionId(session)).copied().flatten();
-        known.map(|it| it.0).ok_or(SkipReason::OpenedMeanwhile)
-    };
-    let sessions = holders.sessions.iter().map(|session| translate(session.0));
-    let locks = holders.locks.into_iter().map(|lock| {
-        let session = translate(lock.session)?;
-        Ok(Lock { session, ..lock })
-    });
-    Ok((
-        sessions.collect::<Result<Vec<u64>, SkipReason>>()?,
-        locks.collect::<Result<Vec<Lock>, SkipReason>>()?,
-    ))
+/// Waits until the cutover of the migration `id` has ended, if one is running.
+pub async fn wait_for_cutover(set: &impl LocalSet, id: Gfid) {
+    drop(set.lock_objects(key_of(id)).await);
 }

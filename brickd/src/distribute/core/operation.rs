@@ -10,11 +10,12 @@ use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{EndMove, Fsync, Object, Op, Recorded, Request};
+use mortar_proto::data::{EndMove, Fsync, Object, Op, Recorded, RenameMode, Request};
 
 use super::recovery::IntentKind;
 use super::{
-    LocalSet, fsync_op, has_migrated, invalidation, make_durable, op, other_sets, request_one,
+    LocalSet, fsync_op, has_migrated, inspect, invalidation, make_durable, migration, op,
+    other_sets, request_one,
 };
 use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::primary::plan::{self, Planned, PlannedReply, RemoteRequest, RemoteResult};
@@ -41,9 +42,16 @@ pub async fn execute(
     layout: Option<&Layout>,
     operation: &Operation<'_>,
 ) -> Result<Executed, NotServed> {
+    if let Some(OpKind::Migrate(message)) = &operation.op.op {
+        let result = migration::receive(set, message, operation.payload.clone()).await;
+        return Ok(Executed::unconfirmed(result));
+    }
     let executed = resolve_and_apply(set, layout, operation).await;
+    if matches!(&operation.op.op, Some(OpKind::Arrive(arrive)) if arrive.intent.is_some()) {
+        set.recovery().request(IntentKind::Decision);
+    }
     // The client may give up on its rename, which would leave the entry in both sets.
-    if executed.is_err() && cross_set_rename_source(set, layout, operation.op).is_some() {
+    if executed.is_err() && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
         set.recovery().request(IntentKind::Rename);
     }
     executed
@@ -82,7 +90,7 @@ async fn resolve_and_apply(
     let (mut intent_is_durable, mut renames_completed) = (false, 0);
     // An object may be removed while its lock is not held.
     let outlives_lock =
-        |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(_));
+        |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(..));
     loop {
         let others = other_sets(set, layout, operation, &replies);
         match set.attempt(operation, others).await? {
@@ -97,22 +105,31 @@ async fn resolve_and_apply(
                 }
                 complete_rename(set, object).await?;
             }
-            Attempt::NeedsReply(request) if !locked.covers(&locks_for(&request)) => {
+            Attempt::NeedsReply(request) if !locked.covers(&locks_for(operation.op, &request)) => {
                 // Acquire all locks at once, to avoid deadlock.
                 drop(object_locks.take());
-                locked = locked.union(&locks_for(&request));
+                locked = locked.union(&locks_for(operation.op, &request));
                 object_locks = Some(set.lock_objects(locked.clone()).await);
                 replies.retain(outlives_lock);
             }
-            Attempt::NeedsReply(RemoteRequest::Rename(_)) if !intent_is_durable => {
+            Attempt::NeedsReply(RemoteRequest::Rename(..)) if !intent_is_durable => {
                 make_durable(set, Gfid::RENAME_INTENTS).await?;
                 intent_is_durable = true;
+                // The object may have begun to migrate before the intent existed.
+                replies.retain(outlives_lock);
             }
             Attempt::NeedsReply(request) => {
                 let reply = ask_other_set(set, layout, &request).await?;
                 replies.push((request, reply));
             }
             Attempt::Cached(recorded) => return replay(set, layout, operation, &recorded).await,
+            Attempt::Refused(FsError::Again)
+                if matches!(operation.op.op, Some(OpKind::Rename(_))) =>
+            {
+                drop(object_locks);
+                set.recovery().request(IntentKind::Pointer);
+                return Err(back_off(set).await);
+            }
             Attempt::Refused(error) => {
                 unblock_opposing_rename(set, operation.op, error);
                 return Ok(Executed::unconfirmed(plan::error_reply(error)));
@@ -133,8 +150,13 @@ async fn resolve_and_apply(
     }
 }
 
-fn locks_for(request: &RemoteRequest) -> Keys {
+/// Returns the object locks that `op` holds while `request` is in flight. A directory does not migrate
+/// while the other set has made a change that still lacks its entry.
+fn locks_for(op: &Op, request: &RemoteRequest) -> Keys {
     let mut objects = Keys::none();
+    if let Some(directory) = op.op.as_ref().and_then(mortar_client::routing_target) {
+        objects.add(Key::Object(directory), Mode::Use);
+    }
     if let Some(object) = request.object_to_lock() {
         objects.add(Key::Object(object), Mode::Change);
     }
@@ -154,6 +176,9 @@ async fn finish(
         make_durable(set, directory).await?;
     }
     invalidation::send(set, planned, operation.session()).await;
+    if may_exchange_between_sets(set, operation.op) {
+        set.recovery().request(IntentKind::Pointer);
+    }
     if let Some(OpKind::MakeAway(make)) = &operation.op.op
         && let Some(file) = make.step.as_ref().and_then(|step| step.gfid)
         && make.named_durably
@@ -175,7 +200,7 @@ async fn replay(
     let op = operation.op;
     let synced = match requires_durability(op) {
         true => recorded.gfid,
-        false => cross_set_rename_source(set, layout, op),
+        false => cross_set_rename_source(set, op),
     };
     if let Some(gfid) = synced {
         // This has an errno only if the object is gone, which leaves nothing to sync.
@@ -184,12 +209,29 @@ async fn replay(
     invalidation::resend(set, op, recorded, operation.session()).await;
     let rebuilt = plan::rebuild_reply(op, operation.previous, recorded, set.store());
     let mut result = rebuilt.or_else(error_result)?;
+    for object in &mut result.objects {
+        // The attributes of an object that has migrated since are stale. The client fetches them.
+        let gfid = object.gfid.filter(|_| !object.elsewhere);
+        let is_stale = |it| {
+            inspect(set, &Keys::none(), |context| {
+                context.check_not_migrating(it).is_err()
+            })
+        };
+        if gfid.is_some_and(is_stale) {
+            *object = Object {
+                gfid,
+                ..Object::default()
+            };
+        }
+    }
     // A directory of another set is absent here but not deleted, and this set's stand-in for the
     // root is not the real root.
     result.objects.retain(|object: &Object| {
         let gfid = object.gfid.unwrap_or_default();
         let is_stored = object.mode != 0 && !gfid.is_in_every_set();
-        object.elsewhere || is_stored || layout.is_none_or(|it| it.home_of(gfid) == set.index())
+        let is_outcome = object.gfid == recorded.gfid;
+        let is_placed_here = layout.is_none_or(|it| it.home_of(gfid) == set.index());
+        object.elsewhere || is_stored || is_outcome || is_placed_here
     });
     Ok(Executed::unconfirmed(result))
 }
@@ -206,8 +248,10 @@ async fn ask_other_set(
         None => None,
     };
     match (reply, request) {
-        (Some(Err(FsError::Again)), RemoteRequest::Rename(_)) => Ok(Err(FsError::Again)),
+        (Some(Err(FsError::Again)), RemoteRequest::Rename(..)) => Ok(Err(FsError::Again)),
         (Some(Err(FsError::Again)), _) => Err(back_off(set).await),
+        // The set has been removed.
+        (Some(Err(FsError::Stale)), RemoteRequest::Create(_)) => Ok(Err(FsError::SetDown)),
         (Some(reply), _) => Ok(reply),
         // The client retries the create in another set. An object that was created nevertheless
         // stays empty and has no entry.
@@ -294,12 +338,23 @@ fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
 }
 
 /// Returns the source directory if `op` is a rename into a directory of another replica set.
-fn cross_set_rename_source(set: &impl LocalSet, layout: Option<&Layout>, op: &Op) -> Option<Gfid> {
+fn cross_set_rename_source(set: &impl LocalSet, op: &Op) -> Option<Gfid> {
     let Some(OpKind::Rename(rename)) = &op.op else {
         return None;
     };
-    let destination = layout?.home_of(rename.to_parent?);
-    rename.from_parent.filter(|_| destination != set.index())
+    inspect(set, &Keys::none(), |it| it.destination_set(rename)).and(rename.from_parent)
+}
+
+/// Returns whether `op` may be part of an exchange, which leaves pointers to collapse.
+fn may_exchange_between_sets(set: &impl LocalSet, op: &Op) -> bool {
+    match &op.op {
+        Some(OpKind::Arrive(arrive)) => arrive.intent.is_some(),
+        Some(OpKind::EndMove(_)) => true,
+        Some(OpKind::Rename(rename)) if rename.how() == RenameMode::RenameExchange => {
+            cross_set_rename_source(set, op).is_some()
+        }
+        _ => false,
+    }
 }
 
 /// Returns whether `op` must be durable on every replica before it succeeds.

@@ -16,10 +16,10 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, SetAttrStep};
 use tracing::debug;
 
-use self::intent::Notice;
-pub(super) use self::intent::{Intent, Progress};
+pub(super) use self::intent::gfids_named_in;
+use self::intent::{Intent, Notice, Progress};
 pub use self::schedule::{IntentKind, Schedule};
-use super::{LocalSet, fsync_op, order_if};
+use super::{LocalSet, fsync_op, migration, order_if};
 use crate::replica::NotServed;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::primary::plan::INTERNAL_DIR_MODE;
@@ -37,7 +37,8 @@ pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
     let is_reclaiming = set.sessions(|sessions| sessions.reclaim()) == Reclaim::Running;
     match kind {
         // These block other operations, so they do not wait for the grace period after a failover.
-        IntentKind::Rename | IntentKind::HiddenPointer | IntentKind::Handover => {}
+        IntentKind::Rename | IntentKind::Decision | IntentKind::Pointer | IntentKind::Migration => {
+        }
         IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
         IntentKind::Forward => {}
         IntentKind::UnlinkTarget => {
@@ -69,9 +70,10 @@ pub async fn recover(set: &impl LocalSet, kind: IntentKind) {
 async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotServed> {
     let mut unsettled = 0;
     let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();
+    migration::load_table(set)?;
     let began = set.now();
     let intents = Intent::list(set, kind).await?;
-    if kind == IntentKind::HiddenPointer {
+    if kind == IntentKind::Pointer {
         // Listing these reads every pointer on the brick.
         let pause = (set.now() - began) * RESCAN_PAUSE_FACTOR;
         set.recovery().pause(kind, set.now() + pause);

@@ -21,8 +21,6 @@ const CHECK_INTERVAL_MS: u64 = 100;
 const QUERY_INTERVAL_MS: u64 = 5_000;
 /// Timeout of a free space query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which the target slot rotates, so that no slot grows too large.
-const SLOT_ROTATION_MS: u64 = 3_600_000;
 
 /// The cached spill-over target and the state of its refresh.
 #[derive(Default)]
@@ -69,15 +67,16 @@ impl Distributor {
     /// free space, or `None` if all are nearly full or unreachable.
     fn find_spill_over_slot(&self, layout: &Layout) -> Option<Slot> {
         let this = self.index().0;
-        let others = layout.sets().filter(|set| *set != SetIndex(this));
+        let others = layout
+            .sets()
+            .filter(|set| *set != SetIndex(this) && layout.accepts_objects(*set));
         let candidates = others.filter_map(|set| {
             let disk = self.statfs_of_set(set)?;
             let free = free_space_of(&disk);
             (!is_low_on_space(free, &disk)).then_some((free.bytes, set))
         });
         let (_, set) = candidates.max()?;
-        // All objects that spill over from this set in one interval share a slot.
-        layout.slot_in(set, now_ms() / SLOT_ROTATION_MS + u64::from(this))
+        layout.slot_in(set, u64::from(this))
     }
 
     /// Queries the capacity and free space of replica set `set`. Returns `None` if it does not

@@ -79,10 +79,12 @@ impl Distributor {
         let is_suspect = |gfid: Gfid| {
             !gfid.is_in_every_set() && !is_internal(gfid) && layout.may_be_misplaced(gfid, this)
         };
-        // A file migrated by a rebalance is located without the layout.
+        // An object that may have migrated is located without the layout.
+        let is_immobile =
+            |is_directory| !layout.has_migrated() || is_directory && !layout.moves_directories();
         let needs_layout = |gfid: Gfid| {
             let object = self.store().object(gfid);
-            object.is_ok_and(|it| !layout.has_migrated() || it.mode & libc::S_IFMT == libc::S_IFDIR)
+            object.is_ok_and(|it| is_immobile(it.mode & libc::S_IFMT == libc::S_IFDIR))
         };
         let mut suspects = Vec::new();
         self.store().each_handle(&|_| true, &mut |gfid| {
@@ -94,7 +96,8 @@ impl Distributor {
         let mut coverage = Coverage::Complete;
         if layout.has_migrated() {
             let remotes = self.pointer_targets_in(Gfid::REMOTE)?.into_iter();
-            for file in remotes.filter(|it| !it.is_directory && is_suspect(it.object)) {
+            for file in remotes.filter(|it| !is_immobile(it.is_directory) && is_suspect(it.object))
+            {
                 match self.pointer_relies_on_layout(&file) {
                     Some(true) => suspects.push(file.object),
                     Some(false) => {}

@@ -48,8 +48,13 @@ impl Schedule {
     /// is the sum of all sets' epoch numbers, and is compared with that of the previous call.
     pub fn epochs(&mut self, sum: u64) {
         if std::mem::replace(&mut self.epochs, sum) != sum {
-            self.scan_ms = 0;
+            self.request_scan();
         }
+    }
+
+    /// Schedules a scan for the end of the pause after the last one.
+    pub fn request_scan(&mut self) {
+        self.scan_ms = 0;
     }
 
     /// Returns the quarantine task that is due at `now_ms`, if any, and advances the schedule. The

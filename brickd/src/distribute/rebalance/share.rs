@@ -1,51 +1,145 @@
-//! Decides how many bytes a replica set migrates, and to which set.
+//! Decides how much a replica set migrates, and to which sets.
 
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::StatFs;
 
-/// A set migrates nothing unless it exceeds its fair share by this fraction of its capacity.
-const TOLERANCE: f64 = 0.02;
+use crate::distribute::core::selection::{Amount, Demand, Target};
 
-/// A set's disk usage compared to its fair share of the volume's.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Share {
-    /// The set has no surplus to migrate.
-    Fair,
-    /// The set should migrate `bytes` to set `to`.
-    Surplus { bytes: u64, to: SetIndex },
+/// A set may exceed its share by this fraction of the share,
+const SHARE_TOLERANCE: f64 = 0.05;
+/// but by no more than this fraction of its capacity.
+const CAPACITY_TOLERANCE: f64 = 0.02;
+/// The last directory may exceed a quota by the quota divided by this.
+const SLACK_DIVISOR: u64 = 8;
+
+/// What a rebalance evens out.
+#[derive(Clone, Copy)]
+enum Resource {
+    Bytes,
+    Inodes,
 }
 
-/// Computes how many bytes replica set `this` should migrate, given the disk usage of all sets in
-/// `sizes`. The target is the set furthest below its fair share, which is proportional to capacity.
-/// Returns `Fair` unless `this` exceeds its share by more than `TOLERANCE`.
-pub fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
-    let used = |disk: &StatFs| {
-        let blocks = disk.blocks.saturating_sub(disk.blocks_free);
-        blocks.saturating_mul(disk.block_size) as f64
-    };
-    let total =
-        |disk: &StatFs| used(disk) + disk.blocks_available.saturating_mul(disk.block_size) as f64;
-    let all_used: f64 = sizes.iter().map(|(_, disk)| used(disk)).sum();
-    let all: f64 = sizes.iter().map(|(_, disk)| total(disk)).sum();
-    // Bytes that a set holds beyond its fair share.
-    let surplus = |disk: &StatFs| used(disk) - total(disk) * all_used / all.max(1.0);
-    let own = sizes.iter().find(|(set, _)| *set == this);
-    let own = own.map_or(0.0, |(_, disk)| {
-        match surplus(disk) > total(disk) * TOLERANCE {
-            true => surplus(disk),
-            false => 0.0,
+impl Resource {
+    /// Returns the amounts that are in use and available.
+    fn of(self, disk: &StatFs) -> (f64, f64) {
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.block_size) as f64;
+        match self {
+            Resource::Bytes => (
+                bytes(disk.blocks.saturating_sub(disk.blocks_free)),
+                bytes(disk.blocks_available),
+            ),
+            Resource::Inodes => (
+                disk.files.saturating_sub(disk.files_free) as f64,
+                disk.files_free as f64,
+            ),
         }
-    });
-    let others = sizes.iter().filter(|(set, _)| *set != this);
-    let emptiest = others.min_by(|one, other| surplus(&one.1).total_cmp(&surplus(&other.1)));
-    let all_surplus: f64 = sizes.iter().map(|(_, disk)| surplus(disk).max(0.0)).sum();
-    match emptiest {
-        // Other sets may migrate to the same target.
-        Some((to, disk)) if own > 0.0 && surplus(disk) < 0.0 => Share::Surplus {
-            bytes: (own * (-surplus(disk) / all_surplus).min(1.0)) as u64,
-            to: *to,
-        },
-        _ => Share::Fair,
+    }
+
+    fn capacity(self, disk: &StatFs) -> f64 {
+        let (used, available) = self.of(disk);
+        used + available
+    }
+
+    /// Returns the surplus that is too small to be worth a rebalance.
+    fn negligible(self) -> f64 {
+        match self {
+            Resource::Bytes => f64::from(16 << 20),
+            Resource::Inodes => 1000.0,
+        }
+    }
+
+    /// Returns how much each of `sizes` holds beyond its share of their usage and of `more`. Shares
+    /// are proportional to capacity.
+    fn surpluses(self, sizes: &[(SetIndex, StatFs)], more: u64) -> Vec<f64> {
+        let used: f64 = sizes.iter().map(|(_, disk)| self.of(disk).0).sum();
+        let capacity: f64 = sizes.iter().map(|(_, disk)| self.capacity(disk)).sum();
+        let fill = (used + more as f64) / capacity.max(1.0);
+        let surplus = |disk| self.of(disk).0 - self.capacity(disk) * fill;
+        sizes.iter().map(|(_, disk)| surplus(disk)).collect()
+    }
+
+    /// Returns how much `sizes[own]` should migrate to each of `sizes`.
+    fn quotas(self, own: usize, sizes: &[(SetIndex, StatFs)]) -> Vec<u64> {
+        let (surpluses, disk) = (self.surpluses(sizes, 0), &sizes[own].1);
+        let share = self.of(disk).0 - surpluses[own];
+        let tolerance = (share * SHARE_TOLERANCE).max(self.negligible());
+        let tolerance = tolerance.min(self.capacity(disk) * CAPACITY_TOLERANCE);
+        divide(
+            if surpluses[own] > tolerance {
+                surpluses[own]
+            } else {
+                0.0
+            },
+            &surpluses,
+        )
+    }
+}
+
+/// Divides `amount` among the sets whose surplus is negative, in proportion to it.
+fn divide(amount: f64, surpluses: &[f64]) -> Vec<u64> {
+    let deficits = surpluses.iter().map(|surplus| (-surplus).max(0.0));
+    let all = deficits.clone().sum::<f64>().max(1.0);
+    deficits
+        .map(|deficit| (amount * deficit / all).round() as u64)
+        .collect()
+}
+
+/// Returns what the set `this` should migrate to even out the sets `sizes`. It has no targets if the
+/// set is within its share.
+pub fn of_rebalance(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Demand {
+    let Some(own) = sizes.iter().position(|(set, _)| *set == this) else {
+        return Demand::default();
+    };
+    let [bytes, inodes] = [Resource::Bytes, Resource::Inodes].map(|it| it.quotas(own, sizes));
+    let mut demand = demand(sizes, &bytes, &inodes);
+    demand.targets.retain(|it| it.wanted != Amount::default());
+    demand
+}
+
+/// Returns how a set should divide its `content` among the remaining sets `sizes`.
+pub fn of_drain(content: Amount, sizes: &[(SetIndex, StatFs)]) -> Demand {
+    let bytes = divide(
+        content.bytes as f64,
+        &Resource::Bytes.surpluses(sizes, content.bytes),
+    );
+    demand(sizes, &bytes, &vec![0; sizes.len()])
+}
+
+fn demand(sizes: &[(SetIndex, StatFs)], bytes: &[u64], inodes: &[u64]) -> Demand {
+    let target = |at: usize| {
+        let (set, disk) = &sizes[at];
+        Target {
+            set: *set,
+            wanted: Amount {
+                bytes: bytes[at],
+                objects: inodes[at],
+            },
+            slack: Amount {
+                bytes: bytes[at] / SLACK_DIVISOR,
+                objects: inodes[at] / SLACK_DIVISOR,
+            },
+            room: Amount {
+                bytes: Resource::Bytes.of(disk).1 as u64,
+                // Some file systems have no inode limit.
+                objects: if disk.files == 0 {
+                    u64::MAX
+                } else {
+                    disk.files_free
+                },
+            },
+        }
+    };
+    let all = |resource: Resource| {
+        sizes
+            .iter()
+            .map(|(_, disk)| resource.capacity(disk) as u64)
+            .fold(0, u64::saturating_add)
+    };
+    Demand {
+        targets: (0..sizes.len()).map(target).collect(),
+        bytes_per_inode: all(Resource::Bytes)
+            .checked_div(all(Resource::Inodes))
+            .unwrap_or(0),
     }
 }
 
@@ -53,35 +147,55 @@ pub fn share_of(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Share {
 mod tests {
     use super::*;
 
+    /// Returns sets with the given used and total bytes, and used inodes out of 1000.
+    fn sizes(disks: &[(u64, u64, u64)]) -> Vec<(SetIndex, StatFs)> {
+        let disk = |&(used, total, inodes): &(u64, u64, u64)| StatFs {
+            block_size: 1,
+            blocks: total,
+            blocks_free: total - used,
+            blocks_available: total - used,
+            files: 1000,
+            files_free: 1000 - inodes,
+            sharers: 0,
+        };
+        (0..).map(SetIndex).zip(disks.iter().map(disk)).collect()
+    }
+
+    fn wanted(demand: &Demand) -> Vec<(u32, u64, u64)> {
+        let targets = demand.targets.iter();
+        targets
+            .map(|it| (it.set.0, it.wanted.bytes, it.wanted.objects))
+            .collect()
+    }
+
     #[test]
-    fn surplus_migrates_to_the_emptiest_set() {
-        let disk = |set, used: u64, total: u64| {
-            let free = total - used;
-            let disk = StatFs {
-                block_size: 1,
-                blocks: total,
-                blocks_free: free,
-                blocks_available: free,
-                ..StatFs::default()
-            };
-            (SetIndex(set), disk)
-        };
-        let shares = |sizes: &[(SetIndex, StatFs)]| {
-            let of = |(set, _): &(SetIndex, StatFs)| share_of(*set, sizes);
-            sizes.iter().map(of).collect::<Vec<Share>>()
-        };
-        let gives = |bytes, to| Share::Surplus {
-            bytes,
-            to: SetIndex(to),
-        };
-        let new = [disk(0, 600, 1000), disk(1, 600, 1000), disk(2, 0, 1000)];
-        assert_eq!(shares(&new), [gives(200, 2), gives(200, 2), Share::Fair]);
-        let two_new = [disk(0, 900, 1000), disk(1, 0, 1000), disk(2, 0, 1000)];
-        assert_eq!(shares(&two_new)[0], gives(300, 1));
-        let larger = [disk(0, 300, 1000), disk(1, 900, 3000)];
-        assert_eq!(shares(&larger), [Share::Fair; 2]);
-        let nearly = [disk(0, 310, 1000), disk(1, 290, 1000)];
-        assert_eq!(shares(&nearly), [Share::Fair; 2]);
-        assert_eq!(shares(&[disk(0, 5, 10)]), [Share::Fair]);
+    fn surplus_of_bytes_or_inodes_is_divided_among_the_emptier_sets() {
+        let gives = |disks: &[_]| wanted(&of_rebalance(SetIndex(0), &sizes(disks)));
+        assert_eq!(
+            gives(&[(600, 1000, 0), (600, 1000, 0), (0, 1000, 0)]),
+            [(2, 200, 0)]
+        );
+        assert_eq!(
+            gives(&[(900, 1000, 300), (0, 1000, 0), (0, 1000, 0)]),
+            [(1, 300, 100), (2, 300, 100)]
+        );
+        assert_eq!(gives(&[(10, 1000, 900), (10, 1000, 100)]), [(1, 0, 400)]);
+        assert_eq!(gives(&[(300, 1000, 0), (900, 3000, 0)]), []);
+        assert_eq!(gives(&[(310, 1000, 0), (290, 1000, 0)]), []);
+        assert_eq!(gives(&[(5, 10, 0)]), []);
+    }
+
+    #[test]
+    fn drain_fills_the_emptier_sets_first() {
+        let gives =
+            |bytes, disks: &[_]| wanted(&of_drain(Amount { bytes, objects: 1 }, &sizes(disks)));
+        assert_eq!(
+            gives(600, &[(100, 1000, 0), (300, 1000, 0)]),
+            [(0, 400, 0), (1, 200, 0)]
+        );
+        assert_eq!(
+            gives(100, &[(100, 1000, 0), (900, 1000, 0)]),
+            [(0, 100, 0), (1, 0, 0)]
+        );
     }
 }

@@ -65,7 +65,8 @@ pub fn is_later(stored: &View, view: &View, volume: &Volume) -> bool {
 fn has_later_layout(stored: &View, view: &View, volume: &Volume) -> bool {
     stored.volumes.get(&volume.name).is_some_and(|theirs| {
         theirs.id == volume.id
-            && (theirs.sets.len() > volume.sets.len()
+            && (theirs.next_set_index() > volume.next_set_index()
+                || theirs.retired_sets.len() > volume.retired_sets.len()
                 || stored.generation == view.generation
                     && theirs.layout_version > volume.layout_version)
     })
@@ -85,7 +86,8 @@ fn is_later_than_backup(stored: &View, volume: &Volume) -> bool {
     theirs.id == volume.id
         && theirs.restored.as_ref().map(|it| it.id) != Some(restored.id)
         && (version_of(stored, theirs) > (restored.generation, restored.index)
-            || theirs.rebalance.is_some() && volume.rebalance.is_none())
+            || theirs.rebalance.is_some() && volume.rebalance.is_none()
+            || theirs.moves_directories && !volume.moves_directories)
 }
 
 /// Returns the version of `volume`'s definition in the registry copy `stored`, for deciding which
@@ -139,6 +141,9 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     if is_newer && volume.options == restored.options {
         volume.options.clone_from(&theirs.options);
     }
+    if theirs.moves_directories && (is_newer || !volume.moves_directories) {
+        adopt_migration_state(&mut volume, theirs);
+    }
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     volume.layout_version = volume.layout_version.max(theirs.layout_version);
     if is_newer {
@@ -147,6 +152,15 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     view.level = view.level.max(stored.level);
     view.volumes.insert(volume.name.clone(), volume);
     Ok(())
+}
+
+/// Takes from `theirs` what migrations have changed besides the list of bricks.
+fn adopt_migration_state(volume: &mut Volume, theirs: &Volume) {
+    (volume.moves_directories, volume.exact_layouts) = (true, theirs.exact_layouts);
+    volume.root_set = theirs.root_set;
+    for set in &mut volume.sets {
+        set.drain = theirs.set(set.index).map_or(set.drain, |it| it.drain);
+    }
 }
 
 /// Replaces `volume` in `view` with `theirs`, its definition in `stored`, if that has a later
@@ -162,7 +176,11 @@ fn adopt_after_rollback(
     }
     let epochs = || theirs.sets.iter().flat_map(|set| &set.history);
     let is_known = |id: &u64| brick_ids(theirs).contains(id) || epochs().any(|it| it.lists(*id));
-    if !brick_ids(&volume).iter().all(is_known) {
+    let is_retired = |id: &u64| theirs.retired_sets.contains(&volume.set_of(*id));
+    if !brick_ids(&volume)
+        .iter()
+        .all(|id| is_known(id) || is_retired(id))
+    {
         return Err(format!(
             "the registry lists a brick of volume {} that this definition never had: give all \
              hosts an empty data directory, and run 'mortar registry restore' with the brick's \
@@ -215,7 +233,10 @@ fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>
     }
     // A replica set may have moved to a newer epoch since the restore.
     let number = |set: &ReplicaSet| set.epoch.as_ref().map(|epoch| epoch.number);
-    for (set, ours) in next.sets.iter_mut().zip(&volume.sets) {
+    for set in &mut next.sets {
+        let Some(ours) = volume.set(set.index) else {
+            continue;
+        };
         let fits = |epoch: &Epoch| {
             epoch
                 .in_sync

@@ -87,6 +87,9 @@ pub(super) fn replace_brick(
         set.given_up = true;
         volume.layout_version += 1;
     }
+    if set.replaced == old {
+        set.replaced = new.id;
+    }
     for brick in set.bricks.iter_mut().filter(|brick| **brick == old) {
         *brick = new.id;
     }

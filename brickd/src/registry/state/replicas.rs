@@ -1,13 +1,13 @@
 //! Changes a volume's replica count: every replica set gains or loses the same number of bricks.
 //! Also moves one set to other disks: the set's replicas are doubled, then the old ones are
-//! removed.
+//! removed. A healthy brick is replaced in the same way.
 //!
 //! As in [`super::replace`], only the set's primary decides which replicas are in sync. A brick
 //! that the epoch lists cannot be removed, and a new brick is populated by heal.
 
 use std::collections::BTreeSet;
 
-use mortar_proto::registry::{ChangeCopies, MoveSet, NewCopy, View, Volume};
+use mortar_proto::registry::{ChangeCopies, MoveSet, NewCopy, ReplicaSet, View, Volume};
 
 use super::replace::common_limits;
 use super::{BRICKS_MAX, check_new_brick, volume_mut};
@@ -58,6 +58,26 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
     if volume.bricks.len() + command.add.len() > BRICKS_MAX {
         return Err(format!("a volume must have 1 to {BRICKS_MAX} bricks"));
     }
+    if let Some(set) = volume.sets.iter_mut().find(|set| set.index == index) {
+        let (replica, last) = (
+            volume.replica.max(1) as usize,
+            set.bricks.len().saturating_sub(1),
+        );
+        let leaving = set
+            .bricks
+            .iter()
+            .position(|it| *it == set.replaced && command.remove.contains(it));
+        // The new brick takes the place of the one that it replaces.
+        leaving.into_iter().for_each(|at| set.bricks.swap(at, last));
+        if command.replaces != 0
+            && (set.bricks.len() != replica || !set.bricks.contains(&command.replaces))
+        {
+            return Err(format!(
+                "the bricks of volume {name} were changed concurrently: try again"
+            ));
+        }
+        set.replaced = command.replaces;
+    }
     for id in &command.remove {
         remove(&mut volume, *id)?;
     }
@@ -70,8 +90,11 @@ pub(super) fn move_set(view: &mut View, command: &MoveSet) -> Result<(), String>
         add(&mut volume, &new)?;
     }
     let replica = volume.replica.max(1) as usize;
-    let wrong = |count: usize| count != replica && count != 2 * replica;
-    if let Some(set) = volume.sets.iter().find(|set| wrong(set.bricks.len())) {
+    let wrong = |set: &&ReplicaSet| match set.replaced {
+        0 => ![replica, 2 * replica].contains(&set.bricks.len()),
+        _ => set.bricks.len() != replica + 1,
+    };
+    if let Some(set) = volume.sets.iter().find(wrong) {
         return Err(format!(
             "replica set {} of volume {name} would have {} bricks: it must have {replica}, or {} \
              while it is being moved to new bricks",

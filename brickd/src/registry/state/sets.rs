@@ -5,16 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use mortar_common::placement::MISPLACED_MAX;
+use mortar_common::placement::{FORMER_LAYOUTS_MAX, MISPLACED_MAX};
 use mortar_proto::registry::{
-    AddMisplaced, AddSets, FenceLayout, FormerLayout, SetRebalance, SetSoleSync, View, Volume,
+    AddMisplaced, AddSets, FenceLayout, FormerLayout, RebalanceStatus, SetRebalance, SetSoleSync,
+    View, Volume,
 };
 
 use super::replace::common_limits;
 use super::{BRICKS_MAX, check_new_brick, check_sets, volume_mut};
-
-/// Maximum number of former layouts. Each locates the objects created while it was in effect.
-const FORMER_LAYOUTS_MAX: usize = 64;
 
 pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String> {
     let mut volume = volume_mut(view, &command.volume)?.clone();
@@ -31,8 +29,8 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
         volume.bricks.push(brick.clone());
     }
     for set in &command.sets {
-        let next = volume.sets.len();
-        if set.index as usize != next {
+        let next = volume.next_set_index();
+        if set.index != next {
             return Err(format!(
                 "the next replica set of volume {name} must have index {next}, not {}",
                 set.index
@@ -48,10 +46,16 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
         volume.sets.push(set.clone());
     }
     if volume.former_layouts.len() >= FORMER_LAYOUTS_MAX {
-        return Err(format!(
-            "volume {name} has reached the limit of {FORMER_LAYOUTS_MAX} expansions with new \
-             replica sets"
-        ));
+        if !volume.moves_directories {
+            return Err(format!(
+                "volume {name} can be expanded more than {FORMER_LAYOUTS_MAX} times only after all \
+                 peers and clients are upgraded to this release"
+            ));
+        }
+        // The later layouts are only hints.
+        if volume.former_layouts.len() > volume.exact_layouts as usize {
+            volume.former_layouts.remove(volume.exact_layouts as usize);
+        }
     }
     volume.former_layouts.push(FormerLayout {
         until_us: command.from_us,
@@ -121,12 +125,16 @@ fn check_version(volume: &Volume, expected: u64) -> Result<(), String> {
     }
 }
 
-/// Sets the rebalance state of a volume; fails if the volume has only one replica set. The volume's
+/// Sets the rebalance state of a volume; a start needs several replica sets. The volume's
 /// first rebalance also increments its layout version, because files may then live outside the
 /// replica set that the layout assigns.
 pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
-    if volume.sets.len() < 2 {
+    if volume.sets.len() < 2
+        && command
+            .rebalance
+            .is_some_and(|it| it.status() == RebalanceStatus::RebalanceRuns)
+    {
         return Err(format!(
             "volume {} has only one replica set: there is nothing to rebalance",
             volume.name

@@ -9,6 +9,7 @@ use std::sync::Mutex;
 
 use mortar_client::cached_dentry_target;
 use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Op};
 
 use crate::replica::lock;
@@ -51,6 +52,11 @@ impl InvalidatedDentries {
     /// notice of the removal.
     pub fn record_change(&self, change: &Change, now_ms: u64) {
         let Some(step) = &change.step else { return };
+        if matches!(step, Step::Rename(it) if it.unseen)
+            || matches!(step, Step::Unlink(it) if it.unseen)
+        {
+            return;
+        }
         for effect in step_info(step).effects() {
             if let Effect::Name {
                 parent,

@@ -7,7 +7,6 @@
 //! local to the primary and starts empty on the next one.
 
 mod locks;
-mod migrations;
 mod opens;
 mod pointers;
 mod reply_cache;
@@ -58,7 +57,6 @@ pub struct SessionTable {
     locks: locks::Locks,
     orphans: BTreeSet<Gfid>,
     pointers: pointers::Pointers,
-    migrations: migrations::Migrations,
     reclaim: Reclaim,
 }
 
@@ -149,7 +147,6 @@ impl SessionTable {
             | None => {}
         }
         self.pointers.apply(change);
-        self.migrations.apply(change);
         if let Some(recorded) = cache_entry_of(change) {
             self.cache_result(recorded);
         }
@@ -306,6 +303,11 @@ impl SessionTable {
         })
     }
 
+    /// Returns the sessions that are recorded as having `file` open, even during the grace period.
+    pub fn openers(&self, file: Gfid) -> Vec<SessionId> {
+        self.opens.sessions_of(file)
+    }
+
     /// Returns whether `session` is below its limit of open objects.
     pub fn can_add_open(&self, session: SessionId) -> bool {
         self.opens.count(session) < OPENS_PER_SESSION_MAX
@@ -349,13 +351,6 @@ impl SessionTable {
     /// link, `name`, has not been unlinked yet.
     pub fn add_pending_unlink(&mut self, gfid: Gfid, name: &[u8], now_ms: u64) {
         self.pointers.add_pending_unlink(gfid, name, now_ms);
-    }
-
-    /// Returns the replica set to which `file` has migrated, so that requests can be redirected, or
-    /// `None` if no migration is on record. The record is best effort, and covers only files whose
-    /// directory entry is in this set.
-    pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
-        self.pointers.migrated_to(file)
     }
 
     /// Returns the number of deferred unlinks that are pending for `object`, to subtract from the

@@ -243,9 +243,8 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::MakeAway(_)
         | OpKind::Arrive(_)
         | OpKind::EndMove(_)
-        | OpKind::Relocate(_)
         | OpKind::TakeOver(_)
-        | OpKind::Activate(_)
+        | OpKind::Migrate(_)
         | OpKind::Repoint(_) => return None,
     })
 }

@@ -165,6 +165,7 @@ fn fsync_waits_for_writes_and_blocks_only_removals() {
     let fsync = keys(Step::Fsync(FsyncStep {
         gfid: Some(gfid(5)),
         data_only: false,
+        whole_brick: false,
     }));
     let over = keys(Step::Rename(RenameStep {
         from_parent: Some(gfid(1)),

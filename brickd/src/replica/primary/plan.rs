@@ -15,13 +15,14 @@ mod acl;
 mod context;
 mod copy_range;
 mod create;
+mod detach;
+mod exchange_between_sets;
 pub mod fake_store;
 mod fallocate;
 mod forwarding;
-mod handover;
 mod link;
 mod lock;
-mod migration;
+mod migrating;
 mod pointer_target;
 mod read;
 mod remote;
@@ -29,13 +30,14 @@ mod remote_request;
 mod rename;
 mod rename_destination;
 mod rename_exchange;
+mod rename_intent;
 mod rename_pointer;
 mod rename_source;
 mod reply;
 mod session;
 mod setattr;
 mod space;
-mod staged;
+mod take_over;
 #[cfg(test)]
 mod tests;
 mod unlink;
@@ -46,17 +48,19 @@ mod xattr;
 use mortar_common::{FsError, Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Caller, Object, Op, SplitWork, Time, result};
+use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitWork, Time, result};
 use mortar_proto::registry::Limits;
 
 use crate::brick::store::{BrickError, Store};
 use crate::replica::clients::session_state::SessionAccess;
-use crate::replica::keys::{Keys, keys_of};
+use crate::replica::keys::{Keys, keys_of_all};
 use crate::replica::primary::order::Origin;
 
 pub use copy_range::COPY_RANGE_BYTES_MAX;
+pub use detach::unseen_rename;
+pub use exchange_between_sets::Decision;
 pub use forwarding::{ForwardingAction, Redirect};
-pub use handover::{CopyState, Direction, HANDOVER_DIR, Handover};
+pub use migrating::{Member, Migrations};
 pub use read::{READ_BYTES_MAX, read};
 pub use remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, hidden_pointer_removal, is_internal,
@@ -65,7 +69,6 @@ pub use remote::{
 pub use remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
 pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
-pub use staged::{STAGED_GID, STAGED_MODE, is_staged};
 
 /// The reason why an operation could not be planned or executed.
 #[derive(Debug, thiserror::Error)]
@@ -82,8 +85,10 @@ pub enum PlanError {
         another replica set, or an unfinished rename"
     )]
     Prerequisite(Box<Prerequisite>),
-    /// The operation must wait until this file has been handed over to another replica set.
-    #[error("the file {0} is migrating, and its new replica set has not confirmed that yet")]
+    /// The operation must wait for the cutover of the migration with this id.
+    #[error(
+        "an object is migrating to another replica set, and migration {0} is not confirmed yet"
+    )]
     Frozen(Gfid),
 }
 
@@ -307,6 +312,15 @@ impl Planned {
         Planned::new(Work::Disk(step), touched)
     }
 
+    /// Plans `steps` in sequence. The last one decides the operation.
+    fn of_steps(steps: Vec<Step>, touched: Vec<Gfid>) -> Self {
+        let mut steps = steps.into_iter();
+        let mut planned = Planned::new(steps.next().map_or(Work::Nothing, Work::Disk), touched);
+        planned.next_steps = steps.collect();
+        planned.commit_step = planned.next_steps.len();
+        planned
+    }
+
     fn memory(step: Step, touched: Vec<Gfid>) -> Self {
         Planned::new(Work::MemoryOnly(step), touched)
     }
@@ -354,7 +368,7 @@ pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
         Err(PlanError::Prerequisite(prerequisite)) => {
             let more_keys = match &*prerequisite {
-                Prerequisite::Local(step) => more_keys(&keys_of(step, SessionId(0)), context),
+                Prerequisite::Local(steps) => more_keys(&keys_of_all(steps, SessionId(0)), context),
                 Prerequisite::Remote(_) | Prerequisite::CompleteRename(_) => None,
             };
             Ok(more_keys.unwrap_or(Plan::Prerequisite(*prerequisite)))
@@ -367,13 +381,15 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     let Some(op) = &op.op else {
         return Err(FsError::Invalid.into());
     };
-    staged::check_group_not_reserved(op, context)?;
-    handover::check_not_releasing(op, context)?;
+    migrating::check_not_releasing(op, context)?;
     let planned = match op {
         OpKind::Create(op) => create::create(op, context),
         OpKind::Link(op) => link::link(op, context),
         OpKind::Unlink(op) => unlink::unlink(op, context),
         OpKind::Rmdir(op) => unlink::rmdir(op, context),
+        OpKind::Arrive(op) if op.how() == RenameMode::RenameExchange => {
+            exchange_between_sets::decide(op, context)
+        }
         OpKind::Rename(op) => match rename::rename(op, context)? {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
@@ -401,9 +417,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         OpKind::Setlock(op) => lock::set(op, context),
         OpKind::ReleaseOwner(op) => lock::release(op, context),
         OpKind::MakeAway(op) => pointer_target::create_pointer_target(op, context),
-        OpKind::Relocate(op) => migration::relocate(op, context),
-        OpKind::TakeOver(op) => migration::take_over(op, context),
-        OpKind::Activate(op) => handover::activate(op, context),
+        OpKind::TakeOver(op) => take_over::take_over(op, context),
         OpKind::Repoint(op) => forwarding::repoint(op, context),
         OpKind::Lookup(_)
         | OpKind::Getattr(_)
@@ -422,6 +436,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         | OpKind::StoreSums(_)
         | OpKind::AloneMarks(_)
         | OpKind::LeaveAway(_)
+        | OpKind::Migrate(_)
         | OpKind::MergeEnd(_) => Err(FsError::Invalid.into()),
     }?;
     Ok(check_keys(planned, context))
@@ -472,9 +487,7 @@ pub fn is_read(op: &Op) -> bool {
 /// Returns the plan if so, and otherwise the locks to acquire before planning again.
 fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
     let steps = planned.step().into_iter().chain(&planned.next_steps);
-    let needed = steps.fold(Keys::none(), |keys, step| {
-        keys.union(&keys_of(step, context.session))
-    });
+    let needed = keys_of_all(steps, context.session);
     more_keys(&needed, context).unwrap_or_else(|| planned.into())
 }
 

@@ -152,6 +152,10 @@ impl Replica {
             if frame.kind != Kind::Request {
                 return Err(FrameError::Kind(frame.kind as u8));
             }
+            // The client learns the reason when it reconnects.
+            if handler.refusal(hello).is_some() {
+                return Ok(());
+            }
             let began = Instant::now();
             let request: Request = frame.decode()?;
             let sent_bytes = frame.payload.len() as u64;
@@ -443,10 +447,12 @@ impl Replica {
 }
 
 fn take_payload(op: &Op, input: &mut Bytes) -> Result<Bytes, NotServed> {
-    let Some(OpKind::Write(write)) = &op.op else {
-        return Ok(Bytes::new());
+    let len = match &op.op {
+        Some(OpKind::Write(write)) => write.len as usize,
+        // It is the only operation of its request.
+        Some(OpKind::Migrate(_)) => input.len(),
+        _ => return Ok(Bytes::new()),
     };
-    let len = write.len as usize;
     if len > input.len() {
         let reason = "the write's length exceeds the request's payload";
         return Err(NotServed::new(ReplyStatus::ReplyMalformed, reason));

@@ -202,6 +202,9 @@ impl Session {
         waiting: &WaitPolicy,
     ) -> Result<CallReply, FsError> {
         while !self.is_open() {
+            if self.view.is_retired(self.set) {
+                return Ok(self.reply_of_retired_set(call.ops));
+            }
             self.check_wait(waiting)?;
             self.route.sleep(OPEN_POLL_INTERVAL);
         }
@@ -263,8 +266,27 @@ impl Session {
                     slot = take_slot(&incarnation, call.idempotency, waiting)?;
                     attempts = Attempts::of(call.idempotency);
                 }
+                Err(FsError::NotConnected) if self.view.is_retired(self.set) => {
+                    return match attempts.may_apply_twice() {
+                        true => Err(FsError::Io),
+                        false => Ok(self.reply_of_retired_set(request.ops)),
+                    };
+                }
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Returns what a removed replica set would reply: it stores no object.
+    fn reply_of_retired_set(&self, ops: Vec<Op>) -> CallReply {
+        let stale = OpResult {
+            errno: libc::ESTALE,
+            ..OpResult::default()
+        };
+        CallReply {
+            set: self.set,
+            ops,
+            ..CallReply::from_peer_cache(vec![stale])
         }
     }
 
@@ -322,7 +344,7 @@ impl Session {
                     }
                     ReplyStatus::ReplyNotPrimary | ReplyStatus::ReplyNotReady => {
                         attempts.outcome_unknown |= !reply.untouched;
-                        if reply.merging && attempts.may_be_merged() {
+                        if reply.merging && attempts.may_apply_twice() {
                             tracing::warn!(
                                 "split-brain merge: a non-idempotent request was in flight to \
                                  the replica that is now fenced and having its changes merged. \
@@ -494,9 +516,9 @@ impl Attempts {
         }
     }
 
-    /// Returns whether a retry after a split-brain merge could apply this request twice. True if
+    /// Returns whether a retry that bypasses the reply cache could apply this request twice. True if
     /// the request is non-idempotent and an earlier attempt may have been executed.
-    fn may_be_merged(&self) -> bool {
+    fn may_apply_twice(&self) -> bool {
         self.outcome_unknown && self.is_non_idempotent
     }
 

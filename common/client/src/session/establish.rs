@@ -204,7 +204,10 @@ fn session_open(mount: &MountInfo) -> Op {
 /// starts the keepalives and wakes blocked calls. Runs on a background thread.
 pub(super) fn open_when_serving(weak: &Weak<Session>) {
     loop {
-        let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) else {
+        let Some(session) = weak
+            .upgrade()
+            .filter(|it| !it.is_closing() && !it.view.is_retired(it.set))
+        else {
             return;
         };
         let waiting = WaitPolicy::until(Instant::now() + OPEN_ATTEMPT_TIMEOUT);

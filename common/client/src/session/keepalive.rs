@@ -6,7 +6,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::BrickId;
-use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, KeepAlive, Op, OperationTimes, ReplyStatus, Request, op};
 
 use super::call::EndReason;
@@ -75,9 +74,8 @@ fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
         };
         let began = Instant::now();
         // The latencies cover the whole mount, so only the first replica set gets them.
-        let report_due = session.set == SetIndex::default()
-            && last_report
-                .is_none_or(|last_report| last_report.elapsed() >= LATENCY_REPORT_INTERVAL);
+        let report_due = last_report.is_none_or(|it| it.elapsed() >= LATENCY_REPORT_INTERVAL)
+            && session.view.sets().first() == Some(&session.set);
         let times = match report_due {
             true => OperationTimes::of(&session.mount.latencies),
             false => Vec::new(),

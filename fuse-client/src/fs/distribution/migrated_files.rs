@@ -1,24 +1,31 @@
-//! Follows files that migrate to another replica set while this mount has them open.
+//! Follows objects that migrate to another replica set while this mount uses them.
 //!
 //! The primary announces a possible migration in advance (`callbacks.rs`). After the migration, the
 //! old set replies ESTALE. The client then asks the new set whether this mount has the file open
 //! there. If so, it resends the operation to that set; the old set did not apply it.
 //!
-//! For a file that was not open, the old set reports the new location for a while. Without that
+//! For any other object, the old set reports the new location for a while. Without that
 //! hint, the client asks every set.
 
 use std::time::Instant;
 
 use mortar_client::routing_target;
 use mortar_client::session::{Call, CallReply, Idempotency};
-use mortar_common::placement::SetIndex;
+use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
 
-use crate::fs::{Fs, FsResult, target_object};
+use crate::fs::{Fs, FsResult, MIGRATIONS_FOLLOWED_MAX, target_object};
 
 /// The mode of an unfinished copy, which hosts of older releases do not hide.
 const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
+
+/// Whether to look for an object whose former set gives no hint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Search {
+    AllSets,
+    Never,
+}
 
 impl Fs {
     /// Checks `reply` for files that have migrated to another replica set, and updates their cached
@@ -51,23 +58,29 @@ impl Fs {
         if !is_refused {
             return Ok(false);
         }
+        let failed = reply.results.len() - 1;
+        if let Some(op) = reply.ops.get_mut(failed).and_then(|it| it.op.as_mut())
+            && target_files(op) == [None, None]
+        {
+            let has_moved = self.follow_directories(caller, op, queried_set, forwarding)?;
+            // Earlier operations have taken effect, unless they only read.
+            return Ok(has_moved && (failed == 0 || matches!(op, op::Op::Readdir(_))));
+        }
         let ops = reply.ops.iter().filter_map(|op| op.op.as_ref());
-        let mut files = ops.map(target_files);
+        let mut files = ops
+            .filter(|op| !matches!(op, op::Op::Readdir(_)))
+            .map(target_files);
         let Some([Some(file), other]) = files.next() else {
             return Ok(false);
         };
         if files.any(|files| files != [Some(file), None]) {
             return Ok(false);
         }
-        if self.follow_migration(caller, file)?.is_none() {
-            // The file migrated after this mount closed it, so use its last reported location.
-            self.router.open_table().forget_location(file, queried_set);
-            if let Some(gone) = forwarding.filter(|it| it.elsewhere && it.gfid == Some(file)) {
-                self.router.cache_home(file, gone.home);
-            } else if self.home_of(file) == queried_set && !reply.ops.iter().any(is_release) {
-                self.search_sets(caller, file, queried_set)?;
-            }
-        }
+        let search = match reply.ops.iter().any(is_release) {
+            true => Search::Never,
+            false => Search::AllSets,
+        };
+        self.locate(caller, file, queried_set, forwarding, search)?;
         // Another thread may have detected the migration first.
         let has_moved = self.home_of(file) != queried_set;
         let Some(other) = other else {
@@ -80,6 +93,69 @@ impl Fs {
         {
             true => Err(FsError::NotSupported),
             false => Ok(false),
+        }
+    }
+
+    /// Locates the objects of `op`, an operation on directory entries that the set `queried` has refused
+    /// with ESTALE. Updates `op`, and returns whether one of them has migrated.
+    ///
+    /// Fails with `SetDown` for a create, whose caller must place the new object again.
+    fn follow_directories(
+        &self,
+        caller: Caller,
+        op: &mut op::Op,
+        queried: SetIndex,
+        forwarding: Option<Object>,
+    ) -> FsResult<bool> {
+        let layout = self.router.layout().filter(|it| it.has_migrated());
+        let (Some(_), Some(directory)) = (layout, routing_target(op)) else {
+            return Ok(false);
+        };
+        let follow = |gfid, expected| {
+            self.locate(caller, gfid, expected, forwarding, Search::AllSets)?;
+            Ok(self.home_of(gfid))
+        };
+        let has_moved = follow(directory, queried)? != queried;
+        let (other, home) = match op {
+            op::Op::Create(_) if has_moved => return Err(FsError::SetDown),
+            op::Op::Link(link) => (link.gfid, &mut link.home),
+            op::Op::Rename(rename) => {
+                if has_moved && rename.whiteout.is_some() {
+                    rename.whiteout = Some(self.colocated_gfid(directory, &rename.from_name));
+                }
+                (rename.to_parent, &mut rename.to_home)
+            }
+            _ => return Ok(has_moved),
+        };
+        let (Some(other), Some(expected)) = (other, SetIndex::from_home(*home)) else {
+            return Ok(has_moved);
+        };
+        let found: FsResult<SetIndex> = follow(other, expected);
+        *home = SetIndex::to_home(Some(found?));
+        Ok(has_moved || SetIndex::from_home(*home) != Some(expected))
+    }
+
+    /// Updates the location of `gfid`, which may have left the set `expected`. `forwarding` is that
+    /// set's hint, if any.
+    fn locate(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        expected: SetIndex,
+        forwarding: Option<Object>,
+        search: Search,
+    ) -> FsResult<()> {
+        if gfid == Gfid::ROOT || self.follow_migration(caller, gfid)?.is_some() {
+            return Ok(());
+        }
+        // If it is a file, it migrated after this mount closed it.
+        self.router.open_table().forget_location(gfid, expected);
+        if let Some(gone) = forwarding.filter(|it| it.elsewhere && it.gfid == Some(gfid)) {
+            self.router.cache_home(gfid, gone.home);
+        }
+        match search == Search::AllSets && self.home_of(gfid) == expected {
+            true => self.search_sets(caller, gfid, expected),
+            false => Ok(()),
         }
     }
 
@@ -125,31 +201,39 @@ impl Fs {
         Ok(())
     }
 
-    /// Looks for a file that the set `expected` has refused without naming a new home, and records
+    /// Looks for an object that the set `expected` has refused without naming a new home, and records
     /// its location if another set has it. A bind mount or an open descriptor has no path that the
     /// kernel could look up again. Skips the sets that are down.
     fn search_sets(&self, caller: Caller, gfid: Gfid, expected: SetIndex) -> FsResult<()> {
         let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
         let is_file = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFREG);
-        if !is_file || !self.router.layout().is_some_and(|it| it.has_migrated()) {
+        let may_migrate = |it: &Layout| it.moves_directories() || is_file && it.has_migrated();
+        let Some(layout) = self.router.layout().filter(may_migrate) else {
             return Ok(());
-        }
+        };
         let get = op::Op::Getattr(GetAttr {
             gfid: Some(gfid),
             ..GetAttr::default()
         });
         let call = Call::new(caller, vec![Op { op: Some(get) }], Idempotency::Read);
         // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
-        let others = (0..self.router.set_count()).map(SetIndex);
-        for set in std::iter::once(expected).chain(others.filter(|set| *set != expected)) {
+        let mut sets = self.router.sets();
+        sets.retain(|set| *set != expected);
+        sets.push(expected);
+        let mut hints = 0..MIGRATIONS_FOLLOWED_MAX;
+        while let Some(set) = sets.pop() {
             let reply = self.router.session_with(set)?.call_unless_down(&call)?;
-            let Some(Ok(result)) = reply.map(|mut reply| reply.take(0)) else {
+            let result = reply.and_then(|mut reply| reply.results.pop());
+            let Some(found) = result.as_ref().and_then(|it| it.objects.first()) else {
                 continue;
             };
-            match target_object(&result)?.mode {
-                _ if set == expected => return Ok(()),
-                UNFINISHED_COPY_MODE => {}
-                _ => return self.adopt_location(caller, gfid, expected, set),
+            if found.elsewhere {
+                // The object may be moving into a set that was already asked.
+                sets.extend(hints.next().and(SetIndex::from_home(found.home)));
+            } else if set == expected {
+                return Ok(());
+            } else if layout.moves_directories() || found.mode != UNFINISHED_COPY_MODE {
+                return self.adopt_location(caller, gfid, expected, set);
             }
         }
         Ok(())
@@ -216,7 +300,6 @@ fn is_release(op: &Op) -> bool {
 fn target_files(op: &op::Op) -> [Option<Gfid>; 2] {
     match op {
         op::Op::CopyRange(copy) => [copy.from, copy.to],
-        // These target a directory, and directories do not migrate.
         op::Op::Create(_)
         | op::Op::Link(_)
         | op::Op::Unlink(_)

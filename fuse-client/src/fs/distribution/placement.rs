@@ -1,15 +1,15 @@
 //! Chooses the replica set for new objects in a distributed volume.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use mortar_common::Gfid;
 use mortar_common::placement::policy::{NewKind, Placement, SetSelector, SetSpace};
-use mortar_common::placement::{SetIndex, Slot, name_hash, name_slot};
-use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, StatFs};
+use mortar_common::placement::{Layout, SetIndex, Slot, name_hash, name_slot};
+use mortar_proto::data::Caller;
 
-use crate::cache::NodeId;
 use crate::fs::Fs;
 
 /// TTL of the cached free space of the replica sets.
@@ -17,18 +17,27 @@ const SPACE_TTL: Duration = Duration::from_secs(10);
 
 /// The cached free space of each replica set.
 #[derive(Debug, Default)]
-pub struct SetSpaceCache(Mutex<SetSpaceState>);
+pub struct SetSpaceCache {
+    state: Mutex<SetSpaceState>,
+    /// The bytes that this mount has written since the query.
+    written: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 struct SetSpaceState {
-    space: Option<(Instant, Arc<SetSelector>)>,
+    /// When the space was queried, from which sets, and the result.
+    space: Option<(Instant, Vec<SetIndex>, Arc<SetSelector>)>,
     /// Replica sets that recently failed a write with ENOSPC.
     full: BTreeMap<SetIndex, Instant>,
 }
 
 impl SetSpaceCache {
+    pub fn count_written(&self, bytes: u64) {
+        self.written.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     fn lock(&self) -> MutexGuard<'_, SetSpaceState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_full(&self, set: SetIndex) -> bool {
@@ -37,10 +46,6 @@ impl SetSpaceCache {
             .is_some_and(|since| since.elapsed() < SPACE_TTL)
     }
 }
-
-/// Depth of the mounted directory below the volume's root directory.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MountDepth(pub usize);
 
 impl Fs {
     /// Chooses the replica set for a new object and generates a gfid that routes to that set. A
@@ -51,13 +56,15 @@ impl Fs {
         let Some(layout) = self.router.layout() else {
             return self.gfids.generate(name_slot(parent, name));
         };
-        let parent_slot = layout.slot_of(parent);
+        let parent_slot = layout.slot_of(parent, self.home_of(parent));
+        let has_room = |set| layout.accepts_objects(set) && !self.set_space.is_full(set);
         let slot = match self.placement_in(parent, parent_slot, new) {
-            Placement::In(slot) if !self.set_space.is_full(layout.set_of(slot)) => slot,
+            Placement::In(slot) if has_room(layout.set_of(slot)) => slot,
             Placement::In(_) | Placement::Independent => {
-                let space = self.space_of_sets();
-                let drawn = space.choose_slot(name_hash(parent, name), &layout);
-                drawn.unwrap_or(parent_slot)
+                let hash = name_hash(parent, name);
+                let set = self.space_of_sets(&layout).choose(hash);
+                set.and_then(|set| layout.slot_in(set, hash))
+                    .unwrap_or(parent_slot)
             }
         };
         self.gfids.generate_in(&layout, slot)
@@ -77,27 +84,18 @@ impl Fs {
             (None, _) if parent == Gfid::ROOT => return Placement::Independent,
             (None, _) => return Placement::In(parent_slot),
             (Some(policy), NewKind::File) => policy.files,
-            (Some(policy), NewKind::Directory) if self.is_top_level_dir(node) => policy.top_folders,
             (Some(policy), NewKind::Directory) => policy.folders,
         };
         Placement::from_code(code, parent_slot)
-    }
-
-    /// Returns whether `dir` is a direct child of the volume's root directory.
-    fn is_top_level_dir(&self, dir: NodeId) -> bool {
-        let in_mount = || self.dir_locations.get(dir).map(|place| place.parent);
-        match self.mount_depth {
-            MountDepth(0) => in_mount() == Some(NodeId::ROOT),
-            MountDepth(1) => dir == NodeId::ROOT,
-            MountDepth(_) => false,
-        }
     }
 
     /// Generates the gfid of a new object that must be stored in the same replica set as its
     /// `parent` directory.
     pub(in crate::fs) fn colocated_gfid(&self, parent: Gfid, name: &[u8]) -> Gfid {
         match self.router.layout() {
-            Some(layout) => self.gfids.generate_in(&layout, layout.slot_of(parent)),
+            Some(layout) => self
+                .gfids
+                .generate_in(&layout, layout.slot_of(parent, self.home_of(parent))),
             None => self.gfids.generate(name_slot(parent, name)),
         }
     }
@@ -128,36 +126,38 @@ impl Fs {
         }
     }
 
-    fn space_of_sets(&self) -> Arc<SetSelector> {
-        if let Some((since, space)) = &self.set_space.lock().space
+    fn space_of_sets(&self, layout: &Layout) -> Arc<SetSelector> {
+        let mut sets = self.router.sets();
+        sets.retain(|set| layout.accepts_objects(*set));
+        if let Some((since, queried, space)) = &self.set_space.lock().space
             && since.elapsed() < SPACE_TTL
+            && *queried == sets
+            && self.set_space.written.load(Ordering::Relaxed) <= space.valid_for_bytes()
         {
             return space.clone();
         }
-        let sets = self.router.set_count();
-        let space = (0..sets).map(|set| self.query_set_space(SetIndex(set)));
+        self.set_space.written.store(0, Ordering::Relaxed);
+        let space = sets.iter().filter_map(|set| self.query_set_space(*set));
         let space = Arc::new(SetSelector::new(space.collect()));
-        self.set_space.lock().space = Some((Instant::now(), space.clone()));
+        self.set_space.lock().space = Some((Instant::now(), sets, space.clone()));
         space
     }
 
-    /// Queries the free and used bytes of a replica set. Returns zeros if the query fails or the
-    /// set returned ENOSPC in the last 10 s, so that new objects are placed elsewhere.
-    fn query_set_space(&self, set: SetIndex) -> SetSpace {
-        let sizes = match self.set_space.is_full(set) {
-            true => Err(FsError::NoSpace),
-            false => self.statfs_of_set(Caller::default(), set),
-        };
-        let bytes = |sizes: StatFs, blocks: u64| blocks.saturating_mul(sizes.block_size);
-        sizes.map_or(
-            SetSpace {
-                free_bytes: 0,
-                used_bytes: 0,
-            },
-            |sizes| SetSpace {
-                free_bytes: bytes(sizes, sizes.blocks_available),
-                used_bytes: bytes(sizes, sizes.blocks.saturating_sub(sizes.blocks_free)),
-            },
-        )
+    /// Queries the space of a replica set. Returns `None` if the query fails or the set returned
+    /// ENOSPC in the last 10 s, so that new objects are placed elsewhere.
+    fn query_set_space(&self, set: SetIndex) -> Option<SetSpace> {
+        if self.set_space.is_full(set) {
+            return None;
+        }
+        let sizes = self.statfs_of_set(Caller::default(), set).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(sizes.block_size);
+        let used_bytes = bytes(sizes.blocks.saturating_sub(sizes.blocks_free));
+        Some(SetSpace {
+            set,
+            total_bytes: used_bytes.saturating_add(bytes(sizes.blocks_available)),
+            free_bytes: bytes(sizes.blocks_available),
+            total_inodes: sizes.files,
+            free_inodes: sizes.files_free,
+        })
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! A directory must not become its own descendant. The local kernel checks this for the tree that
 //! it has cached, and a replica set for the directories that it stores. Two mounts could still move
-//! two directories into each other if their ancestors span several sets. So directory moves are
-//! serialized by a lock on the volume's root directory, and the holder first verifies the cached
-//! ancestors of the new parent.
+//! two directories into each other if their ancestors span several sets. So a mount locks the
+//! moved directory exclusively, and the new parent and its ancestors below the common ancestor shared.
+//! Nothing can then move into the moved subtree. The holder verifies both cached paths, bottom up.
 //!
-//! The lock costs two changes, and the verification one request to each replica set along the path.
+//! Each lock costs two changes in the set of its directory. Older releases serialize all directory
+//! moves by a lock on the volume's root instead. It is taken too if the volume admits such clients.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -29,10 +31,9 @@ const LOOKUPS_MAX: usize = 64;
 /// The last lock owner ID used. Each rename in this process gets its own.
 static LAST_OWNER: AtomicU64 = AtomicU64::new(0);
 
-/// The move of an object from one directory to another.
+/// The move of a directory to another parent.
 pub(in crate::fs) struct Move {
-    /// The moved object; `None` = unknown.
-    pub moved: Option<Gfid>,
+    pub moved: Gfid,
     pub from: NodeId,
     pub to: NodeId,
 }
@@ -44,126 +45,153 @@ struct Ancestor {
     name: Box<[u8]>,
 }
 
-/// Where a walk up the ancestors of a directory ended.
-enum WalkEnd {
-    /// At the root of the mount.
-    Root,
-    /// At the directory that is being moved, so the move would create a cycle.
-    Moved,
-}
-
-/// Guard for the volume-wide lock that keeps other mounts from moving directories.
+/// Guard for the locks that keep other mounts from making conflicting moves.
 pub(in crate::fs) struct RenameLockGuard<'a> {
     fs: &'a Fs,
     caller: Caller,
     owner: u64,
+    locked: Vec<Gfid>,
 }
 
 impl Drop for RenameLockGuard<'_> {
     fn drop(&mut self) {
         let caller = uninterruptible(self.caller);
-        let unlocked = self
-            .fs
-            .set_rename_lock(caller, self.owner, LockType::LockUnlock);
-        if let Err(error) = unlocked {
-            tracing::debug!(%error, "cannot release the volume-wide directory rename lock: will retry in the \
-                 background");
-            self.fs.unlock_later(caller, self.owner);
+        for directory in self.locked.drain(..).rev() {
+            let unlock = lock_op(caller, self.owner, directory, LockType::LockUnlock);
+            if let Err(error) = self
+                .fs
+                .change_op(caller, unlock.clone(), Idempotency::Repeatable)
+            {
+                tracing::debug!(%error, "cannot release a directory rename lock: will retry in the background");
+                self.fs.failed_unlocks.push(directory, unlock);
+            }
         }
     }
 }
 
-impl Fs {
-    /// Takes the volume-wide directory rename lock and verifies that `moves` create no directory
-    /// cycle. Waits for the lock until a signal interrupts the caller. Hold the guard until the
-    /// rename completes. Returns `None` if no lock is needed: the volume has one replica set, or no
-    /// directory changes its parent.
-    pub(in crate::fs) fn lock_and_check_moves(
-        &self,
-        caller: Caller,
-        moves: &[Move],
-    ) -> FsResult<Option<RenameLockGuard<'_>>> {
-        let may_be_directory = |moved: Option<Gfid>| {
-            let attrs = moved.and_then(|gfid| self.inodes.last_attrs(self.inodes.node(gfid)));
-            attrs.is_none_or(|attrs| attrs.file_type() == libc::S_IFDIR)
-        };
-        let needs_lock = |it: &Move| it.from != it.to && may_be_directory(it.moved);
-        if self.router.layout().is_none() || !moves.iter().any(needs_lock) {
-            return Ok(None);
-        }
-        self.retry_unlocks(caller, &self.session_of(Gfid::ROOT)?)?;
-        let owner = LAST_OWNER.fetch_add(1, Ordering::Relaxed) + 1;
-        while let Err(error) = self.set_rename_lock(caller, owner, LockType::LockWrite) {
+impl RenameLockGuard<'_> {
+    /// Returns whether the lock of older releases is not held.
+    pub fn skips_root_lock(&self) -> bool {
+        self.locked.first() != Some(&Gfid::ROOT)
+    }
+
+    /// Waits for the lock on `directory` until a signal interrupts the caller.
+    fn acquire(&mut self, directory: Gfid, how: LockType) -> FsResult<()> {
+        let (fs, caller) = (self.fs, self.caller);
+        fs.retry_unlocks(caller, &fs.session_of(directory)?)?;
+        let lock = |how| lock_op(caller, self.owner, directory, how);
+        while let Err(error) = fs.change_op(caller, lock(how), Idempotency::Repeatable) {
             if error != FsError::Again {
                 // The primary may have granted the lock.
-                self.unlock_later(caller, owner);
+                fs.failed_unlocks
+                    .push(directory, lock(LockType::LockUnlock));
                 return Err(error);
             }
             if has_pending_signal(caller.pid) {
                 return Err(FsError::Interrupted);
             }
         }
-        let lock = RenameLockGuard {
+        self.locked.push(directory);
+        Ok(())
+    }
+}
+
+impl Fs {
+    /// Locks the directories of `moves`, and verifies that they create no directory cycle. Hold the
+    /// guard until the rename completes. Fails with EINVAL for a cycle, and with ESTALE if a cached
+    /// ancestor has moved.
+    pub(in crate::fs) fn lock_and_check_moves(
+        &self,
+        caller: Caller,
+        moves: &[Move],
+    ) -> FsResult<RenameLockGuard<'_>> {
+        let (mut wanted, mut paths, mut makes_cycle) = (BTreeMap::new(), Vec::new(), false);
+        let has_old_clients = self
+            .router
+            .layout()
+            .is_some_and(|it| it.admits_old_clients());
+        for it in moves {
+            let (mut from, mut to) = (
+                self.cached_ancestors(it.from)?,
+                self.cached_ancestors(it.to)?,
+            );
+            let is_common =
+                |(one, other): &(&Ancestor, &Ancestor)| one.directory == other.directory;
+            let common = from
+                .iter()
+                .rev()
+                .zip(to.iter().rev())
+                .take_while(is_common)
+                .count();
+            makes_cycle |= to.iter().any(|ancestor| ancestor.directory == it.moved);
+            for ancestor in &to[..to.len() - common] {
+                wanted
+                    .entry(ancestor.directory)
+                    .or_insert(LockType::LockRead);
+            }
+            wanted.insert(it.moved, LockType::LockWrite);
+            // Older releases do not respect these locks, but under the root's lock one path suffices.
+            if !has_old_clients {
+                from.truncate(from.len() - common);
+                to.truncate(to.len() - common);
+                paths.push(from);
+            }
+            paths.push(to);
+        }
+        if has_old_clients {
+            wanted.insert(Gfid::ROOT, LockType::LockWrite);
+        }
+        let mut guard = RenameLockGuard {
             fs: self,
             caller,
-            owner,
+            owner: LAST_OWNER.fetch_add(1, Ordering::Relaxed) + 1,
+            locked: Vec::new(),
         };
-        for it in moves {
-            self.verify_ancestors(caller, it.moved, it.to)?;
+        // The order of gfids prevents deadlock.
+        for (directory, how) in wanted {
+            guard.acquire(directory, how)?;
         }
-        Ok(Some(lock))
+        paths
+            .iter()
+            .try_for_each(|path| self.verify_ancestors(caller, path))?;
+        match makes_cycle {
+            true => Err(FsError::Invalid),
+            false => Ok(guard),
+        }
     }
 
-    fn unlock_later(&self, caller: Caller, owner: u64) {
-        let unlock = lock_op(caller, owner, LockType::LockUnlock);
-        self.failed_unlocks.push(Gfid::ROOT, unlock);
-    }
-
-    fn set_rename_lock(&self, caller: Caller, owner: u64, how: LockType) -> FsResult<()> {
-        self.change_op(caller, lock_op(caller, owner, how), Idempotency::Repeatable)
-            .map(drop)
-    }
-
-    /// Checks that renaming the directory `moved` into `dir` creates no directory cycle. Fails with
-    /// EINVAL if `moved` is `dir` or one of its ancestors. The ancestors come from this mount's
-    /// cache and are verified on the bricks; fails with ESTALE if one has moved.
-    fn verify_ancestors(&self, caller: Caller, moved: Option<Gfid>, dir: NodeId) -> FsResult<()> {
-        let (path, end) = self.cached_ancestors(moved, dir)?;
+    fn verify_ancestors(&self, caller: Caller, path: &[Ancestor]) -> FsResult<()> {
         // Consecutive ancestors in one replica set are verified in one request.
         let same_set = |one: &Ancestor, other: &Ancestor| {
-            self.router.home_of(one.parent) == self.router.home_of(other.parent)
+            self.home_of(one.parent) == self.home_of(other.parent)
         };
-        for part in path.chunk_by(same_set) {
-            for ancestors in part.chunks(LOOKUPS_MAX) {
-                self.verify_ancestor_batch(caller, ancestors)?;
+        for ancestors in path
+            .chunk_by(same_set)
+            .flat_map(|part| part.chunks(LOOKUPS_MAX))
+        {
+            match self.verify_ancestor_batch(caller, ancestors) {
+                // A parent may have migrated.
+                Err(FsError::Stale) if ancestors.len() > 1 => {
+                    ancestors
+                        .chunks(1)
+                        .try_for_each(|one| self.verify_ancestor_batch(caller, one))?;
+                }
+                verified => verified?,
             }
         }
-        match end {
-            WalkEnd::Root => Ok(()),
-            WalkEnd::Moved => Err(FsError::Invalid),
-        }
+        Ok(())
     }
 
-    /// Walks up from `dir`, a rename's target directory, to collect the cached ancestors for the
-    /// directory cycle check. Returns them bottom up, starting with `dir`, and why the walk ended:
-    /// it reached the mount's root, or `moved`, the directory being renamed. Neither of those two
-    /// is included. Fails with ELOOP after 4096 levels.
-    fn cached_ancestors(
-        &self,
-        moved: Option<Gfid>,
-        mut dir: NodeId,
-    ) -> FsResult<(Vec<Ancestor>, WalkEnd)> {
+    /// Returns `dir` and its cached ancestors, bottom up, without the mount's root. Fails with ELOOP
+    /// after 4096 levels.
+    fn cached_ancestors(&self, mut dir: NodeId) -> FsResult<Vec<Ancestor>> {
         let mut path = Vec::new();
         while path.len() < ANCESTORS_MAX {
-            let directory = self.inodes.gfid(dir)?;
-            if Some(directory) == moved {
-                return Ok((path, WalkEnd::Moved));
-            }
             let Some(place) = self.dir_locations.get(dir) else {
-                return Ok((path, WalkEnd::Root));
+                return Ok(path);
             };
             path.push(Ancestor {
-                directory,
+                directory: self.inodes.gfid(dir)?,
                 parent: self.inodes.gfid(place.parent)?,
                 name: place.name,
             });
@@ -203,7 +231,7 @@ impl Fs {
     }
 }
 
-fn lock_op(caller: Caller, owner: u64, how: LockType) -> op::Op {
+fn lock_op(caller: Caller, owner: u64, directory: Gfid, how: LockType) -> op::Op {
     let lock = Lock {
         kind: LockKind::LockPosix.into(),
         r#type: how.into(),
@@ -214,7 +242,7 @@ fn lock_op(caller: Caller, owner: u64, how: LockType) -> op::Op {
         ..Lock::default()
     };
     let set = SetLock {
-        gfid: Some(Gfid::ROOT),
+        gfid: Some(directory),
         lock: Some(lock),
         wait_ms: SERVER_WAIT.as_millis() as u32,
     };

@@ -130,6 +130,7 @@ fn look_up(names: &RootNames, lookup: &Lookup) -> Option<OpResult> {
         gfid: entry.gfid,
         mode,
         elsewhere: true,
+        home: entry.home,
         ..Object::default()
     };
     (mode == libc::S_IFDIR).then(|| OpResult {

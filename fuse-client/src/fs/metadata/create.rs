@@ -155,17 +155,19 @@ impl Fs {
         how: OpenArgs,
     ) -> FsResult<(Entry, OpenOutcome)> {
         let parent_gfid = self.inodes.gfid(parent)?;
-        let gfid = self.colocated_gfid(parent_gfid, b"");
-        let create = Create {
-            parent: Some(parent_gfid),
-            gfid: Some(gfid),
-            mode: libc::S_IFREG | mode & !libc::S_IFMT,
-            exclusive: true,
-            open: true,
-            ..Default::default()
-        };
         let session_losses = self.path_retries.session_losses();
-        let (result, sent_at) = self.create_open(caller, create)?;
+        let (gfid, (result, sent_at)) = self.retry_if_set_down(|| {
+            let gfid = self.colocated_gfid(parent_gfid, b"");
+            let create = Create {
+                parent: Some(parent_gfid),
+                gfid: Some(gfid),
+                mode: libc::S_IFREG | mode & !libc::S_IFMT,
+                exclusive: true,
+                open: true,
+                ..Default::default()
+            };
+            Ok((gfid, self.create_open(caller, create)?))
+        })?;
         let object = target_object(&result)?;
         let entry = self.entry(object, sent_at)?;
         self.inodes.record_unlink(object);
@@ -208,7 +210,7 @@ impl Fs {
         let gfid = self.inodes.gfid(node)?;
         let unnamed = self.inodes.is_unlinked_locally(node);
         let by_name = !unnamed && !self.retries.take_link_retry_of(caller.pid, node);
-        if by_name && self.home_of(gfid) != self.router.home_of(parent_gfid) {
+        if by_name && self.home_of(gfid) != self.home_of(parent_gfid) {
             // The directory's replica set cannot tell whether the source dentry is stale, so query
             // the file's set.
             let get = GetAttr {
@@ -259,7 +261,7 @@ impl Fs {
     }
 
     /// Runs `attempt`, which picks a replica set and creates an object in it. While it fails
-    /// because that set is down, discards the cached free space of the sets and retries, so that
+    /// because that set is down or the directory has migrated, discards the cached free space of the sets and retries, so that
     /// another set can be picked. The retries are not limited.
     fn retry_if_set_down<T>(&self, attempt: impl Fn() -> FsResult<T>) -> FsResult<T> {
         loop {
@@ -282,14 +284,19 @@ impl Fs {
     }
 
     /// Returns the ID of this mount's session with the replica set that will store the new file, or
-    /// 0 if that set also stores the parent directory. The create request goes to the parent's set,
+    /// 0 if that set always stores the parent directory. The create request goes to the parent's set,
     /// which needs the ID to open the file in the other set on this mount's behalf.
     fn remote_session_id(&self, caller: &Caller, create: &Create) -> FsResult<u64> {
         let (parent, gfid) = (
             create.parent.unwrap_or_default(),
             create.gfid.unwrap_or_default(),
         );
-        if self.router.home_of(parent) == self.router.home_of(gfid) {
+        // Another thread may yet find that the parent has migrated.
+        let is_mobile = self
+            .router
+            .layout()
+            .is_some_and(|it| it.moves_directories());
+        if !is_mobile && self.home_of(parent) == self.home_of(gfid) {
             return Ok(0);
         }
         let session = self.session_of(gfid)?;

@@ -154,8 +154,9 @@ impl Fs {
         }
         let mut reply = self.send_ops(caller, ops, &[], Idempotency::Read)?;
         let result = reply.take(0)?;
+        let object = target_object(&result)?;
         let version = DirVersion {
-            data_counter: target_object(&result)?.data_counter,
+            data_counter: listing_version(object.data_counter, object.home),
             sent_at: reply.sent_at,
             sole_client: reply.sole_client,
         };
@@ -462,6 +463,15 @@ fn stale_to_not_found(error: FsError) -> FsError {
     }
 }
 
+/// Returns the version of a directory's listing, or 0 if it has none. Each replica set has its own
+/// counters, so the version includes the directory's `home`.
+fn listing_version(data_counter: u64, home: u32) -> u64 {
+    match data_counter {
+        0 => 0,
+        counter => counter ^ u64::from(home.reverse_bits()) << 32,
+    }
+}
+
 impl DirVersion {
     /// Returns whether this fetched directory version is certain to be still current. That requires
     /// all of the following:
@@ -472,7 +482,7 @@ impl DirVersion {
         self.sole_client
             && self.sent_at.elapsed() < SOLE_CLIENT_VALIDITY
             && cached_attrs
-                .is_some_and(|cached_attrs| cached_attrs.data_counter == self.data_counter)
+                .is_some_and(|it| listing_version(it.data_counter, it.home) == self.data_counter)
     }
 }
 

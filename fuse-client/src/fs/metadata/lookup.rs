@@ -208,6 +208,7 @@ pub(in crate::fs) fn resolve_mount_root(
             return Err(describe(FsError::NotDirectory));
         }
         let gfid = object.gfid.ok_or_else(|| describe(FsError::Io))?;
+        router.cache_home(gfid, object.home);
         Ok((gfid, object, reply.sent_at))
     };
     let mut found = query(

@@ -28,14 +28,14 @@ impl Fs {
             // umount(8) only needs the file system type, which the kernel fills in.
             return Ok(StatFs::default());
         }
-        let sets = self.router.set_count();
-        if sets < 2 {
+        let sets = self.router.sets();
+        if sets.len() < 2 {
             let (result, _, _) = self.read_op(caller, op::Op::Statfs(StatFsOp {}))?;
             return statfs_from_result(result.ok);
         }
-        let stats = (0..sets).filter_map(|set| {
-            let stats = self.statfs_of_set(caller, SetIndex(set)).ok();
-            stats.or_else(|| self.statfs_cache.lock().get(&SetIndex(set)).copied())
+        let stats = sets.into_iter().filter_map(|set| {
+            let stats = self.statfs_of_set(caller, set).ok();
+            stats.or_else(|| self.statfs_cache.lock().get(&set).copied())
         });
         stats.reduce(add_statfs).ok_or(FsError::TimedOut)
     }

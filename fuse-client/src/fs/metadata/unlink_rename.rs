@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mortar_common::name::check_entry_name;
+use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{
     Caller, Lookup, Object, Release, Rename, RenameMode, Result as Answered, RmDir, Unlink, op,
@@ -22,6 +23,8 @@ const REMOVE_ATTEMPTS_MAX: usize = 4;
 /// Maximum number of attempts with an expected rename target, after which the rename replaces any
 /// target.
 const TARGETS_FOLLOWED_MAX: usize = 4;
+/// Maximum number of attempts to move an entry that other mounts keep replacing.
+const PIN_ATTEMPTS_MAX: u32 = 64;
 
 /// The renameat2(2) mode: how an existing target and the source entry are treated.
 pub type RenameHow = RenameMode;
@@ -63,6 +66,7 @@ impl Fs {
             how,
             RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace
         );
+        let layout = self.router.layout();
         let whiteout = leaves_whiteout.then(|| self.colocated_gfid(from_gfid, from.1));
         let mut rename = Rename {
             from_parent: Some(from_gfid),
@@ -76,25 +80,14 @@ impl Fs {
             // the rename.
             to_gfid: replaced.filter(|_| how == RenameMode::RenameExchange),
             replaces: None,
+            skips_root_lock: false,
+            to_home: SetIndex::to_home(layout.map(|_| self.home_of(to_gfid))),
         };
         let checks_gfid = moved.is_some() || rename.to_gfid.is_some();
         let is_second_try = self.rename_retries.take_estale(caller.pid);
-        let mut moves = vec![Move {
-            moved,
-            from: from.0,
-            to: to.0,
-        }];
-        if how == RenameMode::RenameExchange {
-            moves.push(Move {
-                moved: replaced,
-                from: to.0,
-                to: from.0,
-            });
-        }
         let expected_target = replaced;
         let send = |rename: &Rename| {
-            let _lock = self.lock_and_check_moves(caller, &moves)?;
-            self.send_rename(caller, rename.clone(), expected_target)
+            self.rename_under_locks(caller, rename, [from.0, to.0], expected_target)
         };
         let outcome = match send(&rename) {
             Err(FsError::Io) if self.is_cross_set_rename(&rename) => {
@@ -148,6 +141,54 @@ impl Fs {
         Ok(())
     }
 
+    /// Sends a rename between the directories `parents`. In a volume of several replica sets, first
+    /// takes the locks that keep a moved directory out of a cycle.
+    fn rename_under_locks(
+        &self,
+        caller: Caller,
+        rename: &Rename,
+        [from, to]: [NodeId; 2],
+        target: Option<Gfid>,
+    ) -> FsResult<(Answered, Instant)> {
+        if from == to || self.router.layout().is_none() {
+            return self.send_rename(caller, rename.clone(), target);
+        }
+        let (is_exchange, mut attempts) = (
+            rename.how() == RenameMode::RenameExchange,
+            1..PIN_ATTEMPTS_MAX,
+        );
+        let is_pinned = rename.gfid.is_some() && (!is_exchange || rename.to_gfid.is_some());
+        loop {
+            let (mut pinned, mut moves) = (rename.clone(), Vec::new());
+            let source = (&mut pinned.gfid, &rename.from_name, from, to);
+            let other = is_exchange.then_some((&mut pinned.to_gfid, &rename.to_name, to, from));
+            for (gfid, name, from, to) in [source].into_iter().chain(other) {
+                let cached = gfid
+                    .and_then(|it| Some((it, self.inodes.last_attrs(self.inodes.node(it))?.mode)));
+                let (moved, mode) = match cached {
+                    Some(known) => known,
+                    None => self.lookup_entry(caller, self.inodes.gfid(from)?, name)?,
+                };
+                if *gfid.get_or_insert(moved) != moved {
+                    return Err(FsError::Stale);
+                }
+                moves.extend((mode & libc::S_IFMT == libc::S_IFDIR).then_some(Move {
+                    moved,
+                    from,
+                    to,
+                }));
+            }
+            let locks = (!moves.is_empty())
+                .then(|| self.lock_and_check_moves(caller, &moves))
+                .transpose()?;
+            pinned.skips_root_lock = locks.as_ref().is_some_and(|it| it.skips_root_lock());
+            match self.send_rename(caller, pinned, target) {
+                Err(FsError::Stale) if !is_pinned && attempts.next().is_some() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// Sends a rename to the bricks. `target` is the object expected at the destination name, or
     /// `None` if the name should be free.
     ///
@@ -191,7 +232,7 @@ impl Fs {
 
     /// Returns whether the source and target directories of `rename` are in different replica sets.
     fn is_cross_set_rename(&self, rename: &Rename) -> bool {
-        let home_of = |directory: Option<Gfid>| directory.map(|it| self.router.home_of(it));
+        let home_of = |directory: Option<Gfid>| directory.map(|it| self.home_of(it));
         home_of(rename.from_parent) != home_of(rename.to_parent)
     }
 
@@ -214,6 +255,7 @@ impl Fs {
             how: RenameMode::RenameReplace.into(),
             whiteout: None,
             to_gfid: None,
+            to_home: 0,
             ..rename.clone()
         };
         let settled = self.change_op(caller, op::Op::Rename(self_rename), Idempotency::Repeatable);
@@ -309,12 +351,18 @@ impl Fs {
         parent: Gfid,
         name: &[u8],
     ) -> FsResult<Gfid> {
+        Ok(self.lookup_entry(caller, parent, name)?.0)
+    }
+
+    /// Returns the gfid and the file type of the entry `name` in `parent`.
+    fn lookup_entry(&self, caller: Caller, parent: Gfid, name: &[u8]) -> FsResult<(Gfid, u32)> {
         let lookup = Lookup {
             parent: Some(parent),
             name: Bytes::copy_from_slice(name),
         };
         let (result, _, _) = self.read_op(caller, op::Op::Lookup(lookup))?;
-        target_object(&result)?.gfid.ok_or(FsError::Io)
+        let object = target_object(&result)?;
+        Ok((object.gfid.ok_or(FsError::Io)?, object.mode))
     }
 
     /// Sends an unlink or rmdir of the entry `name` in `parent`. The removal succeeds only if the
@@ -350,7 +398,7 @@ impl Fs {
         let waiting = session.wait_policy(&caller);
         let go_on = || session.check_wait(&waiting);
         // The release can be combined with the unlink only if both go to the same replica set.
-        let is_remote = parent.is_some_and(|it| self.router.home_of(it) != self.home_of(gfid));
+        let is_remote = parent.is_some_and(|it| self.home_of(it) != self.home_of(gfid));
         if removal == Removal::RmDir || is_remote || !opens.take_if_idle(gfid, &go_on)? {
             return self.send_removal(caller, op);
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::{Cluster, Host, VOLUME, wait_until};
+use tests::raw_client::with_old_client;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const SOURCE: &str = "gfs01,gfs02:/v01";
@@ -268,8 +269,9 @@ fn suggested_fixes_for_rejected_brick_commands_work() {
     mortar(format!("volume add-brick v01 {} force", set("b"))).ok();
     cluster.wait_in_sync(VOLUME);
     cluster.host("gfs03").start_brickd();
-    mortar(suggested(shrink("b"), "peer probe").replace("HOST", "gfs03")).ok();
-    mortar(shrink("b")).ok();
+    let probe = with_old_client(&cluster, || suggested(shrink("b"), "peer probe"));
+    mortar(probe.replace("HOST", "gfs03")).ok();
+    with_old_client(&cluster, || mortar(shrink("b")).ok());
     let third = ["c", "d"]
         .map(|dir| cluster.host("gfs03").brick_spec(dir))
         .join(" ");

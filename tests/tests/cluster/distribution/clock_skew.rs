@@ -78,8 +78,11 @@ fn files_hidden_by_a_backdated_layout_become_reachable_again() {
             }
         }
         commit_backdated_layout(&cluster);
-        // After a rebalance, a mount can read a misplaced directory that is not recorded yet.
-        for log in HOSTS.map(|host| cluster.host(host).log()) {
+        // After a rebalance, only the targets of pointers rely on the layout.
+        for log in HOSTS[usize::from(is_rebalanced)..]
+            .iter()
+            .map(|host| cluster.host(host).log())
+        {
             wait_until(TIMEOUT, "each set has recorded its objects", || {
                 fs::read_to_string(&log).is_ok_and(|it| it.contains("They are reachable again"))
             });
@@ -109,6 +112,13 @@ fn misplaced_files_beyond_the_limit_are_recovered_as_the_log_says() {
     let host = cluster.host(HOSTS[0]);
     let mount = cluster.mount("client", SOURCE, "");
     let directory = create_dir_in_set(&cluster, &mount, 0, "many");
+    rustix::fs::setxattr(
+        &directory,
+        "user.mortar.placement",
+        b"together",
+        rustix::fs::XattrFlags::empty(),
+    )
+    .unwrap();
     let names: Vec<String> = (0..MISPLACED_MAX + 200).map(|it| it.to_string()).collect();
     for name in &names {
         fs::write(directory.join(name), name).unwrap();

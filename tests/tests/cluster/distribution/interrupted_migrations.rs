@@ -53,17 +53,22 @@ impl Grown {
         self.cluster.mortar("gfs03", &command).ok();
     }
 
-    fn copies(&self) -> PathBuf {
-        self.hosts()[1].brick("disk-1/brick/.mortar-set-1")
+    /// Returns the directory with the migration records of `set`.
+    fn records(&self, set: usize) -> PathBuf {
+        self.hosts()[set].brick(&format!("disk-{set}/brick/.mortar-pointers/migrations"))
     }
 
-    /// Returns the directory with the handover records of `set`.
-    fn records(&self, set: usize) -> PathBuf {
-        self.hosts()[set].brick(&format!("disk-{set}/brick/.mortar-pointers/handover"))
+    /// Returns the files in the records of `set` that are in `phase`.
+    fn files_in_phase(&self, set: usize, phase: &str) -> Vec<PathBuf> {
+        let in_phase =
+            entries(&self.records(set)).filter(|it| it.to_string_lossy().contains(phase));
+        in_phase.flat_map(|record| entries(&record)).collect()
     }
 
     fn has_left(&self, name: &str) -> bool {
-        !self.hosts()[0].brick("disk-0/brick").join(name).exists()
+        let copies = self.hosts()[1].brick("disk-1/brick/.mortar-set-1");
+        let is_copy = |it: PathBuf| it.to_string_lossy().contains(&format!("/{name}~"));
+        entries(&copies).any(is_copy)
     }
 
     fn wait_for_a_migration(&self) {
@@ -90,14 +95,22 @@ impl Grown {
             let data = fs::read(other.join(name)).unwrap();
             assert!(data[0] == b'!' && data[1..] == self.content[1..], "{name}");
         }
-        wait_until(TIMEOUT, "all handovers are settled", || {
+        wait_until(TIMEOUT, "all migrations are settled", || {
             [0, 1].map(|set| first_entry(&self.records(set))) == [None, None]
         });
     }
 }
 
 fn first_entry(directory: &Path) -> Option<PathBuf> {
-    Some(fs::read_dir(directory).ok()?.next()?.ok()?.path())
+    entries(directory).next()
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.path())
 }
 
 /// Freezes `host` at a moment at which `holds` is true. Such a moment may last only milliseconds.
@@ -125,8 +138,10 @@ fn a_copy_is_not_used_if_its_set_has_restarted_meanwhile() {
         let is_partial = |path: &PathBuf| {
             fs::metadata(path).is_ok_and(|it| (2 << 20..below as u64).contains(&it.size()))
         };
-        let copies = fs::read_dir(grown.copies()).into_iter().flatten().flatten();
-        copies.map(|entry| entry.path()).find(is_partial)
+        grown
+            .files_in_phase(1, ".staging.")
+            .into_iter()
+            .find(is_partial)
     };
     grown.rebalance("start");
     freeze_when(source, || partial_copy(BYTES / 2).is_some());
@@ -138,24 +153,27 @@ fn a_copy_is_not_used_if_its_set_has_restarted_meanwhile() {
     target.start_brickd();
     source.thaw_brickd();
     wait_until(TIMEOUT, "the interrupted migration has ended", || {
-        fs::metadata(&path).map_or(true, |it| it.mode() & libc::S_ISVTX == 0)
+        !path.exists()
     });
     grown.wait_for_a_migration();
     grown.assert_usable(grown.open_all());
 }
 
 #[test(busy, long)]
-fn open_files_survive_a_crash_of_either_set_during_a_handover() {
-    let grown = Grown::with_files(300, 256 << 10);
+fn open_files_survive_a_crash_of_either_set_during_a_cutover() {
+    let grown = Grown::with_files(240, 320 << 10);
     let files = grown.open_all();
     grown.rebalance("start");
     for (frozen, victim) in [(0, 0), (0, 1), (1, 0)] {
         let [frozen_host, victim_host] = [frozen, victim].map(|set| grown.hosts()[set]);
         let records = grown.records(frozen);
-        wait_until(TIMEOUT, "the last handover is settled", || {
+        wait_until(TIMEOUT, "the last migration is settled", || {
             first_entry(&records).is_none()
         });
-        freeze_when(frozen_host, || first_entry(&records).is_some());
+        let phase = [".committed.", ".sealed."][frozen];
+        freeze_when(frozen_host, || {
+            !grown.files_in_phase(frozen, phase).is_empty()
+        });
         victim_host.kill_brickd();
         victim_host.start_brickd();
         if frozen != victim {
@@ -196,12 +214,14 @@ fn a_mount_finds_files_that_migrated_while_it_was_evicted() {
 }
 
 #[test(busy)]
-fn a_salvage_yields_each_file_once_if_both_sets_crashed_during_a_handover() {
-    let grown = Grown::with_files(100, 256 << 10);
+fn a_salvage_yields_each_file_once_if_both_sets_crashed_during_a_cutover() {
+    let grown = Grown::with_files(100, 320 << 10);
     let [source, target] = grown.hosts();
     let bricks = [source.brick("disk-0/brick"), target.brick("disk-1/brick")];
     grown.rebalance("start");
-    freeze_when(source, || first_entry(&grown.records(0)).is_some());
+    freeze_when(source, || {
+        !grown.files_in_phase(0, ".committed.").is_empty()
+    });
     source.kill_brickd();
     target.kill_brickd();
     let copy = grown.cluster.scratch_dir("salvage");
@@ -219,15 +239,11 @@ fn a_salvage_yields_each_file_once_if_both_sets_crashed_during_a_handover() {
 }
 
 #[test(busy)]
-fn a_backup_of_the_target_that_was_taken_during_a_handover_serves_its_copy() {
-    let grown = Grown::with_files(40, 256 << 10);
+fn a_backup_of_the_target_that_was_taken_during_a_cutover_serves_its_copy() {
+    let grown = Grown::with_files(80, 320 << 10);
     let target = grown.hosts()[1];
     let in_disk = |script| run(target.script(&target.brick("disk-1"), script), CLI_TIMEOUT).ok();
-    let complete_copy = || {
-        let record = fs::read_link(first_entry(&grown.records(1))?).ok()?;
-        let copy = grown.copies().join(record.to_str()?.strip_prefix("in ")?);
-        (fs::metadata(&copy).ok()?.mode() & libc::S_ISVTX == 0).then_some(copy)
-    };
+    let complete_copy = || grown.files_in_phase(1, ".sealed.").pop();
     grown.rebalance("start");
     freeze_when(target, || complete_copy().is_some());
     let copy = complete_copy().unwrap();

@@ -12,7 +12,7 @@ use tests::report;
 
 /// Entry counts of a directory whose listing fits in one page, and of one that needs several.
 const SMALL: usize = 10;
-const LARGE: usize = 1_000;
+const LARGE: usize = 256;
 /// Number of files created in the root directory; enough for each of two sets to get some.
 const IN_ROOT: usize = 24;
 
@@ -59,7 +59,7 @@ fn subdirectory_costs(counted: CountedVolume) -> BTreeMap<&'static str, Cost> {
     });
     costs_of("rename", &|| fs::rename(at("file"), at("moved")).unwrap());
     costs_of("unlink", &|| fs::remove_file(at("moved")).unwrap());
-    for (what, dir, entries) in [("list 10", "small", SMALL), ("list 1000", "large", LARGE)] {
+    for (what, dir, entries) in [("list 10", "small", SMALL), ("list 256", "large", LARGE)] {
         keep(dir);
         costs_of(what, &|| {
             assert_eq!(fs::read_dir(at(dir)).unwrap().count(), entries);
@@ -100,9 +100,14 @@ fn assert_root_create_cost(counted: &CountedVolume, sets: usize) {
         "{remote} of {IN_ROOT} files are stored in other sets"
     );
     // Each file costs a create, and a release on close. The one-time changes create two directories
-    // for pointers, and a directory for remote objects in each other set.
+    // for pointers, and a directory for remote objects in each other set. A remote file soon gets an
+    // alias too.
     let once = (changes as usize).checked_sub(2 * IN_ROOT + remote + sessions);
-    let dirs = if sets == 1 { 0..=0 } else { 3..=sets + 1 };
+    let dirs = if sets == 1 {
+        0..=0
+    } else {
+        3..=sets + 1 + remote
+    };
     assert!(
         once.is_some_and(|once| dirs.contains(&once)),
         "{sets} sets: {once:?}"

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, XattrFlags, fallocate, getxattr, removexattr, setxattr, statvfs};
+use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr, statvfs};
 use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
@@ -19,8 +19,7 @@ const REMOTE_MIN: usize = 4;
 const POLICY_TTL: Duration = Duration::from_millis(1_300);
 /// Timeout until both peers know that the other one supports inheriting the placement policy.
 const INHERIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for a slot's usage to be counted, which happens once its files have been idle for about
-/// a second.
+/// Timeout for what the bricks do in the background.
 const ACCOUNTING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Disk size for the test that fills a brick, and the size of the files that fill it.
@@ -239,51 +238,81 @@ fn directory_of_large_files_spreads_new_files() {
 }
 
 #[test]
-fn large_top_level_directory_spreads_new_subdirectories() {
+fn wide_directories_spread_at_every_depth_and_the_volume_option_spreads_every_file() {
     let (cluster, mount) = cluster();
-    let home = mount.join("home");
-    fs::create_dir(&home).unwrap();
-    create_dirs(&home, "early");
+    let dir = mount.join("home/user/project");
+    fs::create_dir_all(&dir).unwrap();
+    (0..4).for_each(|number| fs::create_dir(dir.join(format!("early{number}"))).unwrap());
+    (0..256).for_each(|number| drop(File::create(dir.join(format!("first{number}"))).unwrap()));
     assert_together(&cluster, "early");
-    let file = File::create(home.join("early0/large")).unwrap();
-    fallocate(&file, FallocateFlags::empty(), 0, 1100 << 20).unwrap();
-    drop(file);
-    let mut rounds = 0..;
-    let mut remote_in_next_batch = || {
-        let name = format!("user{}-", rounds.next().unwrap());
-        create_dirs(&home, &name);
-        count_remote(&cluster, &name)
-    };
-    wait_until(ACCOUNTING_TIMEOUT, "new directories are spread", || {
-        remote_in_next_batch() >= REMOTE_MIN
-    });
-    create_files(&home, "file");
-    assert_together(&cluster, "file");
-    create_dirs(&home.join("early0"), "below");
-    assert_together(&cluster, "below");
-
-    // The same applies when that directory is the root of a subdirectory mount.
-    let other = cluster.mount("other", "gfs01,gfs02:/v01/home", "");
-    create_dirs(other.path(), "guest");
-    assert_spread(&cluster, "guest");
-    create_dirs(&other.join("early1"), "deeper");
-    assert_together(&cluster, "deeper");
-
-    // The directory's home set still knows its size after a restart.
-    for host in ["gfs01", "gfs02"] {
-        cluster.host(host).stop_brickd();
-        cluster.host(host).start_brickd();
-        cluster.wait_healed(VOLUME);
-    }
-    std::thread::sleep(POLICY_TTL);
-    create_dirs(&home, "late");
+    assert_together(&cluster, "first");
+    create_dirs(&dir, "late");
+    create_files(&dir, "further");
     assert_spread(&cluster, "late");
-    fs::remove_file(home.join("early0/large")).unwrap();
-    wait_until(
-        ACCOUNTING_TIMEOUT,
-        "new directories stay with their parent",
-        || remote_in_next_batch() == 0,
-    );
+    assert_spread(&cluster, "further");
+
+    // Removed entries do not count.
+    let spool = dir.join("early0");
+    for number in 0..300 {
+        File::create(spool.join("job")).unwrap();
+        assert_eq!(count_remote(&cluster, "job"), 0, "{number}");
+        fs::remove_file(spool.join("job")).unwrap();
+    }
+    create_files(&spool, "queued");
+    assert_together(&cluster, "queued");
+
+    cluster
+        .mortar("gfs01", "volume set v01 cluster.placement file")
+        .ok();
+    let mut rounds = 0..;
+    wait_until(ACCOUNTING_TIMEOUT, "every file is hashed", || {
+        let (dir, name) = (
+            dir.join("early1"),
+            format!("round{}-", rounds.next().unwrap()),
+        );
+        create_files(&dir, &name);
+        let remote = count_remote(&cluster, &name);
+        (0..BATCH).for_each(|number| fs::remove_file(dir.join(format!("{name}{number}"))).unwrap());
+        remote >= REMOTE_MIN
+    });
+    set_policy(&spool, "together").unwrap();
+    create_files(&spool, "kept");
+    assert_together(&cluster, "kept");
+}
+
+#[test]
+fn entries_of_the_root_appear_at_the_top_of_their_bricks() {
+    let (cluster, mount) = cluster();
+    let bricks = cluster.bricks("gfs02");
+    let shown = |name: &str| {
+        bricks
+            .iter()
+            .filter_map(|it| fs::read_to_string(it.join(name)).ok())
+            .collect::<Vec<_>>()
+    };
+    for number in 0..BATCH {
+        fs::write(mount.join(format!("old{number}")), number.to_string()).unwrap();
+        fs::create_dir(mount.join(format!("dir{number}"))).unwrap();
+        fs::write(mount.join(format!("dir{number}/file")), number.to_string()).unwrap();
+    }
+    let all_are_shown =
+        |path: fn(usize) -> String| (0..BATCH).all(|it| shown(&path(it)) == [it.to_string()]);
+    wait_until(ACCOUNTING_TIMEOUT, "all entries are shown", || {
+        all_are_shown(|it| format!("old{it}")) && all_are_shown(|it| format!("dir{it}/file"))
+    });
+    for number in 0..BATCH {
+        fs::rename(
+            mount.join(format!("old{number}")),
+            mount.join(format!("new{number}")),
+        )
+        .unwrap();
+    }
+    wait_until(ACCOUNTING_TIMEOUT, "the new names are shown", || {
+        all_are_shown(|it| format!("new{it}"))
+    });
+    assert!((0..BATCH).all(|it| shown(&format!("old{it}")).is_empty()));
+    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 2 * BATCH);
+    cluster.assert_volume_check_clean(VOLUME);
 }
 
 /// Creating files in a directory does not fail while another replica set has free space.

@@ -131,8 +131,9 @@ fn restoring_a_mid_migration_backup_does_not_free_the_migrated_file() {
     ));
     mortar(format!("volume set {VOLUME} cluster.rebal-throttle lazy"));
     mortar(format!("volume rebalance {VOLUME} start"));
-    let copies = target.brick("disk-1/brick/.mortar-set-1");
-    let first_copy = || Some(fs::read_dir(&copies).ok()?.next()?.ok()?.path());
+    let first_in = |dir: &std::path::Path| Some(fs::read_dir(dir).ok()?.next()?.ok()?.path());
+    let records = target.brick("disk-1/brick/.mortar-pointers/migrations");
+    let first_copy = || first_in(&first_in(&records)?);
     let began = Instant::now();
     // Poll without sleeping: the copy completes within a second.
     while first_copy().is_none() {
@@ -140,18 +141,19 @@ fn restoring_a_mid_migration_backup_does_not_free_the_migrated_file() {
         std::thread::yield_now();
     }
     source.freeze_brickd();
-    let copy = first_copy().unwrap();
+    let copy = target
+        .brick("disk-1/brick/.mortar-set-1")
+        .join(first_copy().unwrap().file_name().unwrap());
     let name = &copy.file_name().unwrap().to_str().unwrap()[..1];
-    let original = source.brick("disk-0/brick").join(name);
     assert!(
-        original.exists(),
+        !copy.exists(),
         "the migration finished before the backup was taken"
     );
     let in_disk =
         |script: &str| run(source.script(&source.brick("disk-0"), script), CLI_TIMEOUT).ok();
     in_disk("cp -a brick old");
     source.thaw_brickd();
-    wait_until(TIMEOUT, "the file has migrated", || !original.exists());
+    wait_until(TIMEOUT, "the file has migrated", || copy.exists());
     mortar(format!("volume rebalance {VOLUME} stop"));
     write_synced(&mount.join(name), "newer");
     mount.unmount();

@@ -89,6 +89,11 @@ fn use_available_set(mount: &Mount, up: &[String], number: usize) {
             let new = dir.join(format!("new{number}"));
             fs::write(&new, "new").unwrap();
             fs::rename(&new, dir.join(format!("moved{number}"))).unwrap();
+            for name in ["one", "other"] {
+                fs::create_dir(dir.join(name)).unwrap();
+            }
+            fs::rename(dir.join("one"), dir.join("other/one")).unwrap();
+            fs::remove_dir_all(dir.join("other")).unwrap();
             assert_eq!(fs::read_dir(&dir).unwrap().count(), 2 + number);
         });
     }

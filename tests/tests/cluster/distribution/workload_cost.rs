@@ -22,17 +22,17 @@ const FILES: usize = 10;
 
 /// Whether a workload renames directories to a different parent.
 ///
-/// With several sets, each such rename takes a lock on the volume root and checks the destination's
-/// ancestors. Otherwise two mounts could move two directories into each other.
+/// With several sets, each such rename locks the directory and some ancestors of the destination, and
+/// checks both paths. Otherwise two mounts could move two directories into each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DirRenames {
     SameParent,
     CrossParent,
 }
 
-/// Overhead of renaming a directory to a different parent: the lock, the unlock, and the ancestor
+/// Overhead of renaming a directory to a different parent: the locks and unlocks, and the ancestor
 /// lookups for both ends of an exchange, batched per set.
-const LOCKS_PER_RENAME: u64 = 2;
+const LOCKS_MAX: u64 = 12;
 const ANCESTOR_REQUESTS_MAX: u64 = 4;
 const ANCESTOR_ENTRIES_MAX: u64 = 8;
 
@@ -119,12 +119,14 @@ fn expected_multi_set_cost(one: &Tally, five: &Tally, dir_renames: DirRenames) -
     if dir_renames == DirRenames::CrossParent {
         let more = |op: &str| five.of(op).saturating_sub(one.of(op));
         let (locks, names) = (more("Setlock"), more("Rename"));
-        let moves = locks / LOCKS_PER_RENAME;
+        let moves = one.of("Rename");
         let ancestor_requests = five.requests.saturating_sub(expected.requests + locks);
-        let cost = format!(
-            "{ancestor_requests} ancestor requests for {names} entries in {moves} directory renames"
+        let cost =
+            format!("{ancestor_requests} ancestor requests for {names} entries in {moves} renames");
+        assert!(
+            (1..=moves * LOCKS_MAX).contains(&locks),
+            "{locks} locks: {cost}"
         );
-        assert!((1..=one.of("Rename")).contains(&moves), "{cost}");
         assert!(names <= moves * ANCESTOR_ENTRIES_MAX, "{cost}");
         assert!(ancestor_requests <= moves * ANCESTOR_REQUESTS_MAX, "{cost}");
         expected.add("Setlock", locks);
@@ -255,6 +257,14 @@ fn cp_creates_hard_link_snapshots() {
 fn uploads_fill_a_flat_directory() {
     let uploads = scale::pick(500, 100_000);
     assert_same_cost("uploads", DirRenames::SameParent, |_, dir| {
+        // By default, the later files of a wide directory are hashed.
+        rustix::fs::setxattr(
+            dir,
+            "user.mortar.placement",
+            b"together",
+            rustix::fs::XattrFlags::empty(),
+        )
+        .unwrap();
         for upload in 0..uploads {
             fs::write(dir.join(format!("{upload:06}.jpg")), "an image").unwrap();
         }

@@ -282,12 +282,15 @@ fn old_bricks_are_not_removed_while_they_hold_the_only_intact_version() {
     cluster.wait_in_sync(VOLUME);
     corrupt(&hosts[0].brick("a/file"));
     mortar("remove-brick", "a", "start").ok();
-    wait_until(WITHIN, "the commit reports the damaged file", || {
-        let refused = mortar("remove-brick", "a", "commit").refused();
-        refused.contains("1 files are damaged")
+    let status = || mortar("remove-brick", "a", "status").ok();
+    wait_until(WITHIN, "the status reports the damaged file", || {
+        status().contains("is damaged")
     });
-    let saved = fs::read(hosts[1].brick("a/file")).unwrap();
-    fs::write(mount.join("file"), saved).unwrap();
+    mortar("remove-brick", "a", "commit").refused();
+    fs::write(mount.join("file"), content()).unwrap();
+    wait_until(WITHIN, "the set is empty", || {
+        status().contains("run 'commit'")
+    });
     mortar("remove-brick", "a", "commit").ok();
     assert!(has_expected_content(&reader(&cluster).join("file")));
 }

@@ -1,38 +1,41 @@
-//! Copies the data of a migrating file to the target replica set.
+//! Copies the objects of a migration to the target replica set.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mortar_common::migration::Record;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{CreateStep, Fallocate, Lookup, MakeAway, Op, SetAttr, Write};
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::staged_item::Item;
+use mortar_proto::data::{
+    CreateStep, Fallocate, LinkStep, SetAttr, StagedItem, StagedItems, TakeOver, UnlinkStep, Write,
+};
+use prost::Message;
 
-use super::super::{LocalSet, fsync_op, op};
-use super::{Migration, REMOTE_TIMEOUT, SkipReason};
-use crate::replica::primary::plan::{STAGED_GID, STAGED_MODE};
+use super::super::recovery::IntentKind;
+use super::super::{LocalSet, is_dir, list_entries};
+use super::{Batch, REMOTE_TIMEOUT, Root, SkipReason, messages, record};
+use crate::replica::primary::plan::{pointer_dir_of, read_pointer};
 use crate::replica::write_tracker::DirtyRanges;
 use crate::steps::END_OF_FILE;
 
-/// Maximum payload of one write request.
+/// Maximum data of one write, and the size at which a message is sent.
 pub const PIECE_BYTES: u64 = 1 << 20;
-/// The cutover starts when no more than this many bytes are dirty.
+/// Maximum number of items in one message.
+const ITEMS_MAX: usize = 256;
+/// The cutover starts when no more than this many bytes of a file are dirty.
 const CUTOVER_BYTES: u64 = 4 << 20;
 /// The migration is aborted if more than this many bytes are still dirty after the last catch-up
 /// pass.
 const CUTOVER_BYTES_MAX: u64 = 32 << 20;
-/// A file up to this size is fsynced only once, during the cutover.
+/// The cutover starts when a catch-up pass has copied no more than this many pointers of a directory.
+const CUTOVER_POINTERS: usize = 64;
+/// A file up to this size is synced only once, during the cutover.
 const SINGLE_FSYNC_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of catch-up passes before the cutover.
 const CATCH_UPS_MAX: u32 = 12;
-
-/// Whether copying is throttled or must meet a deadline.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CopyMode {
-    Throttled,
-    /// The cutover: applications are blocked, so copy unthrottled and finish by this time.
-    Deadline(Duration),
-}
 
 /// What the target's copy holds in a range that is about to be copied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,175 +45,374 @@ enum TargetRange {
     Stale,
 }
 
-/// The data transfer of one migration.
-pub(super) struct Copier<'a, S> {
-    pub set: &'a S,
-    pub migration: &'a Migration<'a>,
-    /// The copy's name in the target set, which no other attempt uses.
-    pub copy_name: Bytes,
+/// The pointers of one directory that the target has.
+#[derive(Default)]
+struct CopiedPointers {
+    ids: HashMap<Bytes, Gfid>,
+    /// The name and the object of each pointer.
+    entries: HashMap<Gfid, (Bytes, Gfid)>,
 }
 
-impl<S: LocalSet> Copier<'_, S> {
-    /// Creates the copy in the target set and fills it, while applications may still write to the
-    /// file.
-    pub async fn copy_whole_file(&self) -> Result<(), SkipReason> {
-        let file = self.migration.file;
-        let whole = self.set.store().heal_object(file)?;
-        let object = whole.object.ok_or(FsError::Stale)?;
-        let create = op(OpKind::MakeAway(MakeAway {
-            step: Some(CreateStep {
-                name: self.copy_name.clone(),
-                gfid: Some(file),
-                mode: STAGED_MODE,
-                uid: object.uid,
-                gid: STAGED_GID,
-                ..CreateStep::default()
-            }),
-            session: 0,
-            relocated: true,
-            // A local entry's hidden pointer has just been synced.
-            named_durably: self.migration.parent != Gfid::REMOTE,
-        }));
-        let mode = CopyMode::Throttled;
-        self.execute(vec![create], &[], mode).await?;
-        (self.copy_range(0..END_OF_FILE, TargetRange::Empty, mode)).await
+/// The data transfer of one migration. Small items share a message.
+pub(super) struct Copier<'a, S> {
+    set: &'a S,
+    batch: &'a Batch<'a>,
+    record: Record,
+    /// The end of the cutover. Until it begins, copying is throttled.
+    deadline: Option<Duration>,
+    items: StagedItems,
+    payload: Vec<u8>,
+    queued_bytes: usize,
+    queued_since: Duration,
+    pointers: BTreeMap<Gfid, CopiedPointers>,
+}
+
+impl<'a, S: LocalSet> Copier<'a, S> {
+    pub fn new(set: &'a S, batch: &'a Batch<'a>, record: Record) -> Self {
+        Copier {
+            set,
+            batch,
+            record,
+            deadline: None,
+            items: StagedItems::default(),
+            payload: Vec::new(),
+            queued_bytes: 0,
+            queued_since: set.now(),
+            pointers: BTreeMap::new(),
+        }
     }
 
-    /// Copies the ranges written during the migration, in repeated passes, until few are left.
-    /// Returns the ranges left for the cutover, or fails with `Busy` if applications write faster
-    /// than the passes copy.
-    pub async fn catch_up(&self) -> Result<DirtyRanges, SkipReason> {
-        let (file, mode) = (self.migration.file, CopyMode::Throttled);
+    pub fn set_deadline(&mut self, deadline: Duration) {
+        self.deadline = Some(deadline);
+    }
+
+    /// Returns the timeout of the next request. Fails with EBUSY once the cutover has taken too long.
+    pub fn timeout(&self) -> Result<Duration, FsError> {
+        match self.deadline {
+            Some(deadline) => deadline.checked_sub(self.set.now()).ok_or(FsError::Busy),
+            None => Ok(REMOTE_TIMEOUT),
+        }
+    }
+
+    /// Copies `root` while it is in use, then what has changed meanwhile, until little is left. Fails
+    /// with EBUSY if applications write faster than that.
+    pub async fn precopy(&mut self, root: &Root) -> Result<(), SkipReason> {
+        let (writes, gfid) = (self.set.writes(), root.gfid);
+        self.copy_root(root).await?;
         for _ in 0..CATCH_UPS_MAX {
-            if self.size()? > SINGLE_FSYNC_BYTES_MAX {
+            self.flush().await?;
+            if is_dir(&root.object) {
+                match self.copy_dirty_pointers(gfid).await? <= CUTOVER_POINTERS {
+                    true => break,
+                    false => continue,
+                }
+            }
+            if self.size(gfid)? > SINGLE_FSYNC_BYTES_MAX {
                 // Leave little data for the fsync of the cutover.
-                self.send(vec![fsync_op(file)], &[], mode).await?;
+                self.push(Item::Sync(gfid)).await?;
+                self.flush().await?;
             }
-            let dirty = self.set.writes().take(file);
-            if dirty.bytes(self.size()?) <= CUTOVER_BYTES {
-                return Ok(dirty);
+            let dirty = writes.take(gfid);
+            if dirty.bytes(self.size(gfid)?) <= CUTOVER_BYTES {
+                writes.put_back(gfid, dirty);
+                break;
             }
-            self.copy_dirty_ranges(&dirty, mode).await?;
+            self.copy_dirty_ranges(gfid, &dirty).await?;
         }
-        let dirty = self.set.writes().take(file);
-        match dirty.bytes(self.size()?) <= CUTOVER_BYTES_MAX {
-            true => Ok(dirty),
-            false => Err(FsError::Busy.into()),
+        self.flush().await?;
+        let dirty = writes.take(gfid);
+        let is_small = dirty.bytes(self.size(gfid)?) <= CUTOVER_BYTES_MAX;
+        writes.put_back(gfid, dirty);
+        Ok(is_small.then_some(()).ok_or(FsError::Busy)?)
+    }
+
+    /// Copies what the target lacks of the frozen `root` and its children, apart from their attributes.
+    pub async fn complete(&mut self, root: &Root) -> Result<(), SkipReason> {
+        let gfid = root.gfid;
+        if !root.is_precopied {
+            self.copy_root(root).await?;
+        } else if is_dir(&root.object) {
+            self.copy_dirty_pointers(gfid).await?;
+        } else {
+            self.copy_dirty_ranges(gfid, &self.set.writes().take(gfid))
+                .await?;
+        }
+        for (name, child) in &root.children {
+            self.copy_object(*child, gfid, name.clone()).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn take_over(&mut self, take_over: TakeOver) -> Result<(), SkipReason> {
+        self.push(Item::TakeOver(take_over)).await
+    }
+
+    /// Returns the objects of all copied pointers.
+    pub fn pointer_targets(&self) -> impl Iterator<Item = Gfid> {
+        let entries = self.pointers.values().flat_map(|it| it.entries.values());
+        entries.map(|(_, object)| *object)
+    }
+
+    /// Fails with EAGAIN if a pointer has changed since it was copied.
+    pub fn check_pointers_unchanged(&self) -> Result<(), FsError> {
+        for directory in self.pointers.keys() {
+            if !self.take_dirty_names(*directory)?.is_empty() {
+                return Err(FsError::Again);
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_root(&mut self, root: &Root) -> Result<(), SkipReason> {
+        let (id, gfid) = (self.record.id, root.gfid);
+        for (at, link) in root.record_links().iter().enumerate() {
+            let name = record::name_in_target(id, gfid, link);
+            if at == 0 {
+                self.copy_object(gfid, id, name).await?;
+                continue;
+            }
+            let link = LinkStep {
+                gfid: Some(gfid),
+                name,
+                ..LinkStep::default()
+            };
+            self.push(Item::Link(link)).await?;
+        }
+        if is_dir(&root.object) {
+            self.set.writes().take_pointers(gfid);
+            let entries = list_entries(self.set, pointer_dir_of(gfid), gfid)?;
+            let names = entries.into_iter().map(|it| it.name).collect();
+            self.copy_pointers(gfid, names).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the copy of `gfid` as `name` in `parent`, and fills it if it is a regular file.
+    async fn copy_object(
+        &mut self,
+        gfid: Gfid,
+        parent: Gfid,
+        name: Bytes,
+    ) -> Result<(), SkipReason> {
+        let object = self.set.store().object(gfid)?;
+        let file_type = object.mode & libc::S_IFMT;
+        let create = CreateStep {
+            parent: Some(parent),
+            name,
+            gfid: Some(gfid),
+            mode: file_type
+                | if file_type == libc::S_IFLNK {
+                    0o777
+                } else {
+                    0o700
+                },
+            rdev: object.rdev,
+            target: match file_type {
+                libc::S_IFLNK => self.set.store().read_link(gfid)?,
+                _ => Bytes::new(),
+            },
+            ..CreateStep::default()
+        };
+        self.push(Item::Create(create)).await?;
+        match file_type {
+            libc::S_IFREG => {
+                self.copy_range(gfid, 0..END_OF_FILE, TargetRange::Empty)
+                    .await
+            }
+            _ => Ok(()),
         }
     }
 
-    pub async fn copy_dirty_ranges(
-        &self,
-        dirty: &DirtyRanges,
-        mode: CopyMode,
+    fn take_dirty_names(&self, directory: Gfid) -> Result<BTreeSet<Bytes>, FsError> {
+        let dirty = self.set.writes().take_pointers(directory);
+        if dirty.is_partial() {
+            return Err(FsError::Busy);
+        }
+        let (copied, mut names) = (self.pointers.get(&directory), dirty.names);
+        let changed = dirty
+            .changed
+            .iter()
+            .filter_map(|id| copied?.entries.get(id));
+        names.extend(changed.map(|(name, _)| name.clone()));
+        Ok(names)
+    }
+
+    /// Copies the pointers of `directory` that have changed, and returns their number.
+    async fn copy_dirty_pointers(&mut self, directory: Gfid) -> Result<usize, SkipReason> {
+        let names = self.take_dirty_names(directory)?;
+        let count = names.len();
+        self.copy_pointers(directory, names).await.map(|()| count)
+    }
+
+    /// Makes the target's pointers with the given `names` in `directory` match the local ones.
+    async fn copy_pointers(
+        &mut self,
+        directory: Gfid,
+        names: BTreeSet<Bytes>,
     ) -> Result<(), SkipReason> {
-        let size = self.size()?;
+        let (store, shown_in) = (self.set.store(), Some(directory));
+        let mut copied = self.pointers.remove(&directory).unwrap_or_default();
+        for name in &names {
+            if let Some(id) = copied.ids.remove(name) {
+                copied.entries.remove(&id);
+                let (name, gfid) = (name.clone(), Some(id));
+                let unlink = UnlinkStep {
+                    name,
+                    gfid,
+                    shown_in,
+                    ..UnlinkStep::default()
+                };
+                self.push(Item::Unlink(unlink)).await?;
+            }
+        }
+        let is_frozen = self.deadline.is_some();
+        for name in names {
+            let found = match store.lookup(pointer_dir_of(directory), &name) {
+                Err(error) if error.fs_error() == FsError::NotFound => continue,
+                other => other?,
+            };
+            let id = found.gfid.unwrap_or_default();
+            if found.nlink > 1 {
+                // Removing the other link would later unlink the pointer's target.
+                self.set.recovery().request(IntentKind::Pointer);
+                return Err(FsError::Again.into());
+            }
+            let pointer = match read_pointer(store, id) {
+                // It was removed or renamed meanwhile, so its name is dirty again.
+                _ if !is_frozen && copied.entries.contains_key(&id) => continue,
+                Err(error) if !is_frozen && error.fs_error() == FsError::NotFound => continue,
+                other => other?.ok_or(FsError::Io)?,
+            };
+            copied.ids.insert(name.clone(), id);
+            copied.entries.insert(id, (name.clone(), pointer.object));
+            let create = CreateStep {
+                name,
+                gfid: Some(id),
+                mode: libc::S_IFLNK | 0o777,
+                target: pointer.to_text().into(),
+                shown_in,
+                ..CreateStep::default()
+            };
+            self.push(Item::Create(create)).await?;
+        }
+        self.pointers.insert(directory, copied);
+        Ok(())
+    }
+
+    async fn copy_dirty_ranges(
+        &mut self,
+        file: Gfid,
+        dirty: &DirtyRanges,
+    ) -> Result<(), SkipReason> {
+        let size = self.size(file)?;
         if dirty.extends_past(size) {
             // Truncate the copy, or its stale data past EOF would reappear when the file grows.
-            let truncate = op(OpKind::Setattr(SetAttr {
-                gfid: Some(self.migration.file),
+            let truncate = SetAttr {
+                gfid: Some(file),
                 size: Some(size),
                 ..SetAttr::default()
-            }));
-            self.send(vec![truncate], &[], mode).await?;
+            };
+            self.push(Item::Truncate(truncate)).await?;
         }
         for range in dirty.clipped_to(size) {
-            self.copy_range(range, TargetRange::Stale, mode).await?;
+            self.copy_range(file, range, TargetRange::Stale).await?;
         }
         Ok(())
     }
 
     /// Copies a byte range, preserving holes.
     async fn copy_range(
-        &self,
+        &mut self,
+        file: Gfid,
         range: Range<u64>,
         target: TargetRange,
-        mode: CopyMode,
     ) -> Result<(), SkipReason> {
-        let (file, mut offset) = (self.migration.file, range.start);
+        let mut offset = range.start;
         while let Some((start, len, is_hole)) = self.set.store().next_extent(file, offset)?
             && start < range.end
         {
             offset = start.saturating_add(len).min(range.end);
             match (is_hole, target) {
-                (false, _) => self.copy_data(start..offset, mode).await?,
+                (false, _) => self.copy_data(file, start..offset).await?,
                 (true, TargetRange::Empty) => {}
                 (true, TargetRange::Stale) => {
-                    let punch = op(OpKind::Fallocate(Fallocate {
+                    let punch = Fallocate {
                         gfid: Some(file),
                         mode: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
                         offset: start,
                         len: offset - start,
                         kill_suidgid: false,
-                    }));
-                    self.send(vec![punch], &[], mode).await?;
+                    };
+                    self.push(Item::Punch(punch)).await?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn copy_data(&self, range: Range<u64>, mode: CopyMode) -> Result<(), SkipReason> {
-        let (set, file) = (self.set, self.migration.file);
+    async fn copy_data(&mut self, file: Gfid, range: Range<u64>) -> Result<(), SkipReason> {
         for offset in range.clone().step_by(PIECE_BYTES as usize) {
-            let (began, mut bytes) = (set.now(), Vec::new());
-            let wanted = PIECE_BYTES.min(range.end - offset) as u32;
-            set.store().read(file, offset, wanted, &mut bytes)?;
-            let write = op(OpKind::Write(Write {
+            let (before, wanted) = (
+                self.payload.len(),
+                PIECE_BYTES.min(range.end - offset) as u32,
+            );
+            self.set
+                .store()
+                .read(file, offset, wanted, &mut self.payload)?;
+            let write = Write {
                 gfid: Some(file),
                 offset,
-                len: bytes.len() as u32,
+                len: (self.payload.len() - before) as u32,
                 ..Write::default()
-            }));
-            self.send(vec![write], &bytes, mode).await?;
-            if mode == CopyMode::Throttled {
-                (self.migration.throttle)(set.now().saturating_sub(began))?;
-            }
+            };
+            self.push(Item::Write(write)).await?;
         }
         Ok(())
     }
 
-    /// Executes `ops` on the copy. Fails if another primary has aborted this migration, because the
-    /// gfid may then refer to a later copy, or to the file itself.
-    pub async fn send(
-        &self,
-        mut ops: Vec<Op>,
-        payload: &[u8],
-        mode: CopyMode,
-    ) -> Result<(), SkipReason> {
-        let lookup = Lookup {
-            parent: Some(Gfid::REMOTE),
-            name: self.copy_name.clone(),
-        };
-        ops.insert(0, op(OpKind::Lookup(lookup)));
-        self.execute(ops, payload, mode).await
-    }
-
-    /// Executes `ops` on the target set, and fails unless all succeed.
-    async fn execute(
-        &self,
-        ops: Vec<Op>,
-        payload: &[u8],
-        mode: CopyMode,
-    ) -> Result<(), SkipReason> {
-        let timeout = match mode {
-            CopyMode::Throttled => REMOTE_TIMEOUT,
-            CopyMode::Deadline(end) => end.saturating_sub(self.set.now()),
-        };
-        let (count, to) = (ops.len(), self.migration.to);
-        let results = self.set.request(to, ops, payload, timeout).await;
-        let results = results.ok_or(SkipReason::TargetUnavailable(FsError::SetDown))?;
-        match results.last() {
-            Some(last) if last.errno != 0 => Err(match FsError::from_errno(last.errno) {
-                full @ (FsError::NoSpace | FsError::Quota) => SkipReason::TargetUnavailable(full),
-                error => SkipReason::Transient(error),
-            }),
-            _ if results.len() == count => Ok(()),
-            _ => Err(SkipReason::TargetUnavailable(FsError::Io)),
+    async fn push(&mut self, item: Item) -> Result<(), SkipReason> {
+        let item = StagedItem { item: Some(item) };
+        self.queued_bytes += item.encoded_len();
+        self.items.items.push(item);
+        let bytes = (self.queued_bytes + self.payload.len()) as u64;
+        match bytes >= PIECE_BYTES || self.items.items.len() >= ITEMS_MAX {
+            true => self.flush().await,
+            false => Ok(()),
         }
     }
 
-    fn size(&self) -> Result<u64, SkipReason> {
-        Ok(self.set.store().object(self.migration.file)?.size)
+    /// Sends the queued items.
+    pub async fn flush(&mut self) -> Result<(), SkipReason> {
+        if self.items.items.is_empty() {
+            return Ok(());
+        }
+        let next = StagedItems {
+            items: Vec::new(),
+            number: self.items.number + 1,
+        };
+        let items = std::mem::replace(&mut self.items, next);
+        self.send(Action::Stage(items)).await?;
+        self.payload.clear();
+        if self.deadline.is_none() {
+            (self.batch.throttle)(self.set.now().saturating_sub(self.queued_since))?;
+        }
+        (self.queued_bytes, self.queued_since) = (0, self.set.now());
+        Ok(())
+    }
+
+    /// Sends a message to the target set, with the queued data.
+    pub async fn send(&self, action: Action) -> Result<(), SkipReason> {
+        let (to, message) = (
+            (self.record.peer, self.record.id),
+            (action, &self.payload[..]),
+        );
+        let sent = messages::send(self.set, to, message, self.timeout()?).await;
+        // After a slow cutover, skip only this batch: others may be smaller.
+        sent.map(drop)
+            .map_err(|reason| self.timeout().map_or_else(SkipReason::from, |_| reason))
+    }
+
+    fn size(&self, file: Gfid) -> Result<u64, SkipReason> {
+        Ok(self.set.store().object(file)?.size)
     }
 }

@@ -3,31 +3,36 @@
 //! | intent | stored as | settled by |
 //! |---|---|---|
 //! | rename | a symlink in [`Gfid::RENAME_INTENTS`] | resuming the rename |
+//! | decision | a symlink in [`Gfid::EXCHANGES`] | removing it once its rename intent is gone |
 //! | hidden pointer | a pointer behind a local object | deleting the pointer |
-//! | handover | a symlink in [`Gfid::HANDOVERS`] | activating the copy, and unlinking the original |
+//! | local pointer | a pointer to an object of this set | collapsing the pointer |
+//! | migration | a directory in [`Gfid::MIGRATIONS`] | finishing or aborting the migration |
 //! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
 //! | unlink target | a deleted pointer, kept as an orphan | unlinking its target |
 
 use bytes::Bytes;
+use mortar_common::migration::Record;
 use mortar_common::placement::SetIndex;
-use mortar_common::{Gfid, Pointer, SessionId};
+use mortar_common::{FsError, Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
+use mortar_proto::wire::LEVEL_MIGRATIONS;
 use tracing::{debug, warn};
 
 use super::super::invalidation::load_pointer;
 use super::super::operation::complete_rename;
 use super::super::{
-    LocalSet, getattr_op, handover, has_migrated, inspect, list_entries, make_durable, op,
-    order_if, request_one,
+    LocalSet, getattr_op, has_migrated, inspect, key_of, list_entries, make_durable, migration, op,
+    order_if, order_planned, request_one,
 };
 use super::{IntentKind, REMOTE_TIMEOUT};
 use crate::brick::BrickError;
 use crate::replica::NotServed;
 use crate::replica::keys::{Keys, keys_of};
 use crate::replica::primary::plan::{
-    ForwardingAction, Redirect, RemoteObject, hidden_pointer_removal, is_staged, pointer_dir_of,
+    Decision, ForwardingAction, PlanError, Redirect, RemoteObject, hidden_pointer_removal,
+    pointer_dir_of,
 };
 use crate::steps::step_info;
 
@@ -36,10 +41,18 @@ use crate::steps::step_info;
 pub enum Intent {
     /// This object is being renamed into a directory of another set.
     Rename(Gfid),
-    /// A rename or a migration has left a pointer behind the local object of this name.
+    /// This set has accepted or refused another set's exchange.
+    Decision(Decision),
+    /// A pointer is behind the local object of this name.
     HiddenPointer { directory: Gfid, name: Bytes },
-    /// This file is in the last phase of a migration.
-    Handover(Gfid),
+    /// The pointer of this name leads to `object`, which is in this set.
+    LocalPointer {
+        directory: Gfid,
+        name: Bytes,
+        object: Gfid,
+    },
+    /// Objects are migrating into or out of this set.
+    Migration(Record),
     /// This file, whose directory entry is in another set, has migrated or has failed to.
     Forward(Gfid),
     /// The pointer with this gfid is deleted, but its target is not unlinked yet.
@@ -80,12 +93,15 @@ impl Intent {
         let listed: Result<_, BrickError> = match kind {
             IntentKind::Rename => named_in(Gfid::RENAME_INTENTS, Intent::Rename),
             IntentKind::Forward => named_in(Gfid::FORWARDING, Intent::Forward),
-            IntentKind::Handover => gfids_named_in(set, Gfid::HANDOVERS).map(|files| {
-                let files: Vec<Gfid> = files.collect();
-                set.sessions(|sessions| sessions.index_handovers(&files));
-                files.into_iter().map(Intent::Handover).collect()
-            }),
-            IntentKind::HiddenPointer => hidden_pointers(set),
+            IntentKind::Decision => {
+                list_entries(set, Gfid::EXCHANGES, Gfid::EXCHANGES).map(|all| {
+                    let decisions = all.iter().filter_map(|it| Decision::from_name(&it.name));
+                    decisions.map(Intent::Decision).collect()
+                })
+            }
+            IntentKind::Migration => migration::list_records(set)
+                .map(|all| all.into_iter().map(Intent::Migration).collect()),
+            IntentKind::Pointer => needless_pointers(set),
             IntentKind::UnlinkTarget => {
                 let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
                 // A power loss must not resurrect an entry whose target is gone. An fsync of any
@@ -102,19 +118,34 @@ impl Intent {
     }
 
     /// Does all that this set can do to settle the intent.
-    pub(in crate::distribute::core) async fn advance(
-        &self,
-        set: &impl LocalSet,
-    ) -> Result<Progress, NotServed> {
+    pub(super) async fn advance(&self, set: &impl LocalSet) -> Result<Progress, NotServed> {
         match self {
             Intent::Rename(object) => complete_rename(set, *object).await?,
+            Intent::Decision(decision) => return forget_decision(set, *decision).await,
             Intent::HiddenPointer { directory, name } => {
-                delete_hidden_pointer(set, *directory, name).await?;
+                let keys = Keys::for_entry(*directory, name);
+                // A running rename also has both entries briefly, under this key.
+                let removal = order_planned(set, None, keys, |it| {
+                    Ok(Vec::from_iter(hidden_pointer_removal(
+                        *directory, name, it,
+                    )?))
+                });
+                return Ok(progress_of(removal.await));
             }
-            Intent::Handover(file) => {
-                let _lock = handover::lock(set, *file).await;
-                handover::finish(set, *file).await?;
+            Intent::LocalPointer {
+                directory,
+                name,
+                object,
+            } => {
+                return Ok(progress_of(
+                    collapse(set, (*directory, name), *object).await,
+                ));
             }
+            Intent::Migration(record) => match migration::recover(set, *record).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(Progress::Postponed),
+                Err(reason) => return Err(NotServed::not_ready(reason.to_string())),
+            },
             Intent::Forward(file) => return advance_forward(set, *file).await,
             Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id).await,
         }
@@ -182,15 +213,8 @@ impl Notice {
                     will retry");
                 return Ok(Progress::Postponed);
             }
-            (RemoteChange::Redirect(redirect), 0) => &redirect.keep_copy,
-            // A missing entry does not prove that the file was deleted: its set may have been lost.
-            // Only a copy that never became the file is unlinked.
-            (RemoteChange::Redirect(redirect), libc::ESTALE) => {
-                match remote_copy(set, redirect.copy).await? {
-                    Some(copy) if !is_staged(&copy) => &redirect.keep_copy,
-                    Some(_) | None => &redirect.unlink_copy,
-                }
-            }
+            // A missing entry does not prove that the file was deleted, so its copy is kept.
+            (RemoteChange::Redirect(redirect), 0 | libc::ESTALE) => &redirect.removal,
             (RemoteChange::Redirect(_), errno) => {
                 debug!(
                     errno,
@@ -208,7 +232,7 @@ impl Notice {
 }
 
 /// Returns the gfids after which the entries of an internal `directory` are named.
-fn gfids_named_in(
+pub fn gfids_named_in(
     set: &impl LocalSet,
     directory: Gfid,
 ) -> Result<impl Iterator<Item = Gfid>, BrickError> {
@@ -216,61 +240,92 @@ fn gfids_named_in(
     Ok(entries.filter_map(|entry| std::str::from_utf8(&entry.name).ok()?.parse().ok()))
 }
 
-/// Finds every name that exists twice: as a local object and as a pointer.
-fn hidden_pointers(set: &impl LocalSet) -> Result<Vec<Intent>, BrickError> {
-    let mut hidden = Vec::new();
+/// Finds every pointer that is behind a local object, or leads to one.
+fn needless_pointers(set: &impl LocalSet) -> Result<Vec<Intent>, BrickError> {
+    let (mut found, store, layout) = (Vec::new(), set.store(), set.layout());
+    let is_local = |it: &Pointer| {
+        layout
+            .as_ref()
+            .is_some_and(|layout| RemoteObject::of(it).home_set(layout) == set.index())
+    };
     for directory in gfids_named_in(set, Gfid::POINTERS)? {
         for entry in list_entries(set, pointer_dir_of(directory), directory)? {
-            let name = entry.name;
-            if set.store().lookup(directory, &name).is_ok() {
-                hidden.push(Intent::HiddenPointer { directory, name });
+            let (name, pointer) = (entry.name, entry.gfid.and_then(|id| load_pointer(set, id)));
+            if store.lookup(directory, &name).is_ok() {
+                found.push(Intent::HiddenPointer { directory, name });
+            } else if let Some(pointer) = pointer.filter(is_local) {
+                let object = pointer.object;
+                found.push(Intent::LocalPointer {
+                    directory,
+                    name,
+                    object,
+                });
             }
         }
     }
-    Ok(hidden)
+    Ok(found)
 }
 
-/// Deletes the pointer `name` in `directory` if a local object hides it. Checks that under the
-/// entry's conflict key, because a running rename also has both entries briefly.
-async fn delete_hidden_pointer(
+/// Turns the pointer `name` to the local `object` into an ordinary entry of `directory`.
+async fn collapse(
     set: &impl LocalSet,
-    directory: Gfid,
-    name: &Bytes,
-) -> Result<(), NotServed> {
-    let store = set.store();
-    let pointer_id = store.lookup(pointer_dir_of(directory), name).ok();
-    let pointer = pointer_id.and_then(|it| load_pointer(set, it.gfid?));
-    let local = store.lookup(directory, name).ok().and_then(|it| it.gfid);
-    // The pointer of a running migration is hidden too.
-    if pointer.is_some_and(|it| Some(it.object) == local && set.writes().is_tracked(it.object)) {
+    (directory, name): (Gfid, &Bytes),
+    object: Gfid,
+) -> Result<(), PlanError> {
+    if set.pool_level() < LEVEL_MIGRATIONS {
         return Ok(());
     }
-    let mut held = Keys::for_entry(directory, name);
-    loop {
-        let guard = set.lock_keys(held.clone()).await;
-        let removal = inspect(set, &held, |it| hidden_pointer_removal(directory, name, it));
-        let Ok(Some(step)) = removal else {
-            return Ok(());
-        };
-        let needed = keys_of(&step, SessionId(0));
-        if held.covers(&needed) {
-            return set.order(step, Some(guard)).await;
+    let keys = Keys::for_entry(directory, name).union(&key_of(object));
+    let collapsed = order_planned(set, None, keys, |context| {
+        // A migration may have just detached it.
+        if set.writes().is_tracked(object) || set.writes().is_tracked(directory) {
+            return Err(FsError::Again.into());
         }
-        held = held.union(&needed);
+        let found = set.store().lookup(pointer_dir_of(directory), name).ok();
+        let pointer = found.and_then(|it| load_pointer(set, it.gfid?));
+        if pointer.is_none_or(|it| it.object != object) {
+            // It may have been renamed since the listing.
+            set.recovery().request(IntentKind::Pointer);
+        }
+        context.collapse(directory, name)
+    });
+    collapsed.await?;
+    // The directory's link count is exact again without its pointer directory.
+    let removal = order_planned(set, None, key_of(directory), |context| {
+        context.check_not_migrating(directory)?;
+        Ok(Vec::from_iter(context.pointer_dir_removal(directory)?))
+    });
+    removal.await
+}
+
+/// An entry that has changed or migrated needs nothing more.
+fn progress_of(result: Result<(), PlanError>) -> Progress {
+    match result.map_err(|error| error.fs_error()) {
+        Ok(()) | Err(FsError::Stale | FsError::NotFound) => Progress::Settled,
+        Err(_) => Progress::Postponed,
     }
+}
+
+async fn forget_decision(set: &impl LocalSet, decision: Decision) -> Result<Progress, NotServed> {
+    // A duplicate of the request holds this lock from its own check of the intent until it is decided.
+    let _lock = set.lock_objects(key_of(decision.intent)).await;
+    let get = getattr_op(decision.intent);
+    let intent = request_one(set, decision.source, get, REMOTE_TIMEOUT).await;
+    if intent.is_none_or(|it| it.errno != libc::ESTALE) {
+        return Ok(Progress::Postponed);
+    }
+    let removal = order_planned(set, None, Keys::none(), |it| {
+        Ok(Vec::from_iter(decision.removal(it)?))
+    });
+    Ok(progress_of(removal.await))
 }
 
 async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, NotServed> {
-    // The outcome of a running migration is not known yet.
-    if set.writes().is_tracked(file) {
-        return Ok(Progress::Postponed);
-    }
     let action = || inspect(set, &Keys::none(), |it| it.forwarding_action(file));
     match action().map_err(|error| NotServed::not_ready(error.to_string()))? {
         None => Ok(Progress::Settled),
         Some(ForwardingAction::Abort(removal)) => {
-            // The file's key excludes the commit of a migration that has begun meanwhile.
-            let keys = keys_of(&removal, SessionId(0)).union(&handover::key_of(file));
+            let keys = keys_of(&removal, SessionId(0)).union(&key_of(file));
             let guard = set.lock_keys(keys).await;
             if !matches!(action(), Ok(Some(ForwardingAction::Abort(now))) if now == removal) {
                 return Ok(Progress::Postponed);
@@ -301,8 +356,8 @@ async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progres
     let (Some(pointer), Some(layout)) = (load_pointer(set, pointer_id), set.layout()) else {
         return Ok(Progress::Postponed);
     };
-    // Do not unlink the target while the file is being migrated again.
-    if set.writes().is_tracked(pointer.object) {
+    // The pointer is redirected when the migration ends.
+    if set.migrations().record_of(pointer.object).is_some() {
         return Ok(Progress::Postponed);
     }
     let target = RemoteObject::of(&pointer);
@@ -310,7 +365,7 @@ async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progres
     if pointer.home.is_some_and(|home| home != set.index())
         && let Ok(original) = set.store().object(pointer.object)
     {
-        // A migration was aborted. Or it succeeded, and this set was then restored from a backup.
+        // Release 0.2.0 aborted a migration. Or it succeeded, and this set was then restored from a backup.
         let copy = remote_copy(set, target).await?;
         if copy.is_some_and(|copy| is_newer(&copy, &original)) {
             // Keep the copy. The quarantine of its set reports it.
@@ -339,10 +394,10 @@ async fn remote_copy(set: &impl LocalSet, copy: RemoteObject) -> Result<Option<O
     }
 }
 
-/// Returns whether the migrated `copy` of a file is complete and was changed after `original`.
+/// Returns whether the migrated `copy` of a file was changed after `original`.
 fn is_newer(copy: &Object, original: &Object) -> bool {
     let changed = |object: &Object| object.ctime.map(|time| (time.secs, time.nanos));
-    !is_staged(copy) && !is_staged(original) && changed(copy) > changed(original)
+    changed(copy) > changed(original)
 }
 
 async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotServed> {
@@ -350,22 +405,4 @@ async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotSe
         gfid: Some(pointer_id),
     });
     order_if(set, free, || set.sessions(|it| it.may_free(pointer_id))).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::primary::plan::{STAGED_GID, STAGED_MODE};
-
-    #[test]
-    fn a_file_with_the_mode_of_a_staged_copy_can_be_newer() {
-        let file = |gid, secs| Object {
-            mode: STAGED_MODE,
-            gid,
-            ctime: Some(data::Time { secs, nanos: 0 }),
-            ..Object::default()
-        };
-        assert!(is_newer(&file(100, 2), &file(100, 1)));
-        assert!(!is_newer(&file(STAGED_GID, 2), &file(100, 1)));
-    }
 }

@@ -9,11 +9,13 @@ use std::time::Duration;
 pub enum IntentKind {
     /// A rename into a directory of another set.
     Rename,
-    /// A pointer behind a local object of the same name.
-    HiddenPointer,
-    /// A committed migration whose target set has not confirmed it.
-    Handover,
-    /// The migration of a file whose directory entry is in another set.
+    /// A decision on another set's exchange.
+    Decision,
+    /// A pointer behind a local object of the same name, or to an object of this set.
+    Pointer,
+    /// A migration into or out of this set.
+    Migration,
+    /// A migration by release 0.2.0 of a file whose directory entry is in another set.
     Forward,
     /// A deleted pointer whose target is still linked in its home set.
     UnlinkTarget,
@@ -21,10 +23,11 @@ pub enum IntentKind {
 
 impl IntentKind {
     /// All kinds.
-    pub const ALL: [IntentKind; 5] = [
+    pub const ALL: [IntentKind; 6] = [
         IntentKind::Rename,
-        IntentKind::HiddenPointer,
-        IntentKind::Handover,
+        IntentKind::Decision,
+        IntentKind::Pointer,
+        IntentKind::Migration,
         IntentKind::Forward,
         IntentKind::UnlinkTarget,
     ];

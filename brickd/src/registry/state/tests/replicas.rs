@@ -117,6 +117,7 @@ fn a_set_moves_with_all_its_replicas() {
     let mut view = started_with_a_spare();
     let change = |add: &[Brick], remove: &[u64]| {
         command(What::MoveSet(MoveSet {
+            replaces: 0,
             volume: "v01".to_owned(),
             set: 0,
             add: add.to_vec(),

@@ -3,7 +3,9 @@
 use mortar_common::Gfid;
 use mortar_common::placement::{Layout, SLOTS, Slot};
 use mortar_proto::layout::to_ranges;
-use mortar_proto::registry::{AddSets, Rebalance, RebalanceStatus, SetRebalance};
+use mortar_proto::registry::{
+    AddSets, DrainSet, MoveRoot, Rebalance, RebalanceStatus, SetRebalance,
+};
 
 use super::*;
 
@@ -98,4 +100,44 @@ fn rebalance_requires_several_replica_sets() {
     // Files that have already migrated stay where they are.
     assert!(volume.layout().unwrap().has_migrated());
     assert_eq!(volume.layout_version, 2);
+}
+
+#[test]
+fn a_volume_grows_and_shrinks_any_number_of_times() {
+    let mut view = started_with_a_spare();
+    for index in 1..100 {
+        let (volume, name) = (&view.volumes["v01"], "v01".to_owned());
+        let bricks = [1, 3]
+            .map(|peer| new_brick(1_000 * peer + u64::from(index), peer, &format!("/b{index}")));
+        let grow = AddSets {
+            expect_layout_version: volume.layout_version,
+            layout: to_ranges(&volume.layout().unwrap().with_more_sets(index, 1)),
+            ..add_one_set(index, &bricks)
+        };
+        assert_applied(&mut view, &add(grow));
+        let drain = |set, drain| DrainSet {
+            volume: name.clone(),
+            set,
+            drain,
+        };
+        let [start, start_last] =
+            [index - 1, index].map(|set| command(What::DrainSet(drain(set, 7))));
+        let retire = |id| command(What::RetireSet(drain(index - 1, id)));
+        assert_applied(&mut view, &start);
+        assert_rejected(&mut view, &start_last, "no other replica set");
+        assert_rejected(&mut view, &retire(7), "not known to be empty");
+        let root = MoveRoot {
+            volume: name.clone(),
+            from: index - 1,
+            to: index,
+        };
+        assert_applied(&mut view, &command(What::MoveRoot(root)));
+        assert_rejected(&mut view, &retire(8), "not known to be empty");
+        assert_applied(&mut view, &retire(7));
+    }
+    let volume = &view.volumes["v01"];
+    assert_eq!((volume.bricks.len(), volume.former_layouts.len()), (2, 64));
+    // Pointers from before the first drain still need their layout.
+    assert_eq!(volume.former_layouts[1].until_us, 200);
+    assert_eq!(volume.layout().unwrap().home_of(Gfid::ROOT).0, 99);
 }

@@ -3,15 +3,13 @@
 //! A recently created pointer to a local file may not be durable yet, so an fsync of the file also
 //! syncs that pointer. Older pointers are covered by their set's periodic sync.
 //!
-//! The module also tracks pending deferred unlinks, and files that were migrated to another set
-//! while their directory entry stays here.
+//! The module also tracks pending deferred unlinks.
 
 use std::collections::{HashMap, VecDeque};
 
 use mortar_common::placement::SetIndex;
-use mortar_common::{Gfid, Pointer, pointer};
-use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, CreateStep};
+use mortar_common::{Gfid, pointer};
+use mortar_proto::data::Change;
 
 use crate::steps::{Effect, step_info};
 
@@ -39,58 +37,7 @@ struct UnsyncedPointer {
     set: SetIndex,
 }
 
-/// Maximum number of migrated files tracked. At the limit all are forgotten, and clients that
-/// expected them here repeat the lookup.
-const MIGRATED_MAX: usize = 1 << 17;
-
-/// The new home sets of migrated files whose directory entries are in this set.
-#[derive(Debug, Default)]
-struct MigratedFiles {
-    /// Maps a pointer's gfid to the file and its home set.
-    pointers: HashMap<Gfid, (Gfid, SetIndex)>,
-    files: HashMap<Gfid, Gfid>,
-}
-
-impl MigratedFiles {
-    fn apply(&mut self, step: &Step) {
-        if let Step::Create(step) = step {
-            self.on_pointer_created(step);
-        } else if self.pointers.is_empty() {
-            // No tracked pointer can be affected.
-        } else if let Step::Setxattr(step) = step {
-            let home = (step.name == pointer::HOME_XATTR)
-                .then(|| Pointer::default().with_home_xattr(&step.value)?.home)
-                .flatten();
-            let known = self.pointers.get_mut(&step.gfid.unwrap_or_default());
-            if let (Some(home), Some((_, known))) = (home, known) {
-                *known = home;
-            }
-        } else {
-            for effect in step_info(step).effects() {
-                if let Effect::Unlinks(number) | Effect::Removes(number) = effect
-                    && let Some((file, _)) = self.pointers.remove(number)
-                {
-                    self.files.remove(&file);
-                }
-            }
-        }
-    }
-
-    fn on_pointer_created(&mut self, step: &CreateStep) {
-        if let Some(number) = step.gfid.filter(|gfid| gfid.is_pointer())
-            && let Some(leads_to) = Pointer::from_text(&step.target)
-            && let Some(home) = leads_to.home
-        {
-            if self.files.len() >= MIGRATED_MAX {
-                *self = MigratedFiles::default();
-            }
-            self.files.insert(leads_to.object, number);
-            self.pointers.insert(number, (leads_to.object, home));
-        }
-    }
-}
-
-/// Unsynced pointers, pending and completed deferred unlinks, and migrated files.
+/// Unsynced pointers, and pending and completed deferred unlinks.
 #[derive(Debug, Default)]
 pub(super) struct Pointers {
     /// Pointers that may not be durable yet, oldest first.
@@ -102,19 +49,16 @@ pub(super) struct Pointers {
     completed: VecDeque<Gfid>,
     /// The total number of completed deferred unlinks.
     completed_count: u64,
-    migrated: MigratedFiles,
 }
 
 impl Pointers {
     /// Updates the in-memory records about pointers (directory entries whose object is in another
     /// replica set) after `change` was applied. The records cover:
     /// - new pointers to local files, which an fsync of the file must also sync;
-    /// - local links that are still to be unlinked because their pointer was removed;
-    /// - the new replica sets of migrated files.
+    /// - local links that are still to be unlinked because their pointer was removed.
     pub fn apply(&mut self, change: &Change) {
         let since_secs = change.time.map_or(0, |time| time.secs);
         let Some(step) = &change.step else { return };
-        self.migrated.apply(step);
         for effect in step_info(step).effects() {
             if let Effect::Name {
                 parent: Gfid::REMOTE,
@@ -157,14 +101,6 @@ impl Pointers {
         }) {
             self.unsynced.pop_front();
         }
-    }
-
-    /// Returns the replica set to which `file` has migrated, so that requests can be redirected.
-    /// Only migrations of files whose directory entry is in this set are tracked, and they may be
-    /// forgotten; the result is then `None`.
-    pub fn migrated_to(&self, file: Gfid) -> Option<SetIndex> {
-        let number = self.migrated.files.get(&file)?;
-        self.migrated.pointers.get(number).map(|(_, home)| *home)
     }
 
     pub fn add_pending_unlink(&mut self, object: Gfid, name: &[u8], now_ms: u64) {
@@ -232,45 +168,8 @@ impl Pointers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mortar_proto::data::{SetXattrStep, Time, UnlinkStep};
-
-    #[test]
-    fn home_set_of_a_migrated_file_is_known_while_its_pointer_exists() {
-        let mut pointers = Pointers::default();
-        let file = Gfid { hi: 9, lo: 4 };
-        let number = file.pointer(7);
-        let mut apply = |step| {
-            pointers.apply(&Change {
-                step: Some(step),
-                ..Change::default()
-            });
-            pointers.migrated_to(file)
-        };
-        let leads_to = Pointer {
-            object: file,
-            file_type: libc::S_IFREG,
-            remote_name: b"name".to_vec(),
-            home: Some(SetIndex(2)),
-        };
-        let create = CreateStep {
-            gfid: Some(number),
-            target: leads_to.to_text().into(),
-            ..CreateStep::default()
-        };
-        assert_eq!(apply(Step::Create(create)), Some(SetIndex(2)));
-        let moved_on = SetXattrStep {
-            gfid: Some(number),
-            name: pointer::HOME_XATTR.into(),
-            value: Pointer::home_xattr_value(SetIndex(5), b"name").into(),
-            new_mode: None,
-        };
-        assert_eq!(apply(Step::Setxattr(moved_on)), Some(SetIndex(5)));
-        let unlink = UnlinkStep {
-            gfid: Some(number),
-            ..UnlinkStep::default()
-        };
-        assert_eq!(apply(Step::Unlink(unlink)), None);
-    }
+    use mortar_proto::data::change::Step;
+    use mortar_proto::data::{CreateStep, Time, UnlinkStep};
 
     #[test]
     fn pointer_is_unsynced_until_it_ages_out_or_is_synced() {

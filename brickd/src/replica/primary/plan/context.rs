@@ -1,13 +1,11 @@
 //! Lookups and validity checks shared by the planners of all operations.
 
-use mortar_client::session::Requester;
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Presence, SplitWork};
 
 use super::remote::Dentry;
-use super::staged::is_staged;
 use super::{Context, PlanError, reserve_fits_pointer};
 use crate::brick::SpaceClass;
 use crate::brick::store::{BrickError, Store};
@@ -143,14 +141,13 @@ impl Context<'_> {
             .ok_or(PlanError::Refused(FsError::Invalid))
     }
 
-    /// Returns the attributes of `gfid`. Fails with ESTALE if it is absent, or if a client asks for
-    /// a staged copy. Fails with [`PlanError::Frozen`] while the file is handed over.
+    /// Returns the attributes of `gfid`. Fails with ESTALE if it is absent, and like
+    /// [`Context::check_not_migrating`].
     pub(super) fn object(&self, gfid: Gfid) -> Result<Object, PlanError> {
-        let object = self.after_handover(object_of(self.store, gfid)?)?;
-        let requester = self.others.map(|others| others.requester);
-        if is_staged(&object) && requester == Some(Requester::Client) {
-            return Err(FsError::Stale.into());
-        }
+        // A read holds no keys, so a copy may be created or activated meanwhile.
+        self.check_not_migrating(gfid)?;
+        let object = object_of(self.store, gfid)?;
+        self.check_not_migrating(gfid)?;
         Ok(object)
     }
 
@@ -221,7 +218,7 @@ impl Context<'_> {
         if !self.is_placed_here(gfid) {
             return Ok(()); // The home set checks for duplicates.
         }
-        match self.object(gfid) {
+        match object_of(self.store, gfid) {
             Err(PlanError::Refused(FsError::Stale)) => Ok(()),
             Ok(_) => Err(FsError::Invalid.into()),
             Err(error) => Err(error),
@@ -249,7 +246,10 @@ impl Context<'_> {
 
     /// Fails with ENOSPC if using `bytes` bytes and `objects` inodes would cut into the reserved
     /// free space of any in-sync replica.
-    pub(super) fn check_space(&self, bytes: u64, objects: u64) -> Result<(), PlanError> {
+    ///
+    /// # Errors
+    /// Only ENOSPC.
+    pub fn check_space(&self, bytes: u64, objects: u64) -> Result<(), PlanError> {
         if bytes > self.space.bytes_left || objects > self.space.objects_left {
             return Err(FsError::NoSpace.into());
         }

@@ -69,7 +69,9 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         S_IFDIR => DIRECTORY_OBJECTS,
         _ => 1,
     };
-    match context.is_placed_here(gfid) {
+    // A file without a name cannot have a pointer.
+    let is_local = !has_name || context.is_placed_here(gfid);
+    match is_local {
         true => context.check_space(bytes, objects)?,
         false => context.check_space_for_pointer()?,
     }
@@ -94,7 +96,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         placement,
         ..Default::default()
     };
-    if !context.is_placed_here(gfid) {
+    if !is_local {
         return context.create_remote(step, op.session_there);
     }
     let mut touched = vec![gfid];

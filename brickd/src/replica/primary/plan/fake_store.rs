@@ -448,14 +448,16 @@ impl Store for FakeStore {
     fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, BrickError> {
         let parent = page.named_as.or(page.gfid).unwrap_or_default();
         let mut nodes = self.nodes();
-        let mut entries: Vec<DirEntry> = node(&mut nodes, page.gfid)?
-            .entries
-            .iter()
+        let names = node(&mut nodes, page.gfid)?.entries.clone();
+        let mut entries: Vec<DirEntry> = names
+            .into_iter()
             .map(|(name, gfid)| DirEntry {
-                name: name.clone(),
-                hash: name_hash(parent, name),
-                gfid: Some(*gfid),
-                ..Default::default()
+                hash: name_hash(parent, &name),
+                name,
+                gfid: Some(gfid),
+                r#type: nodes[&gfid].object.mode >> 12,
+                object: page.plus.then(|| nodes[&gfid].object),
+                home: 0,
             })
             .collect();
         entries.sort_by_key(|entry| (entry.hash, entry.name.clone()));
@@ -495,7 +497,12 @@ impl Store for FakeStore {
     fn stat_fs(&self) -> Result<StatFs, BrickError> {
         Ok(StatFs {
             block_size: 4096,
-            ..Default::default()
+            blocks: 1 << 20,
+            blocks_free: 1 << 20,
+            blocks_available: 1 << 20,
+            files: 1 << 20,
+            files_free: 1 << 20,
+            sharers: 0,
         })
     }
 

@@ -1,22 +1,17 @@
-//! Forwarding records for migrating objects whose directory entry is in another replica set.
+//! Redirects the pointers to a migrated object, and settles the forwarding records of release 0.2.0.
 //!
-//! The set that holds the entry cannot learn the new home atomically with the migration. The source
-//! set therefore keeps a forwarding record in the directory [`Gfid::FORWARDING`]: a pointer to the
-//! object, named after its gfid. The record is written before the object leaves and has no effect
-//! until then. While it exists, requests for the object are redirected to the new home. It is
-//! removed once the set that holds the entry has updated its pointer.
+//! That release wrote a record in [`Gfid::FORWARDING`] before it migrated a file whose directory entry
+//! is in another set: a pointer to the copy, named after the file's gfid. It has no effect until the
+//! file is gone. It is removed once the set that holds the entry has updated its pointer.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{CreateStep, Object, Op, Repoint, SetXattrStep, UnlinkStep};
+use mortar_proto::data::{Repoint, SetXattrStep, UnlinkStep};
 
-use super::context::{S_IFLNK, S_IFREG};
 use super::remote::{PointerEntry, read_pointer};
-use super::staged::is_staged;
-use super::{Context, PlanError, Planned, RemoteObject};
+use super::{Context, PlanError, Planned};
 
 /// The action that resolves a forwarding record.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,12 +30,8 @@ pub struct Redirect {
     pub entry_set: SetIndex,
     /// The request that redirects that set's pointer to the new home.
     pub repoint: Repoint,
-    /// The object in its new home.
-    pub copy: RemoteObject,
     /// The step that removes the record.
-    pub keep_copy: Step,
-    /// The step that removes the record, and has the object unlinked in its new home.
-    pub unlink_copy: Step,
+    pub removal: Step,
 }
 
 impl Context<'_> {
@@ -54,27 +45,6 @@ impl Context<'_> {
         self.pointer_in(Gfid::FORWARDING, object.to_string().as_bytes())
     }
 
-    /// Plans creating the record that redirects requests for an object once it has migrated to
-    /// another replica set. `pointer` gives the object's new location, and `record_gfid` is the
-    /// record's own gfid. If the records' directory is missing, a `Prerequisite` error has the
-    /// caller create it first.
-    pub(super) fn plan_forwarding_record(
-        &self,
-        record_gfid: Gfid,
-        pointer: &Pointer,
-    ) -> Result<Planned, PlanError> {
-        self.ensure_pointers_subdir("given", Gfid::FORWARDING)?;
-        let step = CreateStep {
-            parent: Some(Gfid::FORWARDING),
-            name: pointer.object.to_string().into(),
-            gfid: Some(record_gfid),
-            mode: S_IFLNK | 0o777,
-            target: pointer.to_text().into(),
-            ..CreateStep::default()
-        };
-        Ok(Planned::disk(Step::Create(step), vec![]))
-    }
-
     /// Returns the action that finishes or aborts a migration of `object` out of this replica set,
     /// or `None` if no migration is recorded. Applies to objects whose directory entry is in
     /// another set.
@@ -83,14 +53,11 @@ impl Context<'_> {
     /// location. Otherwise the action aborts the migration.
     ///
     /// # Errors
-    /// [`PlanError::Frozen`] during the object's handover, and any error from the brick.
+    /// Any error from the brick.
     pub fn forwarding_action(&self, object: Gfid) -> Result<Option<ForwardingAction>, PlanError> {
         let Some(at) = self.forwarding_record(object)? else {
             return Ok(None);
         };
-        if self.handover_record(object)?.is_some() {
-            return Err(PlanError::Frozen(object));
-        }
         let name = Bytes::from(object.to_string());
         let removal = at.hidden_unlink_step(&name);
         if self.store.object(object).is_ok() {
@@ -107,52 +74,13 @@ impl Context<'_> {
         };
         Ok(Some(ForwardingAction::Redirect(Box::new(Redirect {
             entry_set: SetIndex(set),
-            copy: RemoteObject::of(&at.pointer),
             repoint: Repoint {
                 pointer: Some(pointer_id),
                 home: SetIndex::to_home(at.pointer.home),
                 away: at.pointer.remote_name.into(),
             },
-            keep_copy: Step::Unlink(done),
-            unlink_copy: removal,
+            removal: Step::Unlink(done),
         }))))
-    }
-
-    fn expected_here(&self, object: Option<Gfid>, home: u32) -> Option<Gfid> {
-        object.filter(|object| self.has_home_here(*object, home))
-    }
-
-    /// Returns the new location of the object that `op` addresses, if it has migrated out of this
-    /// replica set. Returns `None` if the object is still here or its new home is unknown.
-    pub fn migrated_location(&self, op: &Op) -> Option<Object> {
-        let (named, is_from_set) = match op.op.as_ref()? {
-            // Only if the sender expects the object to be in this set.
-            OpKind::Link(link) => (
-                self.expected_here(link.gfid, link.home),
-                link.parent == Some(Gfid::REMOTE),
-            ),
-            OpKind::Arrive(arrive) => (self.expected_here(arrive.gfid, arrive.home), true),
-            OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => (unlink.gfid, true),
-            op => (mortar_client::routing_target(op), false),
-        };
-        let is_here = |gfid| match self.object(gfid) {
-            Ok(object) => !is_staged(&object),
-            Err(error) => matches!(error, PlanError::Frozen(_)),
-        };
-        let object = named.filter(|named| !is_here(*named))?;
-        // Another set retries until its pointer is redirected, which only a forwarding record ensures.
-        if !is_from_set
-            && let Some(home) = self.query_state(|sessions| sessions.migrated_to(object))
-        {
-            return Some(Object {
-                gfid: Some(object),
-                mode: S_IFREG,
-                elsewhere: true,
-                home: SetIndex::to_home(Some(home)),
-                ..Object::default()
-            });
-        }
-        Some(self.forwarding_record(object).ok()??.object())
     }
 }
 

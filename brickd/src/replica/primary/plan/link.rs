@@ -8,7 +8,7 @@ use mortar_proto::data::{Link, LinkStep};
 use super::context::{METADATA_BYTES, is_dir};
 use super::remote::{Dentry, pointer_dir_of};
 use super::remote_request::{RemoteObject, RemoteRequest};
-use super::{Context, PlanError, Planned, is_staged};
+use super::{Context, PlanError, Planned};
 
 pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
@@ -16,15 +16,14 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     context.check_new_name(parent, &op.name)?;
     if parent == Gfid::REMOTE {
         context.ensure_remote_dir()?;
+    } else {
+        // Its recovery would take a new link under the old name for the old link.
+        context.check_no_pending_rename(gfid)?;
     }
     let object = match context.has_home_here(gfid, op.home) {
         true => Some(context.object(gfid)?),
         false => None,
     };
-    // Another set forwards the link with the location that its client knew.
-    if object.as_ref().is_some_and(is_staged) {
-        return Err(FsError::Stale.into());
-    }
     context.directory(parent)?;
     match context.dentry(parent, &op.name)? {
         Dentry::Absent => {}
@@ -75,7 +74,7 @@ fn link_remote(
 ) -> Result<Planned, PlanError> {
     context.check_space(METADATA_BYTES, 1)?;
     let (pointer_id, remote_name) = context.new_pointer_ids(object, &op.name);
-    let home = SetIndex::from_home(op.home);
+    let home = SetIndex::from_home(op.home).or(context.pointer_home(object));
     let linked = context.remote_reply(RemoteRequest::Link {
         target: RemoteObject { object, home },
         away: remote_name.clone(),

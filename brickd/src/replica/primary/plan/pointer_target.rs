@@ -1,6 +1,7 @@
 //! Plans creating an object whose directory entry is in another replica set.
 
 use mortar_common::FsError;
+use mortar_common::name::QUARANTINE_DIR;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, MakeAway};
 
@@ -17,8 +18,10 @@ pub(super) fn create_pointer_target(
 ) -> Result<Planned, PlanError> {
     let step = op.step.as_ref().ok_or(FsError::Invalid)?;
     let gfid = step.gfid.ok_or(FsError::Invalid)?;
-    if !op.relocated && !context.is_placed_here(gfid) {
-        // The requesting set has a different layout. Its client retries the create.
+    let is_draining = context.others.is_some_and(|it| it.migrations.is_draining());
+    let is_quarantine = step.name.starts_with(QUARANTINE_DIR.as_bytes());
+    if is_draining && !is_quarantine || !op.relocated && !context.is_placed_here(gfid) {
+        // The client has an older layout. It retries the create in another set.
         return Err(FsError::SetDown.into());
     }
     let away = context.ensure_remote_dir()?;
@@ -31,9 +34,7 @@ pub(super) fn create_pointer_target(
     if op.relocated && context.store.object(gfid).is_ok() {
         return Err(FsError::Exists.into());
     }
-    if op.relocated
-        && (context.forwarding_record(gfid)?.is_some() || context.handover_record(gfid)?.is_some())
-    {
+    if op.relocated && context.forwarding_record(gfid)?.is_some() {
         // The object is migrating back before its last migration has been settled.
         return Err(FsError::Again.into());
     }

@@ -168,6 +168,8 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
         listed = merge_pointers(listed, &page, gfid, context)?;
         let is_shown = |entry: &DirEntry| !entry.gfid.is_some_and(is_internal);
         listed.entries.retain(is_shown);
+        // The entries of a migrated directory are being removed.
+        context.object(gfid)?;
     }
     Ok(reply_with(object, Some(result::Ok::Readdir(listed))))
 }
@@ -206,7 +208,8 @@ fn merge_pointers(
         let place = |it: &DirEntry| (it.hash, it.name.clone());
         let at = entries.partition_point(|it| place(it) < place(&entry));
         // A local object takes precedence over a pointer with the same name.
-        if entries.get(at).is_some_and(|it| it.name == entry.name) {
+        let hides = |it: &DirEntry| it.name == entry.name && !it.gfid.is_some_and(is_internal);
+        if entries.get(at).is_some_and(hides) {
             continue;
         }
         if let Some(entry) = resolve_readdir_entry(context.store, entry)? {

@@ -21,8 +21,8 @@
 //!   meanwhile.
 //! - A pointer that replaces a file first gets the new name while hidden behind that file.
 //!   Otherwise the name would briefly not exist.
-//! - A directory's pointer keeps its id when renamed, and every set is queried for it before the
-//!   directory is given up. Otherwise a renamed directory would appear to have no entry.
+//! - A pointer keeps its id when it changes sets, and every set is queried for it before its object
+//!   is quarantined. Otherwise that object would appear to have no entry.
 //! - The change that removes the old entry also records the client's request in the reply cache.
 //!   Otherwise the client would get ENOENT if another request completed its rename.
 //! - Changing a pointer also updates the directory's timestamps (`shown_in` in `data.proto`).
@@ -31,7 +31,6 @@
 //!   restore the entry and the rename intent.
 
 use bytes::Bytes;
-use mortar_client::session::Requester;
 use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
@@ -42,8 +41,8 @@ use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, Unlin
 use mortar_proto::wire::LEVEL_OPEN_FILES;
 
 use super::context::{S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup};
-use super::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
-use super::{Context, PlanError, Planned};
+use super::remote_request::{RemoteRequest, RemoteResult};
+use super::{Context, Migrations, PlanError, Planned};
 use crate::brick::store::Store;
 use crate::replica::primary::order::Origin;
 
@@ -54,8 +53,8 @@ pub const INTERNAL_DIR_MODE: u32 = 0o700;
 /// An action that must be carried out before planning of an operation can finish.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prerequisite {
-    /// Order this step in the local replica set.
-    Local(Box<Step>),
+    /// Order these steps in the local replica set.
+    Local(Vec<Step>),
     /// Send this request to another replica set.
     Remote(RemoteRequest),
     /// Complete the pending cross-set rename of this object.
@@ -71,8 +70,10 @@ pub struct OtherSets<'a> {
     pub layout: &'a Layout,
     /// Identifies the client operation; unchanged across retransmissions.
     pub origin: Origin,
-    /// Staged copies are hidden from clients.
-    pub requester: Requester,
+    /// The objects that are migrating into or out of this set.
+    pub migrations: &'a Migrations,
+    /// The migration on whose behalf the operation runs. Its objects are not restricted.
+    pub migration: Option<Gfid>,
     /// The requests already sent to other sets for this client request, with their replies.
     pub replies: &'a [(RemoteRequest, RemoteResult)],
     /// The pool level: see `LEVEL` in `proto/src/wire.rs`.
@@ -109,7 +110,7 @@ pub(super) struct PointerEntry {
     /// The directory in which clients see the entry, if its timestamps are to be updated.
     pub shown_in: Option<Gfid>,
     /// Whether this is the pointer's only link. A crash during a rename can leave two.
-    is_last_link: bool,
+    pub is_last_link: bool,
 }
 
 impl PointerEntry {
@@ -197,9 +198,8 @@ pub fn is_internal_op(op: &Op) -> bool {
         | OpKind::LeaveAway(_)
         | OpKind::Arrive(_)
         | OpKind::EndMove(_)
-        | OpKind::Relocate(_)
         | OpKind::TakeOver(_)
-        | OpKind::Activate(_)
+        | OpKind::Migrate(_)
         | OpKind::Repoint(_) => return true,
         OpKind::Rename(op) => [op.to_parent, op.gfid],
         OpKind::Link(op) => [op.parent, op.gfid],
@@ -229,26 +229,31 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the location hint needed to find the locally stored object `gfid` when the layout
-    /// maps it to another replica set, as after a migration. The hint is this set's index. Returns
-    /// `None` if the layout maps the object here.
+    /// Returns the home that a new pointer to `gfid` records, if the layout assigns the right one.
+    /// Once directories migrate, every pointer names its set, so that layouts need not be kept.
+    pub(super) fn pointer_home(&self, gfid: Gfid) -> Option<SetIndex> {
+        let layout = self.others?.layout;
+        layout.moves_directories().then(|| layout.home_of(gfid))
+    }
+
+    /// Returns the home that a new pointer to the local object `gfid` records.
     pub(super) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
-        let others = self
-            .others
-            .as_ref()
-            .filter(|_| !self.is_placed_here(gfid))?;
-        Some(SetIndex(others.this))
+        match self.is_placed_here(gfid) {
+            true => self.pointer_home(gfid),
+            false => Some(SetIndex(self.others?.this)),
+        }
     }
 
     /// Looks up `name` in the directory `parent`, including entries that point to other replica
     /// sets. A local object takes precedence over such an entry. Internal objects count as absent.
     pub(super) fn dentry(&self, parent: Gfid, name: &[u8]) -> Result<Dentry, PlanError> {
-        if let Some(object) = lookup(self.store, parent, name)? {
+        self.check_not_migrating(parent)?;
+        let local = lookup(self.store, parent, name)?;
+        let is_visible = |it: &Object| self.others.is_none() || !it.gfid.is_some_and(is_internal);
+        if let Some(object) = local.filter(is_visible) {
             let gfid = gfid_of(&object)?;
-            return Ok(match self.others.is_some() && is_internal(gfid) {
-                true => Dentry::Absent,
-                false => Dentry::Local(gfid, self.after_handover(object)?),
-            });
+            self.check_not_migrating(gfid)?;
+            return Ok(Dentry::Local(gfid, object));
         }
         let at = self.pointer_at(parent, name)?;
         Ok(at.map_or(Dentry::Absent, Dentry::Remote))
@@ -299,9 +304,7 @@ impl Context<'_> {
     /// which makes the caller unlink it and plan again.
     pub(super) fn clear_hidden_pointer(&self, parent: Gfid, name: &Bytes) -> Result<(), PlanError> {
         match self.pointer_at(parent, name)? {
-            Some(hidden) => {
-                Err(Prerequisite::Local(Box::new(hidden.hidden_unlink_step(name))).into())
-            }
+            Some(hidden) => Err(Prerequisite::Local(vec![hidden.hidden_unlink_step(name)]).into()),
             None => Ok(()),
         }
     }
@@ -325,9 +328,9 @@ impl Context<'_> {
         at: &PointerEntry,
         name: &Bytes,
     ) -> Result<(), PlanError> {
-        match self.remote_reply(RemoteRequest::Stat(RemoteObject::of(&at.pointer))) {
+        match self.remote_reply(RemoteRequest::stat(&at.pointer)) {
             Err(PlanError::Refused(FsError::Stale)) => {
-                Err(Prerequisite::Local(Box::new(at.unlink_step(name))).into())
+                Err(Prerequisite::Local(vec![at.unlink_step(name)]).into())
             }
             other => other.map(drop),
         }
@@ -336,7 +339,10 @@ impl Context<'_> {
     /// Returns the gfid of the internal directory for those entries of `directory` that point to
     /// other replica sets. If it is missing, returns a `Prerequisite` error, which makes the caller
     /// create it and plan again.
-    pub(super) fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
+    ///
+    /// # Errors
+    /// That `Prerequisite`, or any error from the brick.
+    pub fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
         let dir = pointer_dir_of(directory);
         self.ensure_pointers_subdir(&directory.to_string(), dir)?;
         Ok(dir)
@@ -345,7 +351,10 @@ impl Context<'_> {
     /// Checks that the internal directory with gfid `dir` exists. If not, returns a `Prerequisite`
     /// error, which makes the caller create it as `.mortar-pointers/NAME` and plan again. A missing
     /// `.mortar-pointers` is created first in the same way.
-    pub(super) fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
+    ///
+    /// # Errors
+    /// That `Prerequisite`, or any error from the brick.
+    pub fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
         let pointers = Bytes::from_static(POINTERS_DIR.as_bytes());
         self.ensure_internal_dir(Gfid::ROOT, pointers, Gfid::POINTERS)?;
         self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
@@ -354,7 +363,10 @@ impl Context<'_> {
     /// Returns the gfid of the internal directory that holds local objects whose directory entries
     /// are in other replica sets. If it is missing, returns a `Prerequisite` error, which makes the
     /// caller create it and plan again.
-    pub(super) fn ensure_remote_dir(&self) -> Result<Gfid, PlanError> {
+    ///
+    /// # Errors
+    /// That `Prerequisite`, or any error from the brick.
+    pub fn ensure_remote_dir(&self) -> Result<Gfid, PlanError> {
         let this = self.others.as_ref().map_or(0, |others| others.this);
         self.ensure_internal_dir(
             Gfid::ROOT,
@@ -373,7 +385,10 @@ impl Context<'_> {
         // A user may have taken the name while the volume had one set. The directory is accessed by
         // gfid, so any name will do.
         let mut name = name;
-        while parent == Gfid::ROOT && self.dentry(parent, &name)?.object().is_some() {
+        while parent == Gfid::ROOT
+            && (lookup(self.store, parent, &name)?.is_some()
+                || self.pointer_at(parent, &name)?.is_some())
+        {
             name = [&name[..], b"~"].concat().into();
             check_entry_name(&name)?;
         }
@@ -384,7 +399,7 @@ impl Context<'_> {
             mode: S_IFDIR | INTERNAL_DIR_MODE,
             ..CreateStep::default()
         };
-        Err(Prerequisite::Local(Box::new(Step::Create(dir))).into())
+        Err(Prerequisite::Local(vec![Step::Create(dir)]).into())
     }
 
     /// Generates the identifiers for a new entry `name` that points to `object` in another replica
@@ -411,19 +426,6 @@ impl Context<'_> {
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
-    /// Plans creating an entry `name` in `parent` that points to another replica set, while a local
-    /// object still has that name. Clients see the new entry only once the local object is removed,
-    /// which lets a migration switch over atomically. `pointer_id` is the entry's own gfid.
-    pub(super) fn plan_hidden_pointer(
-        &self,
-        (parent, name): (Gfid, &Bytes),
-        pointer_id: Gfid,
-        pointer: &Pointer,
-    ) -> Result<Planned, PlanError> {
-        let step = self.pointer_step((parent, name), pointer_id, pointer)?;
-        Ok(Planned::disk(Step::Create(step), Vec::new()))
-    }
-
     /// Plans creating an entry in `parent`, under the unused `name`, that points to an object in
     /// another replica set. `pointer_id` is the entry's own gfid.
     pub(super) fn plan_pointer(
@@ -439,7 +441,7 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![parent]))
     }
 
-    fn pointer_step(
+    pub(super) fn pointer_step(
         &self,
         (parent, name): (Gfid, &Bytes),
         pointer_id: Gfid,
@@ -487,7 +489,7 @@ impl Context<'_> {
             object: gfid,
             file_type: mode & libc::S_IFMT,
             remote_name: away.to_vec(),
-            home: None,
+            home: self.pointer_home(gfid),
         };
         let mut planned = self
             .plan_pointer((parent, &name), pointer_id, &pointer)?
@@ -508,12 +510,7 @@ pub fn hidden_pointer_removal(
     name: &Bytes,
     context: &Context<'_>,
 ) -> Result<Option<Step>, PlanError> {
-    let local = lookup(context.store, parent, name)?;
-    // The pointer behind a frozen file may lead to its only current copy.
-    let has_own = local
-        .map(|it| context.after_handover(it))
-        .transpose()?
-        .is_some();
+    let has_own = matches!(context.dentry(parent, name)?, Dentry::Local(..));
     let hidden = context.pointer_at(parent, name)?.filter(|_| has_own);
     Ok(hidden.map(|at| at.hidden_unlink_step(name)))
 }

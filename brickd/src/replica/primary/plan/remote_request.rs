@@ -39,8 +39,9 @@ pub enum RemoteRequest {
     /// Creates a remote object whose directory entry is in this set, under the given name in its
     /// home set.
     Create(Box<MakeAway>),
-    /// Checks that an object exists and fetches its attributes.
-    Stat(RemoteObject),
+    /// Checks that an object exists and fetches its attributes. The name of its link is not sent: it
+    /// keeps a reply from being reused after the object has migrated away and back.
+    Stat(RemoteObject, Bytes),
     /// Durably adds a hard link to an object, in its home set's directory of remote objects.
     Link {
         /// The object to link.
@@ -50,8 +51,8 @@ pub enum RemoteRequest {
         /// Whether the object may have no links yet, because the client created it unnamed.
         unnamed: bool,
     },
-    /// Durably creates the destination entry of a cross-set rename.
-    Rename(Arrive),
+    /// Durably creates the destination entry of a cross-set rename, in the given set.
+    Rename(SetIndex, Box<Arrive>),
     /// Durably removes the directory that a pointer refers to. The directory must be empty.
     RemoveDirectory(Pointer),
     /// Durably unlinks the target of a removed pointer.
@@ -59,15 +60,21 @@ pub enum RemoteRequest {
 }
 
 impl RemoteRequest {
+    /// Returns the request for the attributes of the target of `pointer`.
+    pub fn stat(pointer: &Pointer) -> Self {
+        let name = Bytes::copy_from_slice(&pointer.remote_name);
+        RemoteRequest::Stat(RemoteObject::of(pointer), name)
+    }
+
     /// Returns the replica set to which this request must be sent.
     pub fn target_set(&self, layout: &Layout) -> SetIndex {
-        let by_layout = |object: Option<Gfid>| layout.home_of(object.unwrap_or_default());
         match self {
-            RemoteRequest::Rename(arrive) => by_layout(arrive.parent),
+            RemoteRequest::Rename(set, _) => *set,
             RemoteRequest::Create(create) => {
-                by_layout(create.step.as_ref().and_then(|step| step.gfid))
+                let object = create.step.as_ref().and_then(|step| step.gfid);
+                layout.home_of(object.unwrap_or_default())
             }
-            RemoteRequest::Stat(target) | RemoteRequest::Link { target, .. } => {
+            RemoteRequest::Stat(target, _) | RemoteRequest::Link { target, .. } => {
                 target.home_set(layout)
             }
             RemoteRequest::RemoveDirectory(pointer) | RemoteRequest::Unlink(pointer) => {
@@ -82,9 +89,9 @@ impl RemoteRequest {
     /// request.
     pub fn object_to_lock(&self) -> Option<Gfid> {
         match self {
-            RemoteRequest::Rename(arrive) => arrive.gfid,
+            RemoteRequest::Rename(_, arrive) => arrive.gfid,
             RemoteRequest::RemoveDirectory(pointer) => Some(pointer.object),
-            RemoteRequest::Stat(target) => Some(target.object),
+            RemoteRequest::Stat(target, _) => Some(target.object),
             RemoteRequest::Create(_) | RemoteRequest::Link { .. } | RemoteRequest::Unlink(_) => {
                 None
             }
@@ -108,7 +115,7 @@ impl RemoteRequest {
                 ops.extend(is_dir.then_some(fsync));
                 ops
             }
-            RemoteRequest::Stat(target) => vec![OpKind::Getattr(GetAttr {
+            RemoteRequest::Stat(target, _) => vec![OpKind::Getattr(GetAttr {
                 gfid: Some(target.object),
                 ..GetAttr::default()
             })],
@@ -127,12 +134,16 @@ impl RemoteRequest {
                 };
                 vec![OpKind::Link(link), fsync]
             }
-            RemoteRequest::Rename(arrive) => {
+            // The decision is durable before its reply.
+            RemoteRequest::Rename(_, arrive) if arrive.intent.is_some() => {
+                vec![OpKind::Arrive((**arrive).clone())]
+            }
+            RemoteRequest::Rename(_, arrive) => {
                 let fsync = OpKind::Fsync(Fsync {
                     gfid: arrive.parent,
                     data_only: false,
                 });
-                vec![OpKind::Arrive(arrive.clone()), fsync]
+                vec![OpKind::Arrive((**arrive).clone()), fsync]
             }
             RemoteRequest::RemoveDirectory(pointer) => {
                 let rmdir = RmDir {

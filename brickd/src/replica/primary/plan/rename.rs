@@ -69,7 +69,14 @@ fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, Pl
     check_name(from_parent, &op.from_name)?;
     check_entry_name(&op.to_name)?;
     context.directory(from_parent)?;
-    if !context.is_placed_here(to_parent) {
+    if op.skips_root_lock
+        && context
+            .others
+            .is_some_and(|it| it.layout.admits_old_clients())
+    {
+        return Err(FsError::Stale.into());
+    }
+    if context.destination_set(op).is_some() {
         return plan_source(op, context).map(Some);
     }
     context.check_new_name(to_parent, &op.to_name)?;
@@ -301,7 +308,11 @@ impl ResolvedRename<'_> {
 
 /// Returns whether the directory `below` is `above` or one of its descendants, by following parents
 /// on this brick. Fails with ELOOP after `ANCESTORS_MAX` levels.
-fn is_in_subtree(below: Gfid, above: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
+pub(super) fn is_in_subtree(
+    below: Gfid,
+    above: Gfid,
+    context: &Context<'_>,
+) -> Result<bool, PlanError> {
     let mut at = below;
     for _ in 0..ANCESTORS_MAX {
         if at == above {

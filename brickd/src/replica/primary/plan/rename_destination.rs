@@ -17,8 +17,7 @@ use super::remote::{
 };
 use super::remote_request::{RemoteObject, RemoteRequest};
 use super::rename_pointer::move_pointer;
-use super::{Context, Plan, PlanError, Planned, PlannedReply, Work, more_keys};
-use crate::replica::keys::{Key, Keys, Mode};
+use super::{Context, Plan, PlanError, Planned, PlannedReply, Work};
 
 /// Plans the destination half of a rename between replica sets: creates the new directory entry in
 /// this set. If the rename is refused, undoes its preparation. Fails with EAGAIN instead of waiting
@@ -92,7 +91,7 @@ fn abort_rename(
         && let Some(removal) = hidden_pointer_removal(parent, &op.name, context)?
     {
         // A retry would mistake this second link of the pointer for a completed rename.
-        return Err(Prerequisite::Local(Box::new(removal)).into());
+        return Err(Prerequisite::Local(vec![removal]).into());
     }
     if staged.needs_deferred_unlink() {
         match context.remote_reply(RemoteRequest::Unlink(staged.pointer.clone())) {
@@ -148,17 +147,9 @@ fn rename_local_object(
     let dentry = context.dentry(context.gfid_or_previous(op.parent)?, &op.name)?;
     check_replaced_object(op, dentry.object())?;
     if let Some(record) = context.forwarding_record(object)? {
-        // Abort the file's migration. Otherwise a later deletion would look like its cutover. The
-        // file's key excludes a commit.
-        let mut file = Keys::none();
-        file.add(Key::Object(object), Mode::Change);
-        if let Some(more_keys) = more_keys(&file, context) {
-            return Ok(more_keys);
-        }
-        // This fails once the migration is committed.
-        context.object(object)?;
+        // Abort the migration that release 0.2.0 began. A later deletion would look like its cutover.
         let removal = record.hidden_unlink_step(&object.to_string().into());
-        return Err(Prerequisite::Local(Box::new(removal)).into());
+        return Err(Prerequisite::Local(vec![removal]).into());
     }
     let rename = Rename {
         from_parent: Some(Gfid::REMOTE),
@@ -167,6 +158,7 @@ fn rename_local_object(
         to_parent: op.parent,
         to_name: op.name.clone(),
         how: op.how,
+        to_home: SetIndex::to_home(context.others.map(|it| SetIndex(it.this))),
         ..Rename::default()
     };
     Ok(match super::rename::rename(&rename, context)? {
@@ -182,7 +174,9 @@ fn create_pointer(
     staged: Option<&PointerEntry>,
     context: &Context<'_>,
 ) -> Result<Plan, PlanError> {
-    if staged.is_none() && context.object(pointer_id).is_ok() {
+    let entry = context.pointer_at(op.parent.unwrap_or_default(), &op.name)?;
+    let is_in_place = entry.is_some_and(|at| at.pointer_id == pointer_id);
+    if staged.is_none() && (is_in_place || context.has_pointer(pointer_id)?) {
         // The rename is already done; its reply was lost.
         return Ok(Planned::nothing(Vec::new()).created().into());
     }
@@ -250,7 +244,7 @@ fn create_pointer(
             target: pointer.to_text().into(),
             ..CreateStep::default()
         };
-        return Err(Prerequisite::Local(Box::new(Step::Create(ready))).into());
+        return Err(Prerequisite::Local(vec![Step::Create(ready)]).into());
     }
     let mut planned = context.plan_pointer((parent, &op.name), pointer_id, &pointer)?;
     planned.remote_objects = remote_objects;

@@ -96,7 +96,7 @@ pub(super) fn is_plain(how: RenameMode) -> bool {
     }
 }
 
-fn is_noreplace(how: RenameMode) -> bool {
+pub(super) fn is_noreplace(how: RenameMode) -> bool {
     match how {
         RenameMode::RenameNoreplace | RenameMode::RenameWhiteoutNoreplace => true,
         RenameMode::RenameReplace | RenameMode::RenameExchange | RenameMode::RenameWhiteout => {
@@ -205,7 +205,7 @@ fn replace_local(
         check_empty(gfid, context)?;
     }
     if let Some(link) = context.missing_hidden_link(at, to_parent, &op.to_name)? {
-        return Err(Prerequisite::Local(Box::new(link)).into());
+        return Err(Prerequisite::Local(vec![link]).into());
     }
     let mut planned = match is_dir(&object) {
         true => rmdir_local(to_parent, &op.to_name, gfid, object),
@@ -229,9 +229,7 @@ impl Context<'_> {
     ) -> Result<Option<Step>, PlanError> {
         match self.pointer_at(parent, name)? {
             Some(hidden) if hidden.pointer_id == at.pointer_id => Ok(None),
-            Some(other) => {
-                Err(Prerequisite::Local(Box::new(other.hidden_unlink_step(name))).into())
-            }
+            Some(other) => Err(Prerequisite::Local(vec![other.hidden_unlink_step(name)]).into()),
             None => Ok(Some(Step::Link(LinkStep {
                 gfid: Some(at.pointer_id),
                 parent: Some(self.ensure_pointer_dir(parent)?),

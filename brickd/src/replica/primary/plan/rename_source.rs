@@ -13,140 +13,24 @@
 //! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
 //! (`distribute/core/operation.rs`).
 //!
-//! `RENAME_EXCHANGE` and `RENAME_WHITEOUT` across sets fail with EXDEV.
+//! A whiteout takes the old name in step 3. `exchange_between_sets.rs` describes an exchange.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, pointer};
+use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{
-    Arrive, CreateStep, EndMove, Rename, RenameMode, RenameStep, Result as Answered, UnlinkStep,
-};
+use mortar_proto::data::{Arrive, EndMove, Rename, RenameMode, RenameStep, Result as Answered};
+use mortar_proto::wire::LEVEL_MIGRATIONS;
 
-use super::context::{METADATA_BYTES, S_IFLNK, is_dir, lookup};
-use super::remote::{Dentry, PointerEntry, Prerequisite};
+use super::context::{METADATA_BYTES, is_dir, lookup};
+use super::exchange_between_sets::{install, sync_step};
+use super::remote::{Dentry, PointerEntry, Prerequisite, is_dir_mode, is_internal};
 use super::remote_request::{RemoteObject, RemoteRequest};
-use super::rename_pointer::is_plain;
+use super::rename_intent::RenameIntent;
+use super::rename_pointer::{is_noreplace, is_plain};
 use super::unlink::unlink_local;
+use super::whiteout::Whiteout;
 use super::{Context, Plan, PlanError, Planned, PlannedReply};
-use crate::replica::primary::order::Origin;
-
-/// The persistent record of a cross-set rename that is in progress.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct RenameIntent {
-    /// Identifies the client operation that started the rename.
-    origin: Origin,
-    /// The requested rename; `gfid` is always set.
-    rename: Rename,
-}
-
-impl RenameIntent {
-    /// Serializes the rename intent as a symlink target: the request's identifiers, the rename mode
-    /// and the gfids, then the old and the new name. These three parts are separated by `/`, which
-    /// names cannot contain.
-    fn to_text(&self) -> Vec<u8> {
-        let Origin {
-            session,
-            slot,
-            seq,
-            index,
-        } = self.origin;
-        let rename = &self.rename;
-        let [from, to, object] = [rename.from_parent, rename.to_parent, rename.gfid]
-            .map(|gfid| gfid.unwrap_or_default());
-        let how = rename.how;
-        // Older releases ignore this last field.
-        let replaces = rename.replaces.map_or(String::new(), |it| format!(" {it}"));
-        let head = format!("{session} {slot} {seq} {index} {how} {object} {from} {to}{replaces}/");
-        [head.as_bytes(), &rename.from_name, b"/", &rename.to_name].concat()
-    }
-
-    /// Parses the output of [`RenameIntent::to_text`]. Returns `None` if `text` is malformed.
-    fn from_text(text: &[u8]) -> Option<Self> {
-        let mut parts = text.splitn(3, |byte| *byte == b'/');
-        let head = std::str::from_utf8(parts.next()?).ok()?;
-        let (from_name, to_name) = (parts.next()?, parts.next()?);
-        let mut words = head.split(' ');
-        let origin = Origin {
-            session: words.next()?.parse().ok()?,
-            slot: words.next()?.parse().ok()?,
-            seq: words.next()?.parse().ok()?,
-            index: words.next()?.parse().ok()?,
-        };
-        let rename = Rename {
-            how: words.next()?.parse().ok()?,
-            gfid: Some(words.next()?.parse().ok()?),
-            from_parent: Some(words.next()?.parse().ok()?),
-            from_name: Bytes::copy_from_slice(from_name),
-            to_parent: Some(words.next()?.parse().ok()?),
-            to_name: Bytes::copy_from_slice(to_name),
-            replaces: words.next().map(str::parse).transpose().ok()?,
-            ..Rename::default()
-        };
-        Some(RenameIntent { origin, rename })
-    }
-
-    fn object(&self) -> Gfid {
-        self.rename.gfid.unwrap_or_default()
-    }
-
-    /// Returns the gfid of the pointer that the destination set creates, unless it reuses the old one.
-    pub(super) fn new_pointer(&self) -> Gfid {
-        self.object().pointer(self.origin.stable_hash())
-    }
-
-    /// Returns the gfid of the symlink in which this rename intent is stored on the brick.
-    fn record_gfid(&self) -> Gfid {
-        self.object().pointer(!self.origin.stable_hash())
-    }
-
-    fn create_step(&self) -> CreateStep {
-        CreateStep {
-            parent: Some(Gfid::RENAME_INTENTS),
-            name: self.object().to_string().into(),
-            gfid: Some(self.record_gfid()),
-            mode: S_IFLNK | 0o777,
-            target: self.to_text().into(),
-            ..CreateStep::default()
-        }
-    }
-
-    fn unlink_step(&self) -> Step {
-        Step::Unlink(UnlinkStep {
-            parent: Some(Gfid::RENAME_INTENTS),
-            name: self.object().to_string().into(),
-            gfid: Some(self.record_gfid()),
-            orphan: false,
-            ..Default::default()
-        })
-    }
-}
-
-impl Context<'_> {
-    /// Returns the on-disk intent record of an unfinished rename of `object` into another replica
-    /// set, if there is one.
-    pub(super) fn rename_intent(&self, object: Gfid) -> Result<Option<RenameIntent>, PlanError> {
-        if self.others.is_none() {
-            return Ok(None);
-        }
-        let name = object.to_string();
-        let Some(record) = lookup(self.store, Gfid::RENAME_INTENTS, name.as_bytes())? else {
-            return Ok(None);
-        };
-        let text = self.store.read_link(record.gfid.unwrap_or_default())?;
-        let intent = RenameIntent::from_text(&text).ok_or(FsError::Io)?;
-        Ok(Some(intent))
-    }
-
-    /// Checks that `object` has no unfinished rename into another replica set. If it has, returns a
-    /// `Prerequisite` error, which makes the caller complete that rename and plan again.
-    pub(super) fn check_no_pending_rename(&self, object: Gfid) -> Result<(), PlanError> {
-        match self.rename_intent(object)? {
-            Some(_) => Err(Prerequisite::CompleteRename(object).into()),
-            None => Ok(()),
-        }
-    }
-}
 
 /// Plans the source side of a rename into a directory of another replica set.
 ///
@@ -155,7 +39,9 @@ impl Context<'_> {
 /// - write the intent record, which allows this rename to be completed after an interruption.
 pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
-    if !is_plain(how) {
+    let others = context.others.as_ref().ok_or(FsError::CrossDevice)?;
+    let is_exchange = how == RenameMode::RenameExchange;
+    if !is_plain(how) && others.level < LEVEL_MIGRATIONS || is_exchange && op.to_gfid.is_none() {
         return Err(FsError::CrossDevice.into());
     }
     let from_parent = context.gfid_or_previous(op.from_parent)?;
@@ -169,9 +55,21 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
     if op.gfid.is_some_and(|expected| expected != object) {
         return Err(FsError::Stale.into());
     }
-    let others = context.others.as_ref().ok_or(FsError::CrossDevice)?;
+    if is_exchange && op.to_gfid == Some(object) {
+        // Both names link to the same object.
+        return Ok(Planned::nothing(Vec::new()).into());
+    }
+    let begun = context.rename_intent(object)?;
+    if let Some(begun) = begun.as_ref().filter(|it| it.origin == others.origin) {
+        return resume_rename(begun, context);
+    }
+    context.check_no_pending_rename(object)?;
+    if is_exchange {
+        context.detached(from_parent, &op.from_name)?;
+    }
     let intent = RenameIntent {
         origin: others.origin,
+        whiteout: Whiteout::of(op, from_parent, context)?,
         rename: Rename {
             from_parent: Some(from_parent),
             from_name: op.from_name.clone(),
@@ -179,19 +77,14 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
             to_parent: Some(context.gfid_or_previous(op.to_parent)?),
             to_name: op.to_name.clone(),
             how: op.how,
-            replaces: op.replaces,
+            replaces: if is_exchange { op.to_gfid } else { op.replaces },
+            to_home: SetIndex::to_home(context.destination_set(op)),
             ..Rename::default()
         },
     };
-    match context.rename_intent(object)? {
-        Some(begun) if begun == intent => resume_rename(&begun, context),
-        Some(_) => Err(Prerequisite::CompleteRename(object).into()),
-        None => {
-            context.check_space(METADATA_BYTES, 1)?;
-            context.ensure_intent_dir()?;
-            Err(Prerequisite::Local(Box::new(Step::Create(intent.create_step()))).into())
-        }
-    }
+    context.check_space(METADATA_BYTES, 1)?;
+    context.ensure_intent_dir()?;
+    Err(Prerequisite::Local(vec![Step::Create(intent.create_step())]).into())
 }
 
 /// Plans completing an unfinished rename into another replica set that a different request started.
@@ -212,22 +105,53 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
         Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Dentry::Absent,
         other => other?,
     };
+    let is_exchange = op.how() == RenameMode::RenameExchange;
     if dentry.object() != Some(object) {
-        // Only the removal of the intent remains.
-        return Ok(Planned::disk(intent.unlink_step(), Vec::new()).into());
+        return conclude(intent, from_parent, context).map(Plan::from);
     }
-    let arrive = destination_request(intent, &dentry, context)?;
+    if let Dentry::Remote(at) = &dentry
+        && (at.is_dir() || is_exchange)
+    {
+        // The pointer itself changes sets, so its target must not be migrating. A migration that
+        // begins after this reply sees the intent.
+        match context.remote_reply(RemoteRequest::stat(&at.pointer)) {
+            Ok(_) | Err(PlanError::Refused(_)) => {}
+            Err(other) => return Err(other),
+        }
+    }
+    let (to_set, arrive) = destination_request(intent, &dentry, context)?;
     let remote_name = arrive.away.clone();
-    let arrived = match context.remote_reply(RemoteRequest::Rename(arrive)) {
+    let new_link = Pointer {
+        object,
+        file_type: arrive.file_type,
+        remote_name: remote_name.to_vec(),
+        home: SetIndex::from_home(arrive.home),
+    };
+    let adds_link = arrive.pointer == Some(intent.new_pointer()) && !is_dir_mode(arrive.file_type);
+    let arrived = match context.remote_reply(RemoteRequest::Rename(to_set, Box::new(arrive))) {
         Err(PlanError::Refused(error)) => {
+            if error == FsError::Stale && adds_link {
+                // An earlier attempt may have added the link before the directory migrated.
+                match context.remote_reply(RemoteRequest::Unlink(new_link)) {
+                    Ok(_) | Err(PlanError::Refused(_)) => {}
+                    Err(other) => return Err(other),
+                }
+            }
             let mut planned = Planned::disk(intent.unlink_step(), Vec::new());
             planned.reply = PlannedReply::Refused(error);
+            planned.dir_to_sync = is_exchange.then_some(Gfid::RENAME_INTENTS);
             return Ok(planned.into());
         }
         other => other?,
     };
+    if let (true, Dentry::Remote(own)) = (is_exchange, &dentry) {
+        let mut planned = install((from_parent, &op.from_name), own, &arrived, context)?;
+        planned.next_steps = vec![sync_step(), intent.unlink_step()];
+        planned.recorded_as = Some(intent.origin);
+        return Ok(planned.into());
+    }
     let mut planned = if arrived.created {
-        let mut planned = remove_source_entry(op, object, dentry, remote_name, context)?;
+        let mut planned = remove_source_entry(intent, dentry, remote_name, context)?;
         planned.next_steps.push(intent.unlink_step());
         // A retransmission of the original rename gets its reply from this change.
         planned.recorded_as = Some(intent.origin);
@@ -242,6 +166,27 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     Ok(planned.into())
 }
 
+/// Plans what remains of a rename whose object has lost its old name in `from_parent`.
+fn conclude(
+    intent: &RenameIntent,
+    from_parent: Gfid,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
+    let mut steps = Vec::new();
+    if intent.whiteout.is_some() && context.store.object(from_parent).is_ok() {
+        let name = &intent.rename.from_name;
+        let hidden = context.pointer_at(from_parent, name)?;
+        let hidden = hidden.filter(|at| at.pointer.object == intent.object());
+        steps.extend(hidden.map(|at| at.hidden_unlink_step(name)));
+    }
+    if intent.rename.how() == RenameMode::RenameExchange {
+        context.ensure_staging_dir()?;
+        steps.push(sync_step());
+    }
+    steps.push(intent.unlink_step());
+    Ok(Planned::of_steps(steps, Vec::new()))
+}
+
 /// Adds the attributes of remote objects to the client's reply to a rename between replica sets.
 /// They come from `arrived`, the destination set's reply. The renamed `object` is listed first.
 fn add_remote_objects(planned: &mut Planned, object: Gfid, arrived: Answered) {
@@ -252,22 +197,23 @@ fn add_remote_objects(planned: &mut Planned, object: Gfid, arrived: Answered) {
 }
 
 /// Builds the request that makes the destination replica set of a rename create the new directory
-/// entry. `dentry` is the old entry, in this set.
+/// entry, and returns it with that set. `dentry` is the old entry, in this set.
 fn destination_request(
     intent: &RenameIntent,
     dentry: &Dentry,
     context: &Context<'_>,
-) -> Result<Arrive, PlanError> {
+) -> Result<(SetIndex, Arrive), PlanError> {
     let (op, object) = (&intent.rename, intent.object());
     let to_parent = op.to_parent.unwrap_or_default();
-    let layout = context.others.as_ref().ok_or(FsError::Stale)?.layout;
-    let SetIndex(to_set) = layout.home_of(to_parent);
+    let others = context.others.as_ref().ok_or(FsError::Stale)?;
+    let (layout, is_exchange) = (others.layout, op.how() == RenameMode::RenameExchange);
+    let SetIndex(to_set) = SetIndex::from_home(op.to_home).unwrap_or(layout.home_of(to_parent));
     let new = intent.new_pointer();
     let target_home = |at: &PointerEntry| RemoteObject::of(&at.pointer).home_set(layout);
     let (file_type, (pointer, remote_name)) = match dentry {
         // If the destination is the object's home set, it renames the object from its current name
         // there. A directory cannot have a second link, so its pointer moves unchanged.
-        Dentry::Remote(at) if at.is_dir() || target_home(at) == SetIndex(to_set) => {
+        Dentry::Remote(at) if at.is_dir() || is_exchange || target_home(at) == SetIndex(to_set) => {
             let remote_name = Bytes::copy_from_slice(&at.pointer.remote_name);
             (at.pointer.file_type, (at.pointer_id, remote_name))
         }
@@ -286,7 +232,12 @@ fn destination_request(
         Dentry::Local(..) => context.home_override(object),
         Dentry::Absent => None,
     };
-    Ok(Arrive {
+    let how = match op.how() {
+        how if is_noreplace(how) => RenameMode::RenameNoreplace,
+        _ if is_exchange => RenameMode::RenameExchange,
+        _ => RenameMode::RenameReplace,
+    };
+    let arrive = Arrive {
         home: SetIndex::to_home(home),
         parent: Some(to_parent),
         name: op.to_name.clone(),
@@ -294,9 +245,12 @@ fn destination_request(
         file_type,
         pointer: Some(pointer),
         away: remote_name,
-        how: op.how,
+        how: how.into(),
         replaces: op.replaces,
-    })
+        intent: is_exchange.then(|| intent.record_gfid()),
+        intent_set: others.this,
+    };
+    Ok((SetIndex(to_set), arrive))
 }
 
 fn with_remote_name(pointer: Gfid, name: &[u8], set: u32) -> (Gfid, Bytes) {
@@ -310,39 +264,82 @@ fn with_remote_name(pointer: Gfid, name: &[u8], set: u32) -> (Gfid, Bytes) {
 /// the renamed object is a directory stored here, it is not unlinked but moved into the internal
 /// directory [`Gfid::REMOTE`] as `remote_name`.
 fn remove_source_entry(
-    op: &Rename,
-    object: Gfid,
+    intent: &RenameIntent,
     dentry: Dentry,
     remote_name: Bytes,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
+    let (op, object) = (&intent.rename, intent.object());
     let from_parent = op.from_parent.unwrap_or_default();
-    Ok(match dentry {
-        Dentry::Absent => return Err(FsError::NotFound.into()),
-        Dentry::Remote(at) => {
-            let mut planned = Planned::disk(at.unlink_step(&op.from_name), vec![from_parent]);
+    let rename = |from: (Gfid, Bytes), gfid, to: (Gfid, Bytes)| RenameStep {
+        from_parent: Some(from.0),
+        from_name: from.1,
+        gfid: Some(gfid),
+        to_parent: Some(to.0),
+        to_name: to.1,
+        ..RenameStep::default()
+    };
+    let old_entry = (from_parent, op.from_name.clone());
+    Ok(match (dentry, intent.whiteout) {
+        (Dentry::Absent, _) => return Err(FsError::NotFound.into()),
+        (Dentry::Remote(at), whiteout) => {
+            // A whiteout hides the pointer before that is removed.
+            let mut steps = Vec::from_iter(whiteout.map(|it| it.create_step(&op.from_name)));
+            steps.push(at.unlink_step(&op.from_name));
+            let mut planned = Planned::of_steps(steps, vec![from_parent]);
+            planned.commit_step = 0;
             planned.removed_pointers.extend(at.deferred_unlink());
             planned
         }
         // The directory stays in this set as the target of the destination set's pointer.
-        Dentry::Local(_, found) if is_dir(&found) => {
-            let step = RenameStep {
-                from_parent: Some(from_parent),
-                from_name: op.from_name.clone(),
-                gfid: Some(object),
-                to_parent: Some(context.ensure_remote_dir()?),
-                to_name: remote_name,
-                how: RenameMode::RenameReplace.into(),
-                moves_directory: true,
-                ..RenameStep::default()
-            };
+        (Dentry::Local(_, found), whiteout) if is_dir(&found) => {
+            let mut step = rename(
+                old_entry,
+                object,
+                (context.ensure_remote_dir()?, remote_name),
+            );
+            step.moves_directory = true;
+            whiteout.inspect(|it| it.add_to(&mut step));
             Planned::disk(Step::Rename(step), vec![from_parent])
         }
-        Dentry::Local(_, found) => unlink_local(from_parent, &op.from_name, object, found, context),
+        (Dentry::Local(_, found), None) => {
+            unlink_local(from_parent, &op.from_name, object, found, context)
+        }
+        // The whiteout is staged, and then replaces the file's old link.
+        (Dentry::Local(_, found), Some(whiteout)) => {
+            let (parent, name) = (
+                Gfid::STAGED_POINTERS,
+                Bytes::from(whiteout.gfid.to_string()),
+            );
+            if lookup(context.store, parent, &name)?.is_none() {
+                context.ensure_staging_dir()?;
+                let staged = Whiteout { parent, ..whiteout }.create_step(&name);
+                return Err(Prerequisite::Local(vec![staged]).into());
+            }
+            let step = RenameStep {
+                replaced: Some(object),
+                replaced_orphan: found.nlink <= 1 && context.is_open(object),
+                ..rename((parent, name), whiteout.gfid, old_entry)
+            };
+            Planned::disk(Step::Rename(step), vec![object, from_parent])
+        }
     })
 }
 
 impl Context<'_> {
+    /// Returns the replica set that the rename `op` must ask to create its new entry, or `None` if
+    /// that is this set.
+    pub fn destination_set(&self, op: &Rename) -> Option<SetIndex> {
+        let (others, to_parent) = (self.others?, op.to_parent.or(self.previous)?);
+        let expected = SetIndex::from_home(op.to_home).filter(|_| to_parent != Gfid::ROOT);
+        let expected = expected.unwrap_or_else(|| others.layout.home_of(to_parent));
+        let is_served = || !matches!(self.object(to_parent), Err(PlanError::Refused(_)));
+        let is_here = expected.0 == others.this
+            || is_internal(to_parent)
+            || others.layout.moves_directories() && is_served();
+        (!is_here).then_some(expected)
+    }
+
     fn ensure_intent_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("leaving", Gfid::RENAME_INTENTS)
     }
@@ -352,60 +349,5 @@ impl Context<'_> {
     /// new entry there before it overwrites an existing name.
     pub(super) fn ensure_staging_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("arriving", Gfid::STAGED_POINTERS)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rename_intent_round_trips_through_text() {
-        let ids = [3, 4, 5].map(|lo| Some(Gfid { hi: 9, lo }));
-        let intent = RenameIntent {
-            origin: Origin {
-                session: u64::MAX,
-                slot: 2,
-                seq: 77,
-                index: 1,
-            },
-            rename: Rename {
-                from_parent: ids[0],
-                from_name: "a name\n".into(),
-                gfid: ids[1],
-                to_parent: ids[2],
-                to_name: Bytes::from_static(b"\xff 1"),
-                how: RenameMode::RenameNoreplace.into(),
-                replaces: Some(Gfid::default()),
-                ..Rename::default()
-            },
-        };
-        let text = intent.to_text();
-        assert_eq!(RenameIntent::from_text(&text), Some(intent));
-        for bad in ["", "1 2 3 4 0 x/a/b", "1 2 3 4 0"] {
-            assert_eq!(RenameIntent::from_text(bad.as_bytes()), None, "{bad}");
-        }
-    }
-
-    #[test]
-    fn the_longest_names_fit_into_a_symlink() {
-        let name = Bytes::from(vec![b'x'; mortar_common::name::NAME_BYTES_MAX]);
-        let id = Some(Gfid::from_bytes([0xff; 16]));
-        let rename = Rename {
-            from_parent: id,
-            from_name: name.clone(),
-            gfid: id,
-            to_parent: id,
-            to_name: name,
-            ..Rename::default()
-        };
-        let origin = Origin {
-            session: u64::MAX,
-            slot: u32::MAX,
-            seq: u64::MAX,
-            index: u32::MAX,
-        };
-        // ext4 limits a symlink target to one block.
-        assert!(RenameIntent { origin, rename }.to_text().len() < 1024);
     }
 }

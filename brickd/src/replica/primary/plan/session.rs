@@ -43,8 +43,8 @@ pub(super) fn close(context: &Context<'_>) -> Result<Planned, PlanError> {
 
 pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
-    // A mount reopens a migrating file in both sets. Its new session must not wait for the handover.
-    let object = match op.unnamed && !op.truncate && context.handover_record(gfid)?.is_some() {
+    // A mount reopens a migrating file in both sets. Its new session must not wait for the cutover.
+    let object = match op.unnamed && !op.truncate && context.is_handed_over(gfid) {
         true => object_of(context.store, gfid)?,
         false => context.object(gfid)?,
     };

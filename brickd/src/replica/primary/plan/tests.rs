@@ -6,7 +6,6 @@ mod namespace;
 mod order;
 mod placement;
 mod sessions;
-mod staged;
 
 use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{FsError, Gfid, SessionId};
@@ -40,6 +39,7 @@ struct TestSet {
     log: Vec<(Change, Vec<u8>)>,
     /// This set's index and the layout, in a volume with several sets.
     placement: Option<(u32, Layout)>,
+    migrations: Migrations,
 }
 
 impl TestSet {
@@ -69,6 +69,7 @@ impl TestSet {
             last: None,
             log: Vec::new(),
             placement: None,
+            migrations: Migrations::default(),
         };
         set.run_ok(OpKind::SessionOpen(SessionOpen::default()));
         set
@@ -92,8 +93,9 @@ impl TestSet {
                     session: self.session.0,
                     ..Origin::default()
                 },
-                requester: mortar_client::session::Requester::Client,
                 replies: &[],
+                migrations: &self.migrations,
+                migration: None,
                 level: mortar_proto::wire::LEVEL,
             }),
         }

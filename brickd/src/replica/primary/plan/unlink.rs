@@ -12,14 +12,14 @@ use super::remote::{
     Dentry, PointerEntry, Prerequisite, has_pointers, is_internal, pointer_dir_of,
 };
 use super::remote_request::RemoteRequest;
-use super::{Context, PlanError, Planned, is_staged};
+use super::{Context, PlanError, Planned};
 
 pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, PlanError> {
     let parent = context.gfid_or_previous(op.parent)?;
     check_name(parent, &op.name)?;
     context.directory(parent)?;
     let dentry = context.dentry(parent, &op.name)?;
-    check_removable(parent, &dentry, context)?;
+    check_removable(parent, op.gfid, &dentry, context)?;
     if let Dentry::Remote(at) = dentry {
         return unlink_pointer(op, &at, parent);
     }
@@ -28,41 +28,21 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
         return Err(FsError::IsDirectory.into());
     }
     context.clear_hidden_pointer(parent, &op.name)?;
-    if context.others.is_some() && is_staged(&object) {
-        return discard_copy(parent, &op.name, gfid, context);
-    }
     Ok(unlink_local(parent, &op.name, gfid, object, context))
-}
-
-/// Plans freeing the copy of an aborted migration, with any opens and locks transferred to it.
-fn discard_copy(
-    parent: Gfid,
-    name: &Bytes,
-    copy: Gfid,
-    context: &Context<'_>,
-) -> Result<Planned, PlanError> {
-    let unlink = UnlinkStep {
-        parent: Some(parent),
-        name: name.clone(),
-        gfid: Some(copy),
-        ..UnlinkStep::default()
-    };
-    // A retransmission finds the name gone, so it could not release anything.
-    let mut steps = context.releases(copy);
-    steps.push(Step::Unlink(unlink));
-    let mut planned = Planned::disk(steps.remove(0), vec![copy, parent]);
-    planned.commit_step = steps.len();
-    planned.next_steps = steps;
-    let record = context.handover_record(copy)?;
-    planned.next_steps.extend(record.map(|it| it.removal()));
-    planned.freed = Some(without_links(context.store.object(copy)?));
-    Ok(planned)
 }
 
 /// Checks that the object of `dentry` has no unfinished rename into another replica set. If it has,
 /// returns a `Prerequisite` error, which makes the caller complete that rename and plan again.
-/// Skips the check if `parent` is an internal directory.
-fn check_removable(parent: Gfid, dentry: &Dentry, context: &Context<'_>) -> Result<(), PlanError> {
+/// In an internal directory, checks instead that no migration holds the link of `expected`.
+fn check_removable(
+    parent: Gfid,
+    expected: Option<Gfid>,
+    dentry: &Dentry,
+    context: &Context<'_>,
+) -> Result<(), PlanError> {
+    if let Some(object) = expected.filter(|_| is_internal(parent)) {
+        context.check_not_migrating(object)?;
+    }
     match dentry.object().filter(|_| !is_internal(parent)) {
         Some(object) => context.check_no_pending_rename(object),
         None => Ok(()),
@@ -109,7 +89,7 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     check_name(parent, &op.name)?;
     context.directory(parent)?;
     let dentry = context.dentry(parent, &op.name)?;
-    check_removable(parent, &dentry, context)?;
+    check_removable(parent, op.gfid, &dentry, context)?;
     if let (Gfid::REMOTE, Dentry::Absent, Some(gfid)) = (parent, &dentry, op.gfid)
         && context.rename_intent(gfid)?.is_some()
     {
@@ -231,14 +211,8 @@ pub(super) fn check_empty(gfid: Gfid, context: &Context<'_>) -> Result<(), PlanE
     if !context.store.is_empty_dir(gfid)? || has_pointers(gfid, context)? {
         return Err(FsError::NotEmpty.into());
     }
-    let pointer_dir = pointer_dir_of(gfid);
-    if context.others.is_some() && context.object(pointer_dir).is_ok() {
-        let step = RmDirStep {
-            parent: Some(Gfid::POINTERS),
-            name: gfid.to_string().into(),
-            gfid: Some(pointer_dir),
-        };
-        return Err(Prerequisite::Local(Box::new(Step::Rmdir(step))).into());
+    match context.pointer_dir_removal(gfid)? {
+        Some(removal) => Err(Prerequisite::Local(vec![removal]).into()),
+        None => Ok(()),
     }
-    Ok(())
 }

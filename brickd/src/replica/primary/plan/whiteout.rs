@@ -9,11 +9,12 @@ use super::context::{METADATA_BYTES, WHITEOUT_OBJECTS, group_of_new};
 use super::{Context, PlanError, Planned};
 
 /// A whiteout that a rename will create. It is always stored in its directory's replica set.
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Whiteout {
-    gfid: Gfid,
-    parent: Gfid,
-    uid: u32,
-    gid: u32,
+    pub gfid: Gfid,
+    pub parent: Gfid,
+    pub uid: u32,
+    pub gid: u32,
 }
 
 impl Whiteout {

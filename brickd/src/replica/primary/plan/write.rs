@@ -75,6 +75,7 @@ pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Planned, PlanEr
     let step = FsyncStep {
         gfid: Some(gfid),
         data_only: op.data_only,
+        whole_brick: false,
     };
     Ok(Planned::disk(Step::Fsync(step), vec![gfid]))
 }

@@ -213,6 +213,7 @@ impl Scrubber<'_> {
         let step = Step::Fsync(FsyncStep {
             gfid: Some(gfid),
             data_only: false,
+            whole_brick: false,
         });
         let guard = self.replica.scheduler.acquire(keys_of(&step, SessionId(0)));
         match self.replica.object_exists(gfid) {

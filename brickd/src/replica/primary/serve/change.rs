@@ -46,8 +46,8 @@ enum Next {
     Return(Attempt),
     /// Plan again with these keys.
     Acquire(Keys),
-    /// Order this preparatory step, and plan again.
-    Prepare(Box<Step>),
+    /// Order these preparatory steps, and plan again.
+    Prepare(Vec<Step>),
     /// Release the keys, try to remove this obstacle, and plan again.
     Remove(Obstacle),
 }
@@ -111,7 +111,11 @@ impl Replica {
                 Next::Order(planned) => return self.order_plan(planned, operation, guard),
                 Next::Return(attempt) => return Ok(attempt),
                 Next::Acquire(more) => keys = more,
-                Next::Prepare(step) => self.order_step(*step, Origin::default(), Some(guard))?,
+                Next::Prepare(steps) => {
+                    for step in steps {
+                        self.order_step(step, Origin::default(), None)?;
+                    }
+                }
                 Next::Remove(obstacle) => {
                     drop(guard);
                     if let Err(error) = self.remove_obstacle(obstacle, operation)? {
@@ -136,8 +140,8 @@ impl Replica {
         let refuse = |error| Next::Return(Attempt::Refused(error));
         Ok(match plan::plan(operation.op, context) {
             Err(PlanError::Brick(failure)) => return Err(brick_failed(&failure)),
-            Err(PlanError::Frozen(file)) => {
-                let frozen = NotServed::frozen(file);
+            Err(PlanError::Frozen(migration)) => {
+                let frozen = NotServed::frozen(migration);
                 // Only a request to another set can have taken effect so far.
                 return Err(
                     match context.others.is_some_and(|it| it.replies.is_empty()) {
@@ -147,7 +151,7 @@ impl Replica {
                 );
             }
             Ok(Plan::MoreKeys(keys)) => Next::Acquire(keys),
-            Ok(Plan::Prerequisite(Prerequisite::Local(step))) => Next::Prepare(step),
+            Ok(Plan::Prerequisite(Prerequisite::Local(steps))) => Next::Prepare(steps),
             Ok(Plan::Prerequisite(Prerequisite::CompleteRename(object))) => {
                 Next::Return(Attempt::NeedsRename(object))
             }

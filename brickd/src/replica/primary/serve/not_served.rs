@@ -14,7 +14,7 @@ pub struct NotServed {
     /// The reason, for the client's log.
     pub reason: String,
     pub(super) effect: RequestEffect,
-    /// The migrating file for whose handover the request must wait, if that is the reason.
+    /// The migration for whose cutover the request must wait, if that is the reason.
     pub frozen: Option<Gfid>,
 }
 
@@ -37,11 +37,11 @@ impl NotServed {
         }
     }
 
-    /// Returns the status of an operation that must wait for the handover of `file`.
-    pub(super) fn frozen(file: Gfid) -> Self {
+    /// Returns the status of an operation that must wait for the cutover of `migration`.
+    pub fn frozen(migration: Gfid) -> Self {
         NotServed {
-            frozen: Some(file),
-            ..NotServed::not_ready(PlanError::Frozen(file).to_string())
+            frozen: Some(migration),
+            ..NotServed::not_ready(PlanError::Frozen(migration).to_string())
         }
     }
 

@@ -4,6 +4,7 @@
 use std::fs;
 
 use tests::cluster::{CLI_TIMEOUT, Cluster, Host, VOLUME, run, wait_until};
+use tests::raw_client::with_old_client;
 
 use super::{SOURCE, WITHIN, assert_serves, quoted_commands, with_a_file};
 
@@ -280,7 +281,11 @@ fn suggested_fixes_for_a_set_without_a_target_disk_work() {
     let cluster = with_a_file(cluster);
     let host = cluster.host("gfs01");
     let mortar = |words: String| host.mortar(&format!("volume {words}"));
-    let remove = |brick: &str, step: &str| mortar(format!("remove-brick v01 {brick} {step}"));
+    let remove = |brick: &str, step: &str| {
+        with_old_client(&cluster, || {
+            mortar(format!("remove-brick v01 {brick} {step}"))
+        })
+    };
     let add = |brick: &str| {
         mortar(format!("add-brick v01 {brick} force")).ok();
         cluster.wait_in_sync(VOLUME);

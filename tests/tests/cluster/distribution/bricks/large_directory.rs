@@ -74,20 +74,12 @@ fn large_directory_migrates_to_other_disks() {
     println!("created {files} files in {:?}", began.elapsed());
     cluster.reset_watchdog();
 
-    // Find the replica set that stores the directory.
-    let names = |brick: &str| {
-        let tree = [
-            brick_dir(brick).join("big"),
-            brick_dir(brick).join(".mortar-set-1"),
-        ];
-        let entries = tree.iter().filter_map(|it| fs::read_dir(it).ok()).flatten();
-        entries.count()
+    // Remove the replica set that stores the directory.
+    let at = if brick_dir(&bricks[0]).join("big").exists() {
+        0
+    } else {
+        2
     };
-    println!(
-        "entries per replica set: {:?}",
-        [0, 2].map(|at| names(&bricks[at]))
-    );
-    let at = if names(&bricks[0]) > files / 2 { 0 } else { 2 };
     let old = bricks[at..at + 2].join(" ");
     let remove = |what: &str| {
         cluster

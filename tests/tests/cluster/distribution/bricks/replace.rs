@@ -155,6 +155,37 @@ fn a_backup_a_primary_and_a_dead_brick_are_replaced_under_load() {
     cluster.assert_logs_clean(&[]);
 }
 
+#[test]
+fn a_healthy_brick_stays_until_its_replacement_is_in_sync() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    let writer = Writer::start(mount.path());
+    let [old, kept] = ["gfs01", "gfs02"].map(|it| initial_brick_spec(cluster.host(it), &cluster));
+    let [new, other] = ["new", "other"].map(|it| cluster.host("gfs03").brick_spec(it));
+    let first_epoch = cluster.volume(VOLUME).sets[0].epoch.clone().unwrap().number;
+    cluster.mortar("gfs03", "volume heal v01 disable").ok();
+    replace(&cluster, VOLUME, "gfs02", &old, &new);
+    assert_refused(
+        &cluster,
+        &format!("replace-brick v01 {kept} {other} commit force"),
+        "is still being filled",
+    );
+    cluster.mortar("gfs03", "volume heal v01 enable").ok();
+    wait_until(TIMEOUT, "the old brick has left", || {
+        cluster.volume(VOLUME).bricks.len() == 2
+    });
+    assert_bricks_are(&cluster, &writer, [&new, &kept]);
+    let set = &cluster.volume(VOLUME).sets[0];
+    assert_eq!(set.bricks[0], id_of(&cluster, VOLUME, &new));
+    let mut epochs = set
+        .history
+        .iter()
+        .chain(&set.epoch)
+        .filter(|it| it.number >= first_epoch);
+    assert!(epochs.all(|it| it.in_sync.len() >= 2), "{set:?}");
+    writer.finish();
+}
+
 /// Waits until at least `files` files have been healed to the brick `new`.
 fn wait_for_healed_files(new: &str, files: usize) {
     let data = brick_dir(new).join("data");
@@ -197,6 +228,9 @@ fn initial_heal_resumes_after_the_new_brick_and_the_primary_are_killed() {
     let is_on = |spec: &&String, host: &Host| spec.starts_with(&format!("{}:", host.name));
     let old = specs.iter().find(|spec| is_on(spec, heal_target)).unwrap();
     let new = heal_target.brick_spec("new");
+    cluster
+        .mortar(&primary.name, &format!("brick stop {old}"))
+        .ok();
     replace(&cluster, THREE, &primary.name, old, &new);
     let id = id_of(&cluster, THREE, &new);
 
@@ -241,6 +275,9 @@ fn partly_healed_replica_does_not_take_over_from_the_only_in_sync_one() {
     let remaining = initial_brick_spec(primary, &cluster);
     let old = initial_brick_spec(cluster.backup(VOLUME), &cluster);
     let spare = cluster.host("gfs03").brick_spec("spare");
+    cluster
+        .mortar(&primary.name, &format!("brick stop {old}"))
+        .ok();
     replace(&cluster, VOLUME, &primary.name, &old, &spare);
     let new = id_of(&cluster, VOLUME, &spare);
     wait_for_healed_files(&spare, files / 20);
@@ -320,7 +357,7 @@ fn reset_brick_rebuilds_a_brick_and_unsafe_commands_are_rejected() {
 
     assert_reset_succeeds(&cluster, &format!("{reset} start"), "start");
     refused(
-        &format!("{replace} {kept} {spare} commit force"),
+        &format!("reset-brick {VOLUME} {kept} start"),
         "no in-sync replica would remain",
     );
     assert!(

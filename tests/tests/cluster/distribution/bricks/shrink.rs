@@ -1,5 +1,4 @@
-//! `remove-brick` moves a replica set to other disks and frees the old ones while the set's files
-//! are in use.
+//! `remove-brick` empties a replica set and removes it while its files are in use.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
@@ -8,6 +7,7 @@ use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::raw_client::with_old_client;
 
 use super::writer::{TIMEOUT, Writer, brick_dir, create_dir_per_set, populate};
 
@@ -60,7 +60,7 @@ impl OpenFiles {
 }
 
 #[test(busy)]
-fn a_set_moves_to_other_disks_under_load() {
+fn the_set_with_the_root_is_removed_under_load() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
     let bricks = PEERS.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
     cluster.bootstrap_with_bricks(&PEERS, &bricks, 2);
@@ -83,16 +83,16 @@ fn a_set_moves_to_other_disks_under_load() {
     let refused = remove("force").refused();
     assert!(refused.contains("would lose the files"), "{refused}");
 
-    // Start the move, cancel it, and start it again.
+    // Start the drain, cancel it, and start it again.
     let started = remove("start").ok();
-    assert!(started.contains("is being moved to gfs0"), "{started}");
+    assert!(started.contains("are being migrated"), "{started}");
     remove("stop").ok();
     let info = mortar(&format!("info {VOLUME}")).ok();
     assert!(info.contains("Number of Bricks: 2 x 2 = 4\n"), "{info}");
     remove("start").ok();
     let refused = remove("start").refused();
-    assert!(refused.contains("is already being moved"), "{refused}");
-    // During the move, kill the primary and then a host with a new replica.
+    assert!(refused.contains("is already being removed"), "{refused}");
+    // Meanwhile, kill the primary of each set.
     for host in ["gfs01", "gfs03"] {
         cluster.host(host).kill_brickd();
         writer.wait_for_progress();
@@ -105,18 +105,6 @@ fn a_set_moves_to_other_disks_under_load() {
         let status = remove("status").ok();
         status.contains("run 'commit' to remove the old bricks")
     });
-    // An interrupted commit leaves an old brick stopped. 'stop' must not drop the new replicas in
-    // favor of it.
-    let stopped = cluster.mortar("gfs04", &format!("brick stop {}", bricks[0]));
-    stopped.ok();
-    writer.wait_for_progress();
-    let status = remove("status").ok();
-    assert!(status.contains("run 'commit' again"), "{status}");
-    let refused = remove("stop").refused();
-    assert!(
-        refused.contains("is out of sync and being healed"),
-        "{refused}"
-    );
     let committed = remove("commit").ok();
     assert!(committed.contains("are no longer in use"), "{committed}");
 
@@ -140,13 +128,69 @@ fn a_set_moves_to_other_disks_under_load() {
     cluster.wait_healed(VOLUME);
     cluster.assert_volume_check_clean(VOLUME);
     let info = mortar(&format!("info {VOLUME}")).ok();
-    for (host, brick) in [("gfs03", &bricks[2]), ("gfs04", &bricks[3])] {
-        assert!(info.contains(&format!("{brick}.set0-")), "{host}: {info}");
-    }
-    // Two sets now share a disk, whose capacity must be counted only once.
-    let sizes = rustix::fs::statvfs(one).unwrap();
-    let mib = (sizes.f_blocks * sizes.f_frsize) >> 20;
-    assert!(mib <= u64::from(DISK_MIB), "{mib} MiB");
-    mounts.into_iter().for_each(|mount| mount.unmount());
+    assert!(info.contains("Number of Bricks: 1 x 2 = 2\n"), "{info}");
+    let pointers = fs::read_dir(brick_dir(&bricks[2]).join(".mortar-pointers")).unwrap();
+    let directories: Vec<_> = pointers.map(|it| it.unwrap().path()).collect();
+    wait_until(TIMEOUT, "no pointer is left", || {
+        directories
+            .iter()
+            .all(|it| fs::read_dir(it).into_iter().flatten().next().is_none())
+    });
+    assert!(brick_dir(&bricks[2]).join("writer/log").exists());
+    let late = cluster.mount("client", &format!("gfs03:/v01/{}", dirs[0]), "");
+    assert!(late.join("held/link").exists());
+    mounts
+        .into_iter()
+        .chain([late])
+        .for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
+}
+
+#[test]
+fn a_whole_set_moves_to_other_disks_while_an_old_client_is_mounted() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client"]);
+    let bricks = PEERS.map(|host| cluster.host(host).small_disk(DISK_MIB, "noatime"));
+    cluster.bootstrap_with_bricks(&PEERS, &bricks, 2);
+    let mount = cluster.mount("client", "gfs03,gfs04:/v01", "");
+    let [dir, _] = create_dir_per_set(mount.path(), &brick_dir(&bricks[0]));
+    let mut held = OpenFiles::open(&mount.join(&dir).join("held"));
+    let mortar = |words: &str| cluster.mortar("gfs04", &format!("volume {words}"));
+    let remove = |what: &str| {
+        mortar(&format!(
+            "remove-brick {VOLUME} {} {what}",
+            bricks[..2].join(" ")
+        ))
+    };
+    let started = with_old_client(&cluster, || remove("start").ok());
+    assert!(started.contains("is being moved to gfs0"), "{started}");
+    assert!(remove("start").refused().contains("is already being moved"));
+    wait_until(TIMEOUT, "all files have been copied", || {
+        remove("status").ok().contains("run 'commit' to")
+    });
+    // An interrupted commit leaves an old brick stopped. 'stop' must not drop the new replicas in
+    // favor of it.
+    cluster
+        .mortar("gfs04", &format!("brick stop {}", bricks[0]))
+        .ok();
+    held.assert_still_valid(&mount.join(&dir).join("held"), "while it moves\n");
+    assert!(remove("status").ok().contains("run 'commit' again"));
+    assert!(
+        remove("stop")
+            .refused()
+            .contains("is out of sync and being healed")
+    );
+    assert!(remove("commit").ok().contains("are no longer in use"));
+    held.assert_still_valid(&mount.join(&dir).join("held"), "after it moved\n");
+    let info = mortar(&format!("info {VOLUME}")).ok();
+    assert!(
+        bricks[2..]
+            .iter()
+            .all(|it| info.contains(&format!("{it}.set0-"))),
+        "{info}"
+    );
+    // Two sets now share a disk, whose capacity must be counted only once.
+    wait_until(TIMEOUT, "the disk is counted once", || {
+        let sizes = rustix::fs::statvfs(mount.path()).unwrap();
+        (sizes.f_blocks * sizes.f_frsize) >> 20 <= u64::from(DISK_MIB)
+    });
 }

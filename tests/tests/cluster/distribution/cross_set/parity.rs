@@ -49,7 +49,7 @@ impl Volume {
         }
     }
 
-    /// Creates an empty object at `path`, whose directory is in the first set. Returns its inode.
+    /// Creates an empty object at `path`. Returns its inode.
     fn create(&self, path: &str, (place, shape): (Place, Shape)) -> u64 {
         for attempt in 0..200 {
             let name = format!("new{attempt}");
@@ -78,6 +78,7 @@ impl Volume {
     /// and their inodes, which both mounts must show when the healed host serves alone.
     fn run_through_a_heal(self, cases: impl Fn(&Self, &str) -> Vec<(String, u64)>) {
         self.create("directory", (Place::Local, Shape::Directory));
+        self.create("far", (Place::Remote, Shape::Directory));
         let [first, second] = ["gfs01", "gfs02"].map(|name| self.cluster.host(name));
         first.kill_brickd();
         let mut expected = cases(&self, "missed");
@@ -89,12 +90,17 @@ impl Volume {
             let names = sorted_names(&self.other.join(dir)).into_iter();
             names.map(|name| format!("{dir}{name}")).collect::<Vec<_>>()
         };
-        let listed: BTreeSet<_> = [listed(""), listed("directory/")]
+        let listed: BTreeSet<_> = [listed(""), listed("directory/"), listed("far/")]
             .concat()
             .into_iter()
             .collect();
         let paths = expected.iter().map(|(path, _)| path.clone());
-        assert_eq!(listed, paths.chain(["directory".to_owned()]).collect());
+        assert_eq!(
+            listed,
+            paths
+                .chain(["directory", "far"].map(String::from))
+                .collect()
+        );
         for (path, inode) in expected {
             for mount in [&self.one, &self.other] {
                 assert_eq!(mount.join(&path).metadata().unwrap().ino(), inode, "{path}");
@@ -113,9 +119,9 @@ impl Volume {
     }
 }
 
-/// Returns the two paths of case `number`. They alternate between one directory and two.
+/// Returns the two paths of case `number`. They are in one directory, in two, or in two replica sets.
 fn paths(round: &str, number: usize) -> (String, String) {
-    let directory = ["", "directory/"][number % 2];
+    let directory = ["", "directory/", "far/"][number % 3];
     (
         format!("{round}-from{number}"),
         format!("{directory}{round}-to{number}"),
@@ -127,7 +133,7 @@ fn exchange_swaps_local_and_remote_objects() {
     Volume::new("").run_through_a_heal(|volume, round| {
         let pairs = KINDS
             .iter()
-            .flat_map(|one| KINDS.map(|other| [(*one, other); 2]));
+            .flat_map(|one| KINDS.map(|other| [(*one, other); 3]));
         let mut expected = Vec::new();
         for (number, (one, other)) in pairs.flatten().enumerate() {
             let (from, to) = paths(round, number);
@@ -148,7 +154,7 @@ fn whiteout_replaces_the_old_name_of_local_and_remote_objects() {
         let targets = [None, Some(Place::Local), Some(Place::Remote)];
         let pairs = KINDS
             .iter()
-            .flat_map(|kind| targets.map(|target| [(*kind, target); 2]));
+            .flat_map(|kind| targets.map(|target| [(*kind, target); 3]));
         let mut expected = Vec::new();
         for (number, (kind, target)) in pairs.flatten().enumerate() {
             let (from, to) = paths(round, number);

@@ -1,4 +1,4 @@
-//! The reads with which a migration copies a file out of a [`FakeStore`].
+//! The reads with which a migration copies an object out of a [`FakeStore`].
 
 use std::collections::HashMap;
 
@@ -12,6 +12,7 @@ impl HealSource for FakeStore {
     fn heal_object(&self, gfid: Gfid) -> Result<HealObjectStep, BrickError> {
         Ok(HealObjectStep {
             object: Some(self.object(gfid)?),
+            target: self.read_link(gfid)?,
             ..HealObjectStep::default()
         })
     }
@@ -44,8 +45,9 @@ impl HealSource for FakeStore {
     fn each_handle(
         &self,
         _: &dyn Fn(u32) -> bool,
-        _: &mut dyn FnMut(Gfid) -> bool,
+        each: &mut dyn FnMut(Gfid) -> bool,
     ) -> Result<(), BrickError> {
-        unreachable!("only a heal or a scrub walks the handles")
+        self.gfids().into_iter().all(each);
+        Ok(())
     }
 }

@@ -1,13 +1,12 @@
-//! Verifies and migrates one file for a rebalance, at the pace that the throttle allows.
+//! Verifies and migrates one batch, at the pace that the throttle allows.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, ids};
 
-use super::Candidate;
-use crate::distribute::core::migration::{self, Migration, PIECE_BYTES, SkipReason};
+use crate::distribute::core::migration::{self, Batch, Migrated, PIECE_BYTES, SkipReason, Unit};
 use crate::distribute::{Distributor, lock, run};
 use crate::replica::primary::scrub::{ScrubError, Verifier};
 
@@ -17,13 +16,13 @@ const WORK_MAX: Duration = Duration::from_secs(1);
 type Throttle<'a> = &'a dyn Fn(Duration) -> Result<(), SkipReason>;
 
 impl Distributor {
-    /// Migrates `file` to replica set `to`, pausing in proportion to the time taken.
-    pub(super) fn migrate_file(
+    /// Migrates `units` to replica set `to`, pausing in proportion to the time taken.
+    pub(super) fn migrate_batch(
         &self,
-        file: &Candidate,
+        units: &[Unit],
         to: SetIndex,
-        verifier: &mut Verifier,
-    ) -> Result<(), SkipReason> {
+        verifier: &RefCell<Verifier>,
+    ) -> Result<Migrated, SkipReason> {
         let began = Instant::now();
         // The pauses so far, and the work that they followed.
         let throttled = Cell::new(Duration::ZERO);
@@ -31,18 +30,19 @@ impl Distributor {
             throttled.set(throttled.get() + work + self.pause_after(work)?);
             Ok(())
         };
-        let migration = Migration {
-            file: file.gfid,
-            parent: file.parent,
-            name: file.name.clone(),
+        let batch = Batch {
+            units,
             to,
             attempt: ids::random_id(),
+            precopy_bytes: migration::SMALL_FILE_BYTES,
+            verify: &|file| {
+                self.verify_before_migration(file, &mut verifier.borrow_mut(), &throttle)
+            },
             throttle: &throttle,
         };
-        let verified = self.verify_before_migration(file.gfid, verifier, &throttle);
-        let result = verified.and_then(|()| run(migration::migrate(self, &migration)));
+        let result = run(migration::migrate(self, &batch));
         let work = began.elapsed().saturating_sub(throttled.get());
-        // The cause of an interrupted pause is detected before the next file.
+        // The cause of an interrupted pause is detected before the next batch.
         let _ = self.pause_after(work.min(WORK_MAX));
         result
     }
@@ -57,7 +57,7 @@ impl Distributor {
     ) -> Result<(), SkipReason> {
         let (replica, store) = (&self.replica, self.replica.store());
         let check_sound = || match replica.is_in_conflict(file)? || replica.is_damaged(file) {
-            true => Err(SkipReason::Transient(FsError::Io)),
+            true => Err(SkipReason::Damaged),
             false => Ok(()),
         };
         check_sound()?;

@@ -1,4 +1,4 @@
-//! Tracks the mean size of the most recently created files in each directory.
+//! Tracks the number of local entries of each directory, and the mean size of its newest files.
 //!
 //! Only the sizes of files in the directory's own replica set are known here. While large files are
 //! spread over other sets, one in [`REMOTE_STREAK_MAX`] + 1 is therefore placed locally, to sample whether
@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use mortar_common::Gfid;
+use mortar_common::placement::policy::{LocalEntries, NewKind};
 
 /// Number of recent files per directory over which the mean size is taken.
 const SAMPLE_FILES: usize = 8;
@@ -14,15 +15,20 @@ const SAMPLE_FILES: usize = 8;
 const DIRECTORIES_MAX: u64 = 1_024;
 /// Minimum interval between two size samples of a directory's files.
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
+/// Interval at which a wide directory is listed again while entries are created in it.
+const LISTING_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of consecutive files placed in other sets.
 const REMOTE_STREAK_MAX: u32 = 8;
 
 /// A direct-mapped table of per-directory statistics, indexed by the directory's gfid.
 #[derive(Default)]
-pub struct RecentFiles(HashMap<u64, DirectoryStats>);
+pub struct DirectoryTable(HashMap<u64, DirectoryStats>);
 
 struct DirectoryStats {
     directory: Gfid,
+    /// The entries at the last listing, plus those created since. Removals are not tracked.
+    entries: LocalEntries,
+    listed_at_ms: Option<u64>,
     /// Ring buffer of the latest files created in the directory's own set.
     files: [Gfid; SAMPLE_FILES],
     /// Total number of files created in the directory's own set.
@@ -33,7 +39,31 @@ struct DirectoryStats {
     mean_bytes: u64,
 }
 
-impl RecentFiles {
+impl DirectoryTable {
+    /// Returns the local entries of `directory`. An unknown directory counts as empty.
+    pub fn entries(&self, directory: Gfid) -> LocalEntries {
+        self.get(directory).map(|it| it.entries).unwrap_or_default()
+    }
+
+    /// Counts a create in `directory`; `local` is the kind of the new object if it is in this set.
+    /// Returns `false` if the directory must be listed: it is unknown, or it seems wide but may have
+    /// lost entries.
+    pub fn count_entry(&mut self, directory: Gfid, local: Option<NewKind>, now_ms: u64) -> bool {
+        let stats = self.get_or_reset(directory);
+        let fullness =
+            |it: LocalEntries| [NewKind::File, NewKind::Directory].map(|kind| it.is_full(kind));
+        let before = fullness(stats.entries);
+        local.into_iter().for_each(|kind| stats.entries.add(kind));
+        let is_current = |at| !before.contains(&true) || now_ms < at + LISTING_INTERVAL_MS;
+        stats.listed_at_ms.is_some_and(is_current) && fullness(stats.entries) == before
+    }
+
+    /// Records the `entries` that a listing of `directory` has found.
+    pub fn record_listing(&mut self, directory: Gfid, entries: LocalEntries, now_ms: u64) {
+        let stats = self.get_or_reset(directory);
+        (stats.entries, stats.listed_at_ms) = (entries, Some(now_ms));
+    }
+
     /// Estimates the size of the next file in `directory`, so that large files can be spread over
     /// replica sets. Returns the mean size of the directory's recent local files, or 0 if none was
     /// measured.
@@ -93,6 +123,8 @@ impl RecentFiles {
     fn get_or_reset(&mut self, directory: Gfid) -> &mut DirectoryStats {
         let new = || DirectoryStats {
             directory,
+            entries: LocalEntries::default(),
+            listed_at_ms: None,
             files: [Gfid::default(); SAMPLE_FILES],
             local_count: 0,
             remote_streak: 0,
@@ -119,6 +151,27 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
+    #[test]
+    fn directory_is_listed_before_it_counts_as_wide() {
+        let (mut table, dir, kind) = (
+            DirectoryTable::default(),
+            Gfid::ROOT,
+            Some(NewKind::Directory),
+        );
+        let entries = |directories| LocalEntries {
+            directories,
+            files: 0,
+        };
+        assert!(!table.count_entry(dir, kind, 0));
+        table.record_listing(dir, entries(2), 0);
+        assert!(table.count_entry(dir, kind, LISTING_INTERVAL_MS));
+        assert_eq!(table.entries(dir), entries(3));
+        assert!(!table.count_entry(dir, kind, 0));
+        table.record_listing(dir, entries(4), 0);
+        assert!(table.count_entry(dir, None, 1));
+        assert!(!table.count_entry(dir, None, LISTING_INTERVAL_MS));
+    }
+
     fn gfid(number: u64) -> Gfid {
         Gfid {
             hi: 1,
@@ -128,7 +181,7 @@ mod tests {
 
     #[test]
     fn mean_covers_eight_files_and_is_resampled_periodically() {
-        let (directory, mut recent) = (gfid(5), RecentFiles::default());
+        let (directory, mut recent) = (gfid(5), DirectoryTable::default());
         for file in 0..SAMPLE_FILES as u64 {
             assert_eq!(recent.files_to_sample(directory, 0), None);
             recent.record_local_create(directory, gfid(file));
@@ -158,7 +211,7 @@ mod tests {
 
     #[test]
     fn directories_are_bounded_and_not_mixed_up() {
-        let mut recent = RecentFiles::default();
+        let mut recent = DirectoryTable::default();
         for number in 0..3 * DIRECTORIES_MAX {
             recent.record_sample(gfid(number), [16 * MIB; SAMPLE_FILES], 0);
         }

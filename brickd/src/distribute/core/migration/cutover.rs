@@ -1,0 +1,284 @@
+//! The cutover: freezes the objects of a batch, completes their copies, and commits the migration.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use mortar_common::migration::Phase;
+use mortar_common::{FsError, Gfid, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::{LinkStep, Lock, Object, TakeOver};
+
+use super::super::{LocalSet, is_dir, key_of, list_objects, make_durable};
+use super::copy::Copier;
+use super::prepare::{can_accompany, has_link_count};
+use super::{BATCH_OBJECTS_MAX, Root, Run, SMALL_FILE_BYTES, SkipReason, messages, record};
+use crate::replica::keys::{Key, Keys, Mode};
+use crate::replica::primary::plan::{Member, is_internal, pointer_dir_of, unseen_rename};
+
+/// Maximum time for which a cutover waits for other sets. The migration is then aborted.
+const CUTOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Further time for each hard link, because all links of a file migrate together.
+const TIME_PER_LINK: Duration = Duration::from_millis(5);
+/// Maximum number of locks transferred with a file. A file with more is not migrated.
+const LOCKS_MAX: usize = 256;
+/// Maximum number of attempts to freeze files that new clients keep opening.
+const FREEZE_ATTEMPTS_MAX: u32 = 5;
+/// How often, and at what interval, a cutover asks a set whose pointers are changing.
+const BUSY_QUERIES_MAX: u32 = 4;
+const BUSY_QUERY_INTERVAL: Duration = Duration::from_millis(10);
+
+impl<'a, S: LocalSet> Run<'a, S> {
+    /// Returns the object locks, for which frozen requests wait, and the objects that are committed.
+    pub(super) async fn cut_over(
+        &mut self,
+        copier: &mut Copier<'_, S>,
+    ) -> Result<(S::Guard<'a>, Vec<Object>), SkipReason> {
+        let locks = self.freeze_announced().await?;
+        let links = self.roots.iter().map(|it| it.links.len() as u32).sum();
+        copier.set_deadline(self.set.now() + CUTOVER_TIMEOUT + TIME_PER_LINK * links);
+        match self.commit(copier).await {
+            Ok(objects) => Ok((locks, objects)),
+            Err(reason) => {
+                // Thaw the objects before the waiting requests resume. Recovery repeats a failure.
+                let _ = super::source::decide(self.set, self.record.id).await;
+                Err(reason)
+            }
+        }
+    }
+
+    /// Freezes the objects at a moment when all clients that have them open know of the migration.
+    async fn freeze_announced(&mut self) -> Result<S::Guard<'a>, SkipReason> {
+        let (set, mut attempts) = (self.set, 1..FREEZE_ATTEMPTS_MAX);
+        loop {
+            // This waits for operations that are changing a directory with the help of another set.
+            let directories = self.roots.iter().filter(|it| is_dir(&it.object));
+            let locks = directories.fold(key_of(self.record.id), |all, it| {
+                all.union(&key_of(it.gfid))
+            });
+            let locks = set.lock_objects(locks).await;
+            self.freeze().await;
+            let roots = self.roots.iter().map(|root| root.gfid);
+            let opened: Vec<Gfid> = roots.filter(|it| self.holders(*it).is_err()).collect();
+            if opened.is_empty() || attempts.next().is_none() {
+                return Ok(locks);
+            }
+            set.migrations().forget(self.record.id);
+            drop(locks);
+            for file in opened {
+                // A failure shows in the last attempt.
+                let _ = self.announce(file).await;
+            }
+        }
+    }
+
+    /// Makes requests for the objects wait. Their keys exclude changes that are already planned.
+    async fn freeze(&self) {
+        let (mut keys, mut members) = (Keys::none(), Vec::new());
+        for root in &self.roots {
+            members.push(record::member(&root.object));
+            let children = root.children.iter().map(|(_, gfid)| *gfid);
+            let children = children.filter_map(|it| self.set.store().object(it).ok());
+            members.extend(children.map(|child| record::member(&child)));
+            if is_dir(&root.object) {
+                keys.add(Key::Object(pointer_dir_of(root.gfid)), Mode::Change);
+            }
+        }
+        for Member { gfid, .. } in &members {
+            keys.add(Key::Object(*gfid), Mode::Remove);
+            keys.add(Key::Locks(*gfid), Mode::Change);
+        }
+        let _guard = self.set.lock_keys(keys).await;
+        self.set.migrations().enter(self.record, &members);
+    }
+
+    async fn commit(&mut self, copier: &mut Copier<'_, S>) -> Result<Vec<Object>, SkipReason> {
+        self.drop_changed_roots().await?;
+        let (set, mut objects) = (self.set, Vec::new());
+        for root in &self.roots {
+            self.move_links_to_record(root).await?;
+            copier.complete(root).await?;
+            for gfid in root
+                .children
+                .iter()
+                .map(|(_, gfid)| *gfid)
+                .chain([root.gfid])
+            {
+                let take_over = self.take_over(gfid)?;
+                objects.extend(take_over.object.as_ref().and_then(|it| it.object));
+                copier.take_over(take_over).await?;
+            }
+        }
+        copier.flush().await?;
+        let mut involved: HashSet<Gfid> = copier.pointer_targets().collect();
+        involved.extend(objects.iter().filter_map(|it| it.gfid));
+        self.wait_until_idle(&involved, copier).await?;
+        // A later redirect reaches the copies too, but an earlier one may have missed them.
+        copier.check_pointers_unchanged()?;
+        copier.send(Action::Seal(true)).await?;
+        // A power loss must not return an entry to a directory that is about to be removed.
+        let directories = self.roots.iter().filter(|it| is_dir(&it.object));
+        for directory in directories
+            .map(|it| it.gfid)
+            .chain([Gfid::REMOTE, self.record.id])
+        {
+            make_durable(set, directory).await?;
+        }
+        let commit = record::phase_step(self.record, Phase::Committed);
+        self.order(Keys::none(), |_| Ok(vec![commit.clone()]))
+            .await?;
+        Ok(objects)
+    }
+
+    /// Leaves out the roots that have changed since they were prepared, and thaws them.
+    async fn drop_changed_roots(&mut self) -> Result<(), SkipReason> {
+        for mut root in std::mem::take(&mut self.roots) {
+            let prepared: Vec<Gfid> = root.children.iter().map(|(_, gfid)| *gfid).collect();
+            let checked = self.recheck(&mut root).await;
+            let stays =
+                |gfid: &Gfid| checked.is_err() || root.children.iter().all(|it| it.1 != *gfid);
+            for gfid in prepared.into_iter().filter(stays) {
+                self.set.migrations().release(gfid);
+            }
+            match checked {
+                Ok(()) => self.roots.push(root),
+                Err(reason) if root.is_precopied || root.gfid == Gfid::ROOT => return Err(reason),
+                Err(reason) => {
+                    self.set.migrations().release(root.gfid);
+                    self.skipped.push(reason);
+                }
+            }
+        }
+        match self.roots.is_empty() {
+            true => Err(self.skipped.pop().unwrap_or(FsError::Again.into())),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks the frozen `root`. Detaches the entries of a directory that can no longer accompany it.
+    async fn recheck(&self, root: &mut Root) -> Result<(), SkipReason> {
+        let (set, store) = (self.set, self.set.store());
+        let object = store.object(root.gfid)?;
+        let is_linked = |name| {
+            store
+                .lookup(Gfid::REMOTE, name)
+                .is_ok_and(|it| it.gfid == object.gfid)
+        };
+        let has_grown =
+            !root.is_precopied && !is_dir(&object) && object.size > 4 * SMALL_FILE_BYTES;
+        if !has_link_count(&object, root.links.len())
+            || !root.links.iter().all(|name| is_linked(name))
+            || has_grown
+        {
+            return Err(FsError::Again.into());
+        }
+        self.holders(root.gfid)?;
+        if !is_dir(&object) {
+            return Ok(());
+        }
+        let (prepared, mut detached) = (std::mem::take(&mut root.children), 0..BATCH_OBJECTS_MAX);
+        for (name, child) in list_objects(set, root.gfid)? {
+            let gfid = child.gfid.unwrap_or_default();
+            let holders = set.sessions(|sessions| sessions.holders(gfid));
+            let is_idle = holders.is_some_and(|it| it.sessions.is_empty() && it.locks.is_empty());
+            let hides_pointer = store.lookup(pointer_dir_of(root.gfid), &name).is_ok();
+            let is_frozen = prepared.iter().any(|it| it.1 == gfid);
+            if is_frozen && is_idle && can_accompany(&child) && !hides_pointer {
+                root.children.push((name, gfid));
+            } else if !is_internal(gfid) {
+                if !is_frozen {
+                    detached.next().ok_or(FsError::Busy)?;
+                }
+                self.detach(root.gfid, &name, self.batch.to).await?;
+                // It follows later, or is collapsed.
+                set.recovery().request(super::IntentKind::Pointer);
+            }
+        }
+        Ok(())
+    }
+
+    async fn move_links_to_record(&self, root: &Root) -> Result<(), SkipReason> {
+        let id = self.record.id;
+        for name in root.record_links() {
+            let step = match root.links.is_empty() {
+                true => Step::Link(LinkStep {
+                    gfid: Some(root.gfid),
+                    parent: Some(id),
+                    name,
+                    orphan: true,
+                    shown_in: None,
+                }),
+                false => unseen_rename(&root.object, (Gfid::REMOTE, &name), (id, &name)),
+            };
+            let keys = crate::replica::keys::keys_of(&step, SessionId(0));
+            // An unlinked file is freed when the last session that has it open ends.
+            let exists = || self.set.store().object(root.gfid);
+            self.order(keys, |_| Ok(exists().map(|_| vec![step.clone()])?))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the opens and locks of `gfid`, in terms of each client's session with the target set.
+    /// Fails with EBUSY if a client has not reported one. That includes any lock on a directory.
+    fn holders(&self, gfid: Gfid) -> Result<(Vec<u64>, Vec<Lock>), FsError> {
+        let holders = self.set.sessions(|sessions| sessions.holders(gfid));
+        let holders = holders.ok_or(FsError::Again)?;
+        if holders.locks.len() > LOCKS_MAX {
+            return Err(FsError::NoLocks);
+        }
+        let translate = |session| {
+            let known = self.announced.get(&(SessionId(session), gfid));
+            known.copied().flatten().map(|it| it.0).ok_or(FsError::Busy)
+        };
+        let sessions = holders.sessions.iter().map(|it| translate(it.0));
+        let locks = holders.locks.into_iter().map(|lock| {
+            let session = translate(lock.session)?;
+            Ok(Lock { session, ..lock })
+        });
+        Ok((
+            sessions.collect::<Result<_, FsError>>()?,
+            locks.collect::<Result<_, FsError>>()?,
+        ))
+    }
+
+    fn take_over(&self, gfid: Gfid) -> Result<TakeOver, SkipReason> {
+        let (store, (sessions, locks)) = (self.set.store(), self.holders(gfid)?);
+        let mut whole = store.heal_object(gfid)?;
+        if whole
+            .object
+            .is_some_and(|it| it.mode & libc::S_IFMT == libc::S_IFREG)
+        {
+            whole.reserved = store.preallocated_ranges(gfid)?;
+        }
+        Ok(TakeOver {
+            object: Some(whole),
+            sessions,
+            locks,
+        })
+    }
+
+    /// Fails unless every set reports that no rename and no other migration concerns `involved`.
+    /// Either would look for a pointer or an object where it no longer is.
+    async fn wait_until_idle(
+        &self,
+        involved: &HashSet<Gfid>,
+        copier: &Copier<'_, S>,
+    ) -> Result<(), SkipReason> {
+        let (set, mut queries) = (self.set, 1..BUSY_QUERIES_MAX);
+        for other in set.layout().ok_or(FsError::Again)?.sets() {
+            loop {
+                let query = (Action::ListBusy(true), &[][..]);
+                let busy = messages::send(set, (other, self.record.id), query, copier.timeout()?);
+                let busy = busy.await?;
+                let mut busy = busy.chunks(size_of::<Gfid>()).filter_map(Gfid::from_slice);
+                if !busy.any(|gfid| involved.contains(&gfid)) {
+                    break;
+                }
+                queries.next().ok_or(FsError::Busy)?;
+                set.sleep(BUSY_QUERY_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,148 @@
+//! Sends and receives the messages of a migration, and answers those that go to every set.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::migration::Phase;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Migrate, Redirects, result};
+
+use super::super::operation::execute_internal;
+use super::super::recovery::{IntentKind, gfids_named_in};
+use super::super::{LocalSet, inspect, key_of, make_durable, op, sync_bricks};
+use super::{SkipReason, record, target};
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::error_reply;
+
+/// Sends one message of the migration `id` to the set `to`, and returns the data of its reply.
+pub(super) async fn send(
+    set: &impl LocalSet,
+    (to, id): (SetIndex, Gfid),
+    (action, payload): (Action, &[u8]),
+    timeout: Duration,
+) -> Result<Bytes, SkipReason> {
+    let message = Migrate {
+        id: Some(id),
+        action: Some(action),
+    };
+    let result = match to == set.index() {
+        true => Some(Box::pin(receive(set, &message, Bytes::new())).await),
+        false => {
+            let ops = vec![op(OpKind::Migrate(message))];
+            let results = set.request(to, ops, payload, timeout).await;
+            results.and_then(|results| results.into_iter().next())
+        }
+    };
+    let result = result.ok_or(SkipReason::TargetUnavailable(FsError::SetDown))?;
+    match (result.errno, result.ok) {
+        (0, Some(result::Ok::Bytes(bytes))) => Ok(bytes),
+        (0, _) => Ok(Bytes::new()),
+        (errno, _) => Err(match FsError::from_errno(errno) {
+            error @ (FsError::NoSpace | FsError::Quota | FsError::SetDown) => {
+                SkipReason::TargetUnavailable(error)
+            }
+            error => SkipReason::Transient(error),
+        }),
+    }
+}
+
+/// Executes a `message` from another set. `payload` holds the data of its writes.
+pub async fn receive(set: &impl LocalSet, message: &Migrate, payload: Bytes) -> data::Result {
+    match execute(set, message, payload).await {
+        Ok(bytes) => data::Result {
+            ok: Some(result::Ok::Bytes(bytes)),
+            ..data::Result::default()
+        },
+        Err(SkipReason::TargetUnavailable(error)) => error_reply(error),
+        // The source would take these two for a lost copy and a removed set.
+        Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {
+            error_reply(FsError::Again)
+        }
+        Err(SkipReason::Transient(error)) => error_reply(error),
+        Err(SkipReason::Unreferenced) => error_reply(FsError::NotFound),
+        Err(SkipReason::Damaged | SkipReason::Brick(_)) => error_reply(FsError::Io),
+    }
+}
+
+/// Fails with [`SkipReason::Unreferenced`] if the message needs a record that does not exist.
+async fn execute(
+    set: &impl LocalSet,
+    message: &Migrate,
+    payload: Bytes,
+) -> Result<Bytes, SkipReason> {
+    let id = message
+        .id
+        .filter(|id| id.is_pointer())
+        .ok_or(FsError::Invalid)?;
+    let lock = async || set.lock_objects(key_of(id)).await;
+    match message.action.as_ref().ok_or(FsError::Invalid)? {
+        Action::ListBusy(_) => return list_busy(set, id).await,
+        Action::Query(_) => {
+            let found = record::find(set, id).await?;
+            let unsent = found.filter(|it| it.phase.is_outgoing() && it.phase != Phase::Sent);
+            unsent.ok_or(SkipReason::Unreferenced)?;
+        }
+        Action::Redirect(redirects) => redirect(set, id, redirects).await?,
+        Action::Begin(begin) => target::begin(set, (id, lock().await), begin).await?,
+        Action::Stage(items) => target::stage(set, (id, lock().await), items, payload).await?,
+        Action::Seal(_) => target::seal(set, (id, lock().await)).await?,
+        Action::Activate(roots) => target::activate(set, (id, lock().await), &roots.gfids).await?,
+        Action::Discard(_) => target::discard(set, (id, lock().await)).await?,
+    }
+    Ok(Bytes::new())
+}
+
+/// Returns the objects whose pointers this set is changing with another set, apart from those of the
+/// migration `id`. A cutover gives way to them, so no pointer moves while its target does.
+async fn list_busy(set: &impl LocalSet, id: Gfid) -> Result<Bytes, SkipReason> {
+    let mut busy = set.migrations().leaving(id);
+    busy.extend(gfids_named_in(set, Gfid::FORWARDING)?);
+    for renamed in gfids_named_in(set, Gfid::RENAME_INTENTS)? {
+        busy.push(renamed);
+        busy.extend(inspect(set, &Keys::none(), |it| {
+            it.exchanged_with(renamed)
+        })?);
+    }
+    // A power loss must not bring back an intent that is missing from the list.
+    make_durable(set, Gfid::RENAME_INTENTS).await?;
+    Ok(busy.iter().flat_map(|gfid| gfid.to_bytes()).collect())
+}
+
+/// Durably redirects those of the pointers that this set has. Also ends the migration `id` if this
+/// set is its target.
+async fn redirect(set: &impl LocalSet, id: Gfid, redirects: &Redirects) -> Result<(), SkipReason> {
+    let mut has_pointers = false;
+    for repoint in &redirects.pointers {
+        if set
+            .store()
+            .object(repoint.pointer.unwrap_or_default())
+            .is_ok()
+        {
+            match execute_internal(set, &op(OpKind::Repoint(repoint.clone()))).await? {
+                Ok(()) | Err(FsError::Stale) => has_pointers = true,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    if has_pointers {
+        sync_bricks(set).await?;
+        if redirects
+            .pointers
+            .iter()
+            .any(|it| SetIndex::from_home(it.home) == Some(set.index()))
+        {
+            set.recovery().request(IntentKind::Pointer);
+        }
+    }
+    if record::find(set, id)
+        .await?
+        .is_some_and(|it| !it.phase.is_outgoing())
+    {
+        let _lock = set.lock_objects(key_of(id)).await;
+        target::finish(set, id).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! Prepares the objects of a batch while they are in use: verifies and detaches them, and announces
+//! the migration to the clients that have them open.
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, pointer};
+use mortar_proto::data::{Object, ReadDir};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::super::location::pointer_resolves_here;
+use super::super::{LocalSet, is_dir, list_objects};
+use super::{
+    BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, REMOTE_TIMEOUT, Root, Run, SMALL_FILE_BYTES, SkipReason,
+    Unit,
+};
+use crate::brick::SpaceClass;
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::{is_internal, pointer_dir_of, read_pointer};
+
+/// A directory whose pointers fill a listing page of this size is copied before the cutover.
+const POINTER_PAGE_BYTES: u64 = 4 << 10;
+/// The inodes and bytes that detaching leaves free in the reserve.
+const SPARE_OBJECTS: u64 = 8;
+const SPARE_BYTES: u64 = 1 << 20;
+
+/// Returns whether `object` may migrate as an entry of its directory.
+pub(super) fn can_accompany(object: &Object) -> bool {
+    !is_dir(object) && object.nlink == 1 && object.size <= SMALL_FILE_BYTES
+}
+
+impl<S: LocalSet> Run<'_, S> {
+    /// Turns the batch's units into roots. A unit that is not ready is skipped.
+    pub(super) async fn prepare(&mut self) -> Result<(), SkipReason> {
+        for unit in self.batch.units {
+            match self.prepare_unit(unit).await {
+                Ok(root) => self.roots.push(root),
+                Err(fatal @ (SkipReason::TargetUnavailable(_) | SkipReason::Brick(_))) => {
+                    return Err(fatal);
+                }
+                Err(reason) => self.skipped.push(reason),
+            }
+        }
+        Ok(())
+    }
+
+    async fn prepare_unit(&mut self, unit: &Unit) -> Result<Root, SkipReason> {
+        let (set, gfid) = (self.set, unit.object);
+        let object = self.track(gfid)?;
+        if gfid == Gfid::ROOT
+            && set
+                .layout()
+                .is_none_or(|it| it.home_of(gfid) != set.index())
+        {
+            return Err(FsError::Stale.into());
+        }
+        if !has_link_count(&object, unit.links.len()) {
+            return Err(FsError::Again.into());
+        }
+        self.announce(gfid).await?;
+        let mut root = Root {
+            gfid,
+            object,
+            links: Vec::new(),
+            children: Vec::new(),
+            is_precopied: object.mode & libc::S_IFMT == libc::S_IFREG
+                && object.size > self.batch.precopy_bytes,
+        };
+        for (parent, name) in &unit.links {
+            root.links
+                .push(self.remote_link(gfid, *parent, name).await?);
+        }
+        root.links.sort();
+        root.links.dedup();
+        if is_dir(&object) {
+            set.writes().track_pointers(gfid);
+            self.choose_children(&mut root).await?;
+            let page = ReadDir {
+                gfid: Some(pointer_dir_of(gfid)),
+                max_bytes: self.batch.precopy_bytes.clamp(1, POINTER_PAGE_BYTES) as u32,
+                ..ReadDir::default()
+            };
+            root.is_precopied = set.store().read_dir(&page).is_ok_and(|it| !it.end);
+        }
+        Ok(root)
+    }
+
+    /// Reserves `gfid` for this migration, verifies it, and returns its attributes.
+    fn track(&mut self, gfid: Gfid) -> Result<Object, SkipReason> {
+        if self.set.migrations().record_of(gfid).is_some() || !self.set.writes().track(gfid) {
+            return Err(FsError::Again.into());
+        }
+        self.tracked.push(gfid);
+        let object = self.set.store().object(gfid)?;
+        if object.mode & libc::S_IFMT == libc::S_IFREG {
+            (self.batch.verify)(gfid)?;
+        }
+        Ok(object)
+    }
+
+    /// Returns the name in [`Gfid::REMOTE`] of the link of `object` that was `name` in `parent`.
+    async fn remote_link(
+        &self,
+        object: Gfid,
+        parent: Gfid,
+        name: &Bytes,
+    ) -> Result<Bytes, SkipReason> {
+        let (set, store) = (self.set, self.set.store());
+        if parent == Gfid::REMOTE {
+            // The link may have no pointer yet, or be the stale copy in a restored brick.
+            return match pointer_resolves_here(set, object, name, REMOTE_TIMEOUT).await {
+                Some(true) => Ok(name.clone()),
+                Some(false) if store.lookup(parent, name).is_ok() => Err(SkipReason::Unreferenced),
+                Some(false) => Err(FsError::Again.into()),
+                None => Err(SkipReason::TargetUnavailable(FsError::SetDown)),
+            };
+        }
+        self.detach(parent, name, set.index()).await?;
+        let id = store.lookup(pointer_dir_of(parent), name)?.gfid;
+        let found = read_pointer(store, id.unwrap_or_default())?;
+        let found = found.filter(|it| it.object == object && it.home == Some(set.index()));
+        Ok(found.ok_or(FsError::Stale)?.remote_name.into())
+    }
+
+    /// Turns the local entry `name` in `parent` into a pointer, which is expected in `entry_set`.
+    pub(super) async fn detach(
+        &self,
+        parent: Gfid,
+        name: &Bytes,
+        entry_set: SetIndex,
+    ) -> Result<(), SkipReason> {
+        // A full set must be able to migrate its first file away.
+        let free = self.set.store().free_space(SpaceClass::Heal)?;
+        if self.has_detached.replace(true)
+            && (free.objects < SPARE_OBJECTS || free.bytes < SPARE_BYTES)
+        {
+            return Err(FsError::NoSpace.into());
+        }
+        let nonce = xxh3_64_with_seed(name, self.batch.attempt ^ parent.lo);
+        let keys = Keys::for_entry(parent, name);
+        self.order(keys, |it| it.detach((parent, name), nonce, entry_set))
+            .await
+    }
+
+    /// Chooses the files that the directory `root` takes along, and detaches its other entries.
+    async fn choose_children(&mut self, root: &mut Root) -> Result<(), SkipReason> {
+        let mut bytes = 0;
+        for (name, object) in list_objects(self.set, root.gfid)? {
+            let gfid = object.gfid.unwrap_or_default();
+            if is_internal(gfid) {
+                continue;
+            }
+            let has_room = (self.tracked.len() as u64) < 2 * BATCH_OBJECTS_MAX
+                && bytes + object.size <= BATCH_BYTES_MAX;
+            let accompanies = root.gfid != Gfid::ROOT && has_room && can_accompany(&object);
+            if accompanies && self.track(gfid).is_ok() {
+                bytes += object.size;
+                root.children.push((name, gfid));
+            } else {
+                self.detach(root.gfid, &name, self.batch.to).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Announces the migration to each client that has `file` open. Fails with EBUSY if one reports no
+    /// session with the target set.
+    pub(super) async fn announce(&mut self, file: Gfid) -> Result<(), SkipReason> {
+        let holders = self.set.sessions(|sessions| sessions.holders(file));
+        for session in holders.ok_or(FsError::Again)?.sessions {
+            if !self.announced.contains_key(&(session, file)) {
+                let there = self.set.announce_migration(session, file, self.batch.to);
+                self.announced.insert((session, file), there.await);
+            }
+            self.announced[&(session, file)].ok_or(FsError::Busy)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `object` has exactly `links` links in this set.
+pub(super) fn has_link_count(object: &Object, links: usize) -> bool {
+    match is_dir(object) {
+        true => links == usize::from(object.gfid != Some(Gfid::ROOT)),
+        false => links == object.nlink as usize,
+    }
+}
+
+impl Root {
+    /// Returns the names of its links in the record. An unlinked file gets one.
+    pub(super) fn record_links(&self) -> Vec<Bytes> {
+        match self.links.is_empty() && self.gfid != Gfid::ROOT {
+            true => vec![pointer::orphan_link_name(self.gfid).into()],
+            false => self.links.clone(),
+        }
+    }
+}

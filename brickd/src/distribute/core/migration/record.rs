@@ -1,0 +1,256 @@
+//! Reads and changes the migration records of the local set.
+
+use bytes::Bytes;
+use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
+use mortar_common::{Gfid, pointer};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{CreateStep, Object, RenameStep, RmDirStep, UnlinkStep};
+
+use super::super::{
+    LocalSet, inspect, is_dir, key_of, list_entries, list_objects, order_if, order_planned,
+};
+use super::SkipReason;
+use crate::brick::BrickError;
+use crate::replica::NotServed;
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::{INTERNAL_DIR_MODE, Member, pointer_dir_of, unseen_rename};
+
+/// Lists the records on the brick.
+pub fn list_records(set: &impl LocalSet) -> Result<Vec<Record>, BrickError> {
+    let entries = list_entries(set, Gfid::MIGRATIONS, Gfid::MIGRATIONS)?;
+    Ok(entries
+        .iter()
+        .filter_map(|it| Record::from_name(&it.name))
+        .collect())
+}
+
+/// Reads the record `id` from the brick. Its key excludes a rename, during which a listing misses it.
+pub(super) async fn find(set: &impl LocalSet, id: Gfid) -> Result<Option<Record>, BrickError> {
+    let _guard = set.lock_keys(key_of(id)).await;
+    Ok(list_records(set)?.into_iter().find(|it| it.id == id))
+}
+
+/// Loads the table of migrating objects from the brick, once in each epoch. This must precede any
+/// use of the planner in a volume of several sets.
+///
+/// # Errors
+/// The status that makes a client retry, if this replica cannot serve.
+pub fn load_table(set: &impl LocalSet) -> Result<(), NotServed> {
+    let epoch = set.epoch();
+    if set.migrations().is_loaded(epoch) {
+        return Ok(());
+    }
+    let not_ready = |why: &str| NotServed::not_ready(why).without_effect();
+    if !set.is_current() {
+        return Err(not_ready("the primary is taking over"));
+    }
+    let with_members = |record| Ok((record, members(set, record)?));
+    let records = list_records(set).and_then(|all| all.into_iter().map(with_members).collect());
+    let records = records.map_err(|failure: BrickError| not_ready(&failure.to_string()))?;
+    set.migrations().load(epoch, records);
+    Ok(())
+}
+
+/// Returns the objects that `record` holds, and the files of its directories.
+pub(super) fn members(set: &impl LocalSet, record: Record) -> Result<Vec<Member>, BrickError> {
+    let mut members = Vec::new();
+    for (_, root) in list_objects(set, record.id)? {
+        members.push(member(&root));
+        if is_dir(&root) {
+            let children = list_objects(set, root.gfid.unwrap_or_default())?;
+            members.extend(children.iter().map(|(_, child)| member(child)));
+        }
+    }
+    if record.moves_root && !matches!(record.phase, Phase::Copying | Phase::Active) {
+        members.push(member(&set.store().object(Gfid::ROOT)?));
+    }
+    Ok(members)
+}
+
+pub(super) fn member(object: &Object) -> Member {
+    Member {
+        gfid: object.gfid.unwrap_or_default(),
+        file_type: object.mode & libc::S_IFMT,
+    }
+}
+
+/// Returns the name that the `link` of `object` gets in the target set of the migration `id`.
+pub(super) fn name_in_target(id: Gfid, object: Gfid, link: &Bytes) -> Bytes {
+    match pointer::pointer_to(object, link) {
+        Some(_) => pointer::next_remote_name(link, (id.lo >> 32) as u16).into(),
+        None => link.clone(),
+    }
+}
+
+pub(super) async fn create(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+    let step = Step::Create(CreateStep {
+        parent: Some(Gfid::MIGRATIONS),
+        name: record.to_string().into(),
+        gfid: Some(record.id),
+        mode: libc::S_IFDIR | INTERNAL_DIR_MODE,
+        ..CreateStep::default()
+    });
+    let created = order_planned(set, None, key_of(record.id), |context| {
+        if !record.phase.is_outgoing() && set.migrations().is_draining() {
+            return Err(mortar_common::FsError::SetDown.into());
+        }
+        context.ensure_remote_dir()?;
+        context.ensure_pointers_subdir(MIGRATIONS_DIR, Gfid::MIGRATIONS)?;
+        Ok(vec![step.clone()])
+    });
+    Ok(created.await?)
+}
+
+/// Returns the step that puts `record` into `phase`.
+pub(super) fn phase_step(record: Record, phase: Phase) -> Step {
+    Step::Rename(RenameStep {
+        from_parent: Some(Gfid::MIGRATIONS),
+        from_name: record.to_string().into(),
+        gfid: Some(record.id),
+        to_parent: Some(Gfid::MIGRATIONS),
+        to_name: record.in_phase(phase).to_string().into(),
+        ..RenameStep::default()
+    })
+}
+
+/// Puts `record` into `phase`, and returns the result. Does not sync.
+pub(super) async fn advance(
+    set: &impl LocalSet,
+    record: Record,
+    phase: Phase,
+) -> Result<Record, SkipReason> {
+    order_entry(
+        set,
+        Gfid::MIGRATIONS,
+        &record.to_string().into(),
+        record.id,
+        phase_step(record, phase),
+    )
+    .await?;
+    set.migrations().enter(record.in_phase(phase), &[]);
+    Ok(record.in_phase(phase))
+}
+
+/// Moves the links of `record` to [`Gfid::REMOTE`], and lifts the restrictions on its objects.
+pub(super) async fn release_links(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+    for (name, object) in list_objects(set, record.id)? {
+        let gfid = object.gfid.unwrap_or_default();
+        let step = match name == pointer::orphan_link_name(gfid) {
+            true => unlink_step(record.id, &name, gfid, true),
+            false => unseen_rename(&object, (record.id, &name), (Gfid::REMOTE, &name)),
+        };
+        order_entry(set, record.id, &name, gfid, step).await?;
+    }
+    set.migrations().forget(record.id);
+    Ok(())
+}
+
+/// Frees the objects of `record`, and removes it.
+pub(super) async fn destroy(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+    if record.moves_root {
+        remove_root_pointers(set).await?;
+    }
+    for (name, root) in list_objects(set, record.id)? {
+        if let Some(directory) = root.gfid.filter(|_| is_dir(&root)) {
+            remove_pointers(set, directory).await?;
+            for (name, child) in list_objects(set, directory)? {
+                remove_link(set, directory, &name, &child).await?;
+            }
+        }
+        remove_link(set, record.id, &name, &root).await?;
+    }
+    remove(set, record).await
+}
+
+/// Removes the empty `record`.
+pub(super) async fn remove(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+    let name = record.to_string().into();
+    remove_link(
+        set,
+        Gfid::MIGRATIONS,
+        &name,
+        &set.store().object(record.id)?,
+    )
+    .await?;
+    set.migrations().forget(record.id);
+    Ok(())
+}
+
+/// Removes the pointers of this set's stand-in for the root directory. Does nothing if the set stores
+/// the real one.
+pub(super) async fn remove_root_pointers(set: &impl LocalSet) -> Result<(), SkipReason> {
+    let layout = set.layout();
+    match layout.is_some_and(|it| it.home_of(Gfid::ROOT) != set.index()) {
+        true => remove_pointers(set, Gfid::ROOT).await,
+        false => Ok(()),
+    }
+}
+
+/// Removes the pointers of `directory`, but not their targets.
+async fn remove_pointers(set: &impl LocalSet, directory: Gfid) -> Result<(), SkipReason> {
+    let pointer_dir = pointer_dir_of(directory);
+    for entry in list_entries(set, pointer_dir, directory)? {
+        let id = entry.gfid.unwrap_or_default();
+        let step = unlink_step(pointer_dir, &entry.name, id, false);
+        order_entry(set, pointer_dir, &entry.name, id, step).await?;
+    }
+    let removal = order_planned(set, None, Keys::none(), |context| {
+        Ok(Vec::from_iter(context.pointer_dir_removal(directory)?))
+    });
+    Ok(removal.await?)
+}
+
+/// Closes `file` for every session.
+pub(super) async fn close(set: &impl LocalSet, file: Gfid) -> Result<(), SkipReason> {
+    for step in inspect(set, &Keys::none(), |context| context.releases(file)) {
+        order_if(set, step, || true).await?;
+    }
+    Ok(())
+}
+
+async fn remove_link(
+    set: &impl LocalSet,
+    parent: Gfid,
+    name: &Bytes,
+    object: &Object,
+) -> Result<(), SkipReason> {
+    let gfid = object.gfid.unwrap_or_default();
+    close(set, gfid).await?;
+    let step = match is_dir(object) {
+        true => Step::Rmdir(RmDirStep {
+            parent: Some(parent),
+            name: name.clone(),
+            gfid: Some(gfid),
+        }),
+        false => unlink_step(parent, name, gfid, false),
+    };
+    order_entry(set, parent, name, gfid, step).await
+}
+
+pub(super) fn unlink_step(parent: Gfid, name: &Bytes, gfid: Gfid, orphan: bool) -> Step {
+    Step::Unlink(UnlinkStep {
+        parent: Some(parent),
+        name: name.clone(),
+        gfid: Some(gfid),
+        orphan,
+        unseen: true,
+        ..UnlinkStep::default()
+    })
+}
+
+/// Orders `step`, which removes or renames the entry `name` in `parent`. Fails unless that entry
+/// refers to `object`, because another primary may have changed it.
+pub(super) async fn order_entry(
+    set: &impl LocalSet,
+    parent: Gfid,
+    name: &Bytes,
+    object: Gfid,
+    step: Step,
+) -> Result<(), SkipReason> {
+    let keys = crate::replica::keys::keys_of(&step, Default::default());
+    let guard = set.lock_keys(keys).await;
+    match set.store().lookup(parent, name)?.gfid == Some(object) {
+        true => Ok(set.order(step, Some(guard)).await?),
+        false => Err(mortar_common::FsError::Stale.into()),
+    }
+}

@@ -1,0 +1,117 @@
+//! The source side of a migration after its cutover, or after a failure: finishes it or aborts it.
+//! The caller must have claimed the migration.
+
+use std::time::Duration;
+
+use mortar_common::migration::{Phase, Record};
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, pointer};
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::{GfidList, Redirects, Repoint};
+use tracing::warn;
+
+use super::super::recovery::IntentKind;
+use super::super::{LocalSet, key_of, list_objects, make_durable};
+use super::{REMOTE_TIMEOUT, SkipReason, messages, record};
+
+/// Timeout of the activation. Requests for the frozen objects wait for it before they are retried.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of pointers redirected by one message.
+const REDIRECTS_MAX: usize = 1024;
+
+/// Brings the outgoing migration `id` to its end, and removes its record.
+pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReason> {
+    let lock = set.lock_objects(key_of(id)).await;
+    let Some(record) = decide(set, id).await? else {
+        return Ok(());
+    };
+    drop(lock);
+    if record.phase == Phase::Sent {
+        redirect_pointers(set, record).await?;
+        return record::destroy(set, record).await;
+    }
+    set.recovery().request(IntentKind::Pointer);
+    let discard = (Action::Discard(true), &[][..]);
+    match messages::send(set, (record.peer, id), discard, REMOTE_TIMEOUT).await {
+        // ESTALE: the target set has been removed.
+        Ok(_) | Err(SkipReason::Transient(FsError::Stale)) => record::remove(set, record).await,
+        Err(reason) => Err(reason),
+    }
+}
+
+/// Ends the freeze of the migration `id`. Returns its record, which is then sent or, if the migration
+/// is aborted, empty. The caller must hold the record's object lock.
+pub(super) async fn decide(set: &impl LocalSet, id: Gfid) -> Result<Option<Record>, SkipReason> {
+    // The local brick of a deposed primary may lack the commit.
+    if !set.is_current() {
+        return Err(FsError::Again.into());
+    }
+    let Some(mut record) = record::find(set, id).await? else {
+        set.migrations().forget(id);
+        return Ok(None);
+    };
+    set.migrations().enter(record, &[]);
+    if record.phase == Phase::Committed {
+        // A power loss must not thaw the originals once the copies are active.
+        make_durable(set, Gfid::MIGRATIONS).await?;
+        record = record::advance(set, record, activate(set, record).await?).await?;
+    }
+    if record.phase == Phase::Copying {
+        record::release_links(set, record).await?;
+    }
+    Ok(Some(record))
+}
+
+/// Has the target serve the copies, and returns the source's next phase.
+async fn activate(set: &impl LocalSet, record: Record) -> Result<Phase, SkipReason> {
+    let root_set = set.layout().map(|it| it.home_of(Gfid::ROOT));
+    if record.moves_root && root_set != Some(set.index()) {
+        return Ok(Phase::Sent);
+    }
+    let roots = list_objects(set, record.id)?.into_iter();
+    let gfids = roots
+        .filter_map(|(_, it)| it.gfid)
+        .take(REDIRECTS_MAX)
+        .collect();
+    let activate = (Action::Activate(GfidList { gfids }), &[][..]);
+    match messages::send(set, (record.peer, record.id), activate, ACTIVATION_TIMEOUT).await {
+        Ok(_) if !record.moves_root || set.move_root(record.peer).await => Ok(Phase::Sent),
+        Ok(_) => Err(SkipReason::TargetUnavailable(FsError::TimedOut)),
+        Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {
+            warn!(%record, "migration aborted: the target replica set has lost the copies");
+            Ok(Phase::Copying)
+        }
+        Err(reason) => Err(reason),
+    }
+}
+
+/// Durably redirects the pointers to the objects of `record`. A pointer may be in any set, and a
+/// migration may have a second copy of it.
+async fn redirect_pointers(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+    // The target forgets the migration, so a power loss must not repeat the activation.
+    make_durable(set, Gfid::MIGRATIONS).await?;
+    let mut pointers = Vec::new();
+    for (name, object) in list_objects(set, record.id)? {
+        let gfid = object.gfid.unwrap_or_default();
+        record::close(set, gfid).await?;
+        pointers.extend(pointer::pointer_to(gfid, &name).map(|(id, _)| Repoint {
+            pointer: Some(id),
+            home: SetIndex::to_home(Some(record.peer)),
+            away: record::name_in_target(record.id, gfid, &name),
+        }));
+    }
+    let parts = pointers.chunks(REDIRECTS_MAX);
+    let mut sets: Vec<SetIndex> = set.layout().ok_or(FsError::Again)?.sets().collect();
+    // The target collapses its pointers afterwards.
+    sets.sort_by_key(|it| *it == record.peer);
+    let mut outcome = Ok(());
+    for part in parts.chain(pointers.is_empty().then_some(&[][..])) {
+        for to in &sets {
+            let pointers = part.to_vec();
+            let redirect = (Action::Redirect(Redirects { pointers }), &[][..]);
+            let sent = messages::send(set, (*to, record.id), redirect, REMOTE_TIMEOUT).await;
+            outcome = outcome.and(sent.map(drop));
+        }
+    }
+    outcome
+}

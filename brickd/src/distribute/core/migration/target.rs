@@ -1,0 +1,342 @@
+//! The target side of a migration. Each message runs under the object lock of the record.
+
+use bytes::Bytes;
+use mortar_common::migration::{Phase, Record};
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, name};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::staged_item::Item;
+use mortar_proto::data::{BeginMigration, CreateStep, LinkStep, Request, StagedItems};
+use tracing::debug;
+
+use super::super::recovery::IntentKind;
+use super::super::{
+    LocalSet, getattr_op, key_of, list_entries, list_objects, make_durable, op, order_planned,
+    other_sets, request_one, root_aliases, sync_bricks,
+};
+use super::{REMOTE_TIMEOUT, SkipReason, messages, record};
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::{
+    Context, Member, OtherSets, PlanError, is_internal, pointer_dir_of,
+};
+use crate::replica::{Attempt, Operation};
+
+/// The space that a new object needs at least.
+const OBJECT_BYTES: u64 = 8192;
+/// Maximum number of copies that are synced one by one. For more, the whole brick is synced.
+const SINGLE_FSYNCS_MAX: usize = 4;
+
+/// The id of a migration, and its object lock.
+type Locked<'a, S> = (Gfid, <S as LocalSet>::Guard<'a>);
+
+pub(super) async fn begin<S: LocalSet>(
+    set: &S,
+    (id, _lock): Locked<'_, S>,
+    begin: &BeginMigration,
+) -> Result<(), SkipReason> {
+    if set.migrations().is_draining() {
+        return Err(SkipReason::TargetUnavailable(FsError::SetDown));
+    }
+    if set.store().object(id).is_ok() {
+        return Err(FsError::Exists.into());
+    }
+    let record = Record {
+        id,
+        phase: Phase::Staging,
+        peer: SetIndex(begin.source),
+        moves_root: begin.moves_root,
+    };
+    let _root_lock = match record.moves_root {
+        true => Some(clear_root(set, record).await?),
+        false => None,
+    };
+    set.recovery().request(IntentKind::Migration);
+    set.migrations().mark_intact(id);
+    record::create(set, record).await?;
+    set.migrations()
+        .enter(record, &record::members(set, record)?);
+    // This leaves little for the sync of the cutover.
+    Ok(sync_bricks(set).await?)
+}
+
+/// Empties this set's stand-in for the root directory, and returns the lock that reserves it.
+async fn clear_root<S: LocalSet>(set: &S, record: Record) -> Result<S::Guard<'_>, SkipReason> {
+    let lock = set.lock_objects(key_of(Gfid::MIGRATIONS)).await;
+    let home = set.layout().map(|it| it.home_of(Gfid::ROOT));
+    if home != Some(record.peer) || record::list_records(set)?.iter().any(|it| it.moves_root) {
+        return Err(FsError::Again.into());
+    }
+    let entries = list_entries(set, Gfid::ROOT, Gfid::ROOT)?;
+    if !entries.iter().all(|it| it.gfid.is_some_and(is_internal)) {
+        return Err(FsError::NotEmpty.into());
+    }
+    record::remove_root_pointers(set).await?;
+    root_aliases::remove_except(set, |_, _| false).await?;
+    Ok(lock)
+}
+
+/// Returns the record `id` if its copies may still be changed.
+async fn staging(set: &impl LocalSet, id: Gfid) -> Result<Record, SkipReason> {
+    let found = record::find(set, id).await?;
+    let intact = found.filter(|it| it.phase == Phase::Staging && set.migrations().is_intact(id));
+    Ok(intact.ok_or(FsError::Again)?)
+}
+
+pub(super) async fn stage<S: LocalSet>(
+    set: &S,
+    (id, _lock): Locked<'_, S>,
+    items: &StagedItems,
+    mut payload: Bytes,
+) -> Result<(), SkipReason> {
+    let record = staging(set, id).await?;
+    if !set.migrations().accept_message(id, items.number) {
+        return Err(FsError::Again.into());
+    }
+    for item in &items.items {
+        let (kind, len) = match item.item.clone().ok_or(FsError::Invalid)? {
+            Item::Create(step) => {
+                let keys = key_of(step.gfid.unwrap_or_default());
+                order_planned(set, Some(id), keys, |it| create(set, record, &step, it)).await?;
+                continue;
+            }
+            Item::Link(step) => {
+                order_planned(set, Some(id), Keys::none(), |_| link(set, id, &step)).await?;
+                continue;
+            }
+            Item::Unlink(step) => {
+                let dir = pointer_dir_of(copy_of(set, id, step.shown_in)?);
+                let pointer = step.gfid.unwrap_or_default();
+                let unlink = record::unlink_step(dir, &step.name, pointer, false);
+                record::order_entry(set, dir, &step.name, pointer, unlink).await?;
+                continue;
+            }
+            Item::Sync(file) => {
+                make_durable(set, copy_of(set, id, Some(file))?).await?;
+                continue;
+            }
+            Item::Write(write) => (OpKind::Write(write), write.len as usize),
+            Item::Punch(punch) => (OpKind::Fallocate(punch), 0),
+            Item::Truncate(truncate) => (OpKind::Setattr(truncate), 0),
+            Item::TakeOver(take_over) => (OpKind::TakeOver(take_over), 0),
+        };
+        if len > payload.len() {
+            return Err(FsError::Invalid.into());
+        }
+        change_copy(set, id, kind, payload.split_to(len)).await?;
+    }
+    Ok(())
+}
+
+/// Returns `gfid` if it is a copy of the migration `id`.
+fn copy_of(set: &impl LocalSet, id: Gfid, gfid: Option<Gfid>) -> Result<Gfid, FsError> {
+    let is_copy = |gfid: &Gfid| {
+        set.migrations()
+            .record_of(*gfid)
+            .is_some_and(|it| it.id == id)
+    };
+    gfid.filter(is_copy).ok_or(FsError::Again)
+}
+
+/// Plans creating a copy, and hides it.
+fn create(
+    set: &impl LocalSet,
+    record: Record,
+    step: &CreateStep,
+    context: &Context<'_>,
+) -> Result<Vec<Step>, PlanError> {
+    let gfid = step.gfid.ok_or(FsError::Invalid)?;
+    name::check_entry_name(&step.name)?;
+    let parent = match step.shown_in {
+        Some(_) => context.ensure_pointer_dir(copy_of(set, record.id, step.shown_in)?)?,
+        None if step.parent == Some(record.id) => record.id,
+        None => copy_of(set, record.id, step.parent)?,
+    };
+    // An earlier migration may not have removed its original yet.
+    let is_other = set
+        .migrations()
+        .record_of(gfid)
+        .is_some_and(|it| it.id != record.id);
+    let store = set.store();
+    if is_other || store.object(gfid).is_ok() || store.lookup(parent, &step.name).is_ok() {
+        return Err(FsError::Again.into());
+    }
+    context.check_space(OBJECT_BYTES, 2)?;
+    if step.shown_in.is_none() {
+        let file_type = step.mode & libc::S_IFMT;
+        set.migrations()
+            .enter(record, &[Member { gfid, file_type }]);
+    }
+    Ok(vec![Step::Create(CreateStep {
+        parent: Some(parent),
+        shown_in: None,
+        ..step.clone()
+    })])
+}
+
+fn link(set: &impl LocalSet, id: Gfid, step: &LinkStep) -> Result<Vec<Step>, PlanError> {
+    name::check_entry_name(&step.name)?;
+    if set.store().lookup(id, &step.name).is_ok() {
+        return Err(FsError::Exists.into());
+    }
+    Ok(vec![Step::Link(LinkStep {
+        gfid: Some(copy_of(set, id, step.gfid)?),
+        parent: Some(id),
+        name: step.name.clone(),
+        ..LinkStep::default()
+    })])
+}
+
+/// Executes an ordinary operation on a copy of the migration `id`.
+async fn change_copy(
+    set: &impl LocalSet,
+    id: Gfid,
+    kind: OpKind,
+    payload: Bytes,
+) -> Result<(), SkipReason> {
+    copy_of(set, id, mortar_client::routing_target(&kind))?;
+    let (op, request, layout) = (op(kind), Request::default(), set.layout());
+    let operation = Operation {
+        payload,
+        ..Operation::internal(&op, &request)
+    };
+    let others = other_sets(set, layout.as_deref(), &operation, &[]);
+    let migration = Some(id);
+    match set
+        .attempt(&operation, others.map(|it| OtherSets { migration, ..it }))
+        .await?
+    {
+        Attempt::Applied(..) => Ok(()),
+        Attempt::Refused(error) => Err(error.into()),
+        Attempt::Cached(_) | Attempt::NeedsReply(_) | Attempt::NeedsRename(_) => {
+            Err(FsError::Invalid.into())
+        }
+    }
+}
+
+/// Makes the copies durable. If a power loss undoes the new phase, they count as lost.
+pub(super) async fn seal<S: LocalSet>(
+    set: &S,
+    (id, _lock): Locked<'_, S>,
+) -> Result<(), SkipReason> {
+    let record = staging(set, id).await?;
+    let members = record::members(set, record)?;
+    if members.len() <= SINGLE_FSYNCS_MAX && members.iter().all(|it| it.file_type == libc::S_IFREG)
+    {
+        for gfid in members.iter().map(|it| it.gfid).chain([id]) {
+            make_durable(set, gfid).await?;
+        }
+    } else {
+        sync_bricks(set).await?;
+    }
+    record::advance(set, staging(set, id).await?, Phase::Sealed)
+        .await
+        .map(drop)
+}
+
+/// Durably makes this set the home of the objects, which include `roots`. Idempotent.
+pub(super) async fn activate<S: LocalSet>(
+    set: &S,
+    (id, _lock): Locked<'_, S>,
+    roots: &[Gfid],
+) -> Result<(), SkipReason> {
+    let is_served =
+        |it: &Gfid| set.store().object(*it).is_ok() && set.migrations().record_of(*it).is_none();
+    match record::find(set, id).await? {
+        Some(record) if record.phase != Phase::Staging => serve(set, record).await.map(drop),
+        // The source was restored from a backup.
+        None if roots.iter().any(is_served) => Ok(()),
+        Some(_) | None => Err(SkipReason::Unreferenced),
+    }
+}
+
+async fn serve(set: &impl LocalSet, mut record: Record) -> Result<Record, SkipReason> {
+    if record.phase == Phase::Sealed {
+        record = record::advance(set, record, Phase::Active).await?;
+    }
+    if record.phase != Phase::Active {
+        return Err(FsError::Invalid.into());
+    }
+    make_durable(set, Gfid::MIGRATIONS).await?;
+    record::release_links(set, record).await?;
+    Ok(record)
+}
+
+/// Ends a migration that its source has finished. The caller holds the lock.
+pub(super) async fn finish(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReason> {
+    match record::find(set, id).await? {
+        // The source has aborted, or this set was restored from a backup without the objects.
+        Some(record) if record.phase == Phase::Staging => record::destroy(set, record).await,
+        Some(record) => {
+            let active = serve(set, record).await?;
+            set.recovery().request(IntentKind::Pointer);
+            record::remove(set, active).await
+        }
+        None => Ok(()),
+    }
+}
+
+/// Durably frees the copies, unless they are active.
+pub(super) async fn discard<S: LocalSet>(
+    set: &S,
+    (id, _lock): Locked<'_, S>,
+) -> Result<(), SkipReason> {
+    if let Some(mut record) = record::find(set, id).await? {
+        if record.phase == Phase::Sealed {
+            record = record::advance(set, record, Phase::Staging).await?;
+        }
+        if record.phase != Phase::Staging {
+            return Err(FsError::Busy.into());
+        }
+        // Half of the copies must not be sealed.
+        set.migrations().mark_damaged(id);
+        record::destroy(set, record).await?;
+    }
+    Ok(make_durable(set, Gfid::MIGRATIONS).await?)
+}
+
+/// Settles the incoming migration `id` if its source has stopped working on it. Returns whether its
+/// record is gone.
+pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<bool, SkipReason> {
+    let lock = set.lock_objects(key_of(id)).await;
+    let Some(record) = record::find(set, id).await? else {
+        return Ok(true);
+    };
+    if record.phase == Phase::Staging && !set.migrations().is_intact(id) {
+        return discard(set, (id, lock)).await.map(|()| true);
+    }
+    if record.phase == Phase::Active && !set.store().is_empty_dir(id)? {
+        serve(set, record).await?;
+    }
+    drop(lock);
+    let query = (Action::Query(true), &[][..]);
+    match messages::send(set, (record.peer, id), query, REMOTE_TIMEOUT).await {
+        Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {}
+        other => return other.map(|_| false),
+    }
+    // One of the sets was restored from a backup, or the source was lost.
+    if record.phase == Phase::Sealed && is_served_elsewhere(set, record).await? {
+        debug!(%record, "a sealed migration has lost its source, and another set serves its objects");
+        return Ok(false);
+    }
+    let _lock = set.lock_objects(key_of(id)).await;
+    match record::find(set, id).await? == Some(record) {
+        true => finish(set, id).await.map(|()| true),
+        false => Ok(false),
+    }
+}
+
+async fn is_served_elsewhere(set: &impl LocalSet, record: Record) -> Result<bool, SkipReason> {
+    let layout = set.layout().ok_or(FsError::Again)?;
+    for (_, object) in list_objects(set, record.id)? {
+        for other in layout.sets().filter(|it| *it != set.index()) {
+            let get = getattr_op(object.gfid.unwrap_or_default());
+            let found = request_one(set, other, get, REMOTE_TIMEOUT).await;
+            if found.is_none_or(|it| it.errno != libc::ESTALE) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

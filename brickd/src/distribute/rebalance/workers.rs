@@ -1,0 +1,150 @@
+//! The threads that migrate the batches of one round.
+
+use std::cell::RefCell;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use tracing::debug;
+
+use super::Round;
+use super::queue::MigrationQueue;
+use crate::distribute::core::migration::{Migrated, SkipReason, Unit};
+use crate::distribute::core::selection::Selection;
+use crate::distribute::{Distributor, lock};
+use crate::options::RebalanceThrottle;
+use crate::replica::primary::scrub::Verifier;
+
+/// The combined result of the migrations of one round.
+#[derive(Default)]
+pub(super) struct Outcome {
+    pub migrated: usize,
+    /// The objects that have stayed.
+    pub stuck: Vec<Gfid>,
+    /// Why the last of them has stayed.
+    pub last_skip: Option<SkipReason>,
+    /// The result of the round, if it ended early.
+    pub ended: Option<Round>,
+    bytes: u64,
+}
+
+/// What the workers of one round share.
+struct Workers<'a> {
+    distributor: &'a Distributor,
+    began: Instant,
+    outcome: Mutex<Outcome>,
+}
+
+impl Distributor {
+    /// Migrates `selection`: first its files, concurrently, then its directories.
+    pub(super) fn run_workers(&self, selection: Selection, pace: RebalanceThrottle) -> Outcome {
+        lock(&self.rebalancer.progress).skipped = 0;
+        let workers = Workers {
+            distributor: self,
+            began: Instant::now(),
+            outcome: Mutex::default(),
+        };
+        let files = MigrationQueue::new(selection.files);
+        std::thread::scope(|scope| {
+            for number in 1..pace.concurrent_files() {
+                let thread = std::thread::Builder::new().name(format!("rebalance-{number}"));
+                if let Err(error) = thread.spawn_scoped(scope, || workers.run(&files)) {
+                    debug!(%error, "rebalance: cannot spawn a worker thread");
+                }
+            }
+            workers.run(&files);
+        });
+        if lock(&workers.outcome).ended.is_none() {
+            workers.run(&MigrationQueue::new(selection.directories));
+        }
+        workers
+            .outcome
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Workers<'_> {
+    fn run(&self, queue: &MigrationQueue) {
+        let verifier = RefCell::default();
+        while let Some(work) = queue.next() {
+            if let Err(round) = self.migrate(&work.units, work.to, &verifier) {
+                queue.close();
+                lock(&self.outcome).ended.get_or_insert(round);
+            }
+            queue.finish(&work);
+        }
+    }
+
+    /// Migrates `units`, one by one if they fail together. Fails to end the round: the rebalance has
+    /// stopped, a replica is out of sync, the brick has failed, or another set is full or unavailable.
+    fn migrate(
+        &self,
+        units: &[Unit],
+        to: SetIndex,
+        verifier: &RefCell<Verifier>,
+    ) -> Result<(), Round> {
+        let this = self.distributor;
+        if !this.may_rebalance() {
+            return Err(Round::Blocked);
+        }
+        if let Some(obstacle) = this.migration_obstacle(to) {
+            return Err(this.report_rebalance_blocked(obstacle));
+        }
+        this.set_rebalance_detail(&format!("migrating files to replica set {}", to.0));
+        match this.migrate_batch(units, to, verifier) {
+            Ok(migrated) => self.record(units, migrated),
+            Err(reason @ SkipReason::TargetUnavailable(FsError::SetDown)) => {
+                return Err(this.report_rebalance_blocked(&reason.to_string()));
+            }
+            Err(reason @ (SkipReason::TargetUnavailable(_) | SkipReason::Brick(_))) => {
+                return Err(this.report_rebalance_waiting(&reason.to_string()));
+            }
+            Err(_) if units.len() > 1 => {
+                return units
+                    .chunks(1)
+                    .try_for_each(|unit| self.migrate(unit, to, verifier));
+            }
+            Err(reason) => {
+                let (objects, skipped) = (Vec::new(), vec![reason]);
+                self.record(units, Migrated { objects, skipped });
+            }
+        }
+        Ok(())
+    }
+
+    fn record(
+        &self,
+        units: &[Unit],
+        Migrated {
+            objects,
+            mut skipped,
+        }: Migrated,
+    ) {
+        for reason in &skipped {
+            debug!(%reason, "rebalance skipped an object");
+            if matches!(reason, SkipReason::Unreferenced) {
+                self.distributor.request_quarantine_scan();
+            }
+        }
+        let files = objects
+            .iter()
+            .filter(|it| it.mode & libc::S_IFMT != libc::S_IFDIR);
+        let bytes: u64 = files.clone().map(|it| it.blocks.saturating_mul(512)).sum();
+        let has_stayed = |gfid: &Gfid| objects.iter().all(|it| it.gfid != Some(*gfid));
+        let mut outcome = lock(&self.outcome);
+        outcome.migrated += objects.len();
+        outcome.bytes += bytes;
+        outcome
+            .stuck
+            .extend(units.iter().map(|it| it.object).filter(has_stayed));
+        let mut progress = lock(&self.distributor.rebalancer.progress);
+        progress.files += files.count() as u64;
+        progress.bytes += bytes;
+        progress.skipped += skipped.len() as u64;
+        progress.bytes_left = progress.bytes_left.saturating_sub(bytes);
+        progress.bytes_per_s = (outcome.bytes as f64 / self.began.elapsed().as_secs_f64()) as u64;
+        outcome.last_skip = skipped.pop().or(outcome.last_skip.take());
+    }
+}

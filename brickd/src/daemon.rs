@@ -214,7 +214,7 @@ fn serve_control(
         local,
     );
     let admin = service.server();
-    tokio::spawn(service.clone().finish_replacements());
+    control.spawn(service.clone().finish_replacements());
     let claims = ClaimsService::server(registry);
     let local_services = Routes::new(admin.clone()).add_service(claims.clone());
     let incoming =

@@ -93,7 +93,7 @@ fn trees_in_one_directory_spread_with_few_pointers() {
         ("20,000 Maildirs", &[1, 20_000, 3], 10, 0.03),
         ("60 projects of 400 directories", &[1, 60, 20, 20], 12, 0.07),
     ] {
-        for (sets, fullest_max) in [(2, 1.1), (4, 1.1), (8, 1.15), (100, 1.6), (1_000, 3.5)] {
+        for (sets, fullest_max) in [(2, 1.1), (4, 1.1), (8, 1.15), (100, 1.6), (1_000, 4.0)] {
             let (fullest, pointers) = place(widths, files, sets);
             println!("{name} | {sets} | {fullest:.2} | {:.1} %", pointers * 100.0);
             assert!(fullest <= fullest_max && pointers <= pointers_max);

@@ -172,13 +172,12 @@ mod tests {
         };
         let available = space(300, 1000);
         assert_eq!(shortfall(available, space(300, 1000)), None);
-        let message =
-            "holds 301 MiB, but the new disk has only 300 MiB available, excluding reserved space";
+        let message = "holds 301 MiB, but only 300 MiB are available, excluding reserved space";
         assert_eq!(
             shortfall(available, space(301, 2000)).as_deref(),
             Some(message)
         );
-        let message = "needs 1001 inodes, but the new disk has only 1000 available, excluding reserved \
+        let message = "needs 1001 inodes, but only 1000 are available, excluding reserved \
              inodes";
         assert_eq!(
             shortfall(available, space(300, 1001)).as_deref(),

@@ -160,8 +160,8 @@ async fn too_small_disk_is_rejected_with_both_sizes() {
     let why = replace_error(&pool, "gfs01:/b", "gfs02:/c").await;
     assert_eq!(
         why,
-        "gfs02:/c cannot replace gfs01:/b: volume v holds 400 MiB, but the new disk has only 300 \
-         MiB available, excluding reserved space: use a larger disk, or remove files first"
+        "gfs02:/c cannot replace gfs01:/b: volume v holds 400 MiB, but only 300 MiB are \
+         available, excluding reserved space: use a larger disk, or remove files first"
     );
     let start = reset("gfs02:/b", ResetBrickStep::ResetBrickStart, "", false);
     pool.admin.reset_brick(start).await.unwrap();

@@ -318,7 +318,7 @@ fn replace_brick_rejects_a_disk_that_is_too_small() {
     let replace = format!("volume replace-brick {VOLUME} {old} {small} commit force");
     let output = first.mortar(&replace).refused();
     assert!(
-        output.contains("volume v01 holds ") && output.contains("MiB, but the new disk has only "),
+        output.contains("volume v01 holds ") && output.contains("MiB, but only "),
         "{output}"
     );
     assert!(

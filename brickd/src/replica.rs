@@ -225,6 +225,11 @@ impl Replica {
         (core.role().clone(), core.epoch().clone())
     }
 
+    /// Returns whether this replica serves without quorum, so that the other replica may serve too.
+    pub fn is_standalone(&self) -> bool {
+        self.lock_core().standalone()
+    }
+
     /// Explains why this replica is not serving: returns a reason code for admin commands and a
     /// message for `volume status`. `awaited` is the condition that the replica waits for.
     ///

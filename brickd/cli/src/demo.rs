@@ -160,8 +160,7 @@ fn set_up_pool(pool: &mut Pool, steps: &mut StepLog) -> Result<(), String> {
 
 /// Copies the tree `source` into the demo volume as `name`, and returns the file and byte counts.
 /// With several replica sets, copies only the subdirectories of `source`, each to `name-SUBDIR` in
-/// the volume root. This spreads the data, because only top-level entries are distributed over the
-/// sets.
+/// the volume root. This spreads even a small tree, because top-level entries are always hashed.
 fn copy_in(pool: &Pool, source: &Path, name: &str) -> Result<TreeSize, String> {
     let root = pool.mount_point();
     if pool.sets() == 1 {

@@ -395,10 +395,9 @@ fn created_message(sets: u32, replica: u32) -> String {
         };
         let _ = write!(
             message,
-            "\nFiles and directories in the root directory are distributed over {sets} {each}. \
-             Entries created in a subdirectory are stored on the same bricks as that \
-             subdirectory. To distribute the new files of a subdirectory too, such as large disk \
-             images, run 'setfattr -n user.mortar.placement -v spread DIRECTORY'."
+            "\nFiles and directories are distributed over {sets} {each}. A small directory stays \
+             together with its files. To distribute every new file of a directory, such as large \
+             disk images, run 'setfattr -n user.mortar.placement -v spread DIRECTORY'."
         );
     }
     message

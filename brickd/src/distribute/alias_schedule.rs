@@ -30,6 +30,10 @@ impl Distributor {
         if !self.is_serving() || root.root.is_none() || self.pool_level() < LEVEL_MIGRATIONS {
             return;
         }
+        // On the idle side of a partition, a change would cause a split-brain.
+        if self.replica.is_standalone() {
+            return;
+        }
         let mut state = lock(&self.aliases.0);
         let is_done = state
             .done

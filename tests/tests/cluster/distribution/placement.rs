@@ -283,7 +283,9 @@ fn wide_directories_spread_at_every_depth_and_the_volume_option_spreads_every_fi
 #[test]
 fn entries_of_the_root_appear_at_the_top_of_their_bricks() {
     let (cluster, mount) = cluster();
-    let bricks = cluster.bricks("gfs02");
+    let first = cluster.brick("gfs02").display().to_string();
+    let bricks =
+        ["", "-1", "-2"].map(|suffix| std::path::PathBuf::from(format!("{first}{suffix}")));
     let shown = |name: &str| {
         bricks
             .iter()

@@ -88,6 +88,11 @@ fn assert_same_cost(workload: &str, dir_renames: DirRenames, work: impl Fn(&Coun
     );
 }
 
+fn keep_together(dir: &Path) {
+    let flags = rustix::fs::XattrFlags::empty();
+    rustix::fs::setxattr(dir, "user.mortar.placement", b"together", flags).unwrap();
+}
+
 fn total(tally: &Tally, ops: &[&str]) -> u64 {
     ops.iter().map(|op| tally.of(op)).sum()
 }
@@ -207,6 +212,8 @@ fn git_commits_and_repacks_a_repository() {
 #[test]
 fn cargo_builds_a_crate() {
     assert_same_cost("cargo", DirRenames::SameParent, |counted, dir| {
+        // By default, the fifth subdirectory of `target/debug` is hashed.
+        keep_together(dir);
         let text = "cargo init -q --vcs none --name hello .; echo 'pub fn f() {}' >src/lib.rs; \
                     cargo build -q --offline -j 1; ./target/debug/hello";
         run_script(counted, dir, text);
@@ -258,13 +265,7 @@ fn uploads_fill_a_flat_directory() {
     let uploads = scale::pick(500, 100_000);
     assert_same_cost("uploads", DirRenames::SameParent, |_, dir| {
         // By default, the later files of a wide directory are hashed.
-        rustix::fs::setxattr(
-            dir,
-            "user.mortar.placement",
-            b"together",
-            rustix::fs::XattrFlags::empty(),
-        )
-        .unwrap();
+        keep_together(dir);
         for upload in 0..uploads {
             fs::write(dir.join(format!("{upload:06}.jpg")), "an image").unwrap();
         }

@@ -179,19 +179,40 @@ fn the_target_of_a_heal_does_not_revert_a_write() {
     );
 }
 
+/// Corrupts the primary's file `summed`, then replaces the backup's brick with one on gfs03.
+fn corrupt_primary_and_replace(cluster: &Cluster, primary: &Host, backup: &Host) {
+    corrupt(&cluster.brick(&primary.name).join("summed"));
+    let replace = format!(
+        "volume replace-brick v01 {}:{} {} commit force",
+        backup.name,
+        cluster.brick(&backup.name).display(),
+        cluster.host("gfs03").brick_spec("new")
+    );
+    primary.mortar(&replace).ok();
+}
+
+#[test]
+fn a_healthy_brick_repairs_the_source_before_it_is_replaced() {
+    let (cluster, _mount) = with_two_files();
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    corrupt_primary_and_replace(&cluster, primary, backup);
+    cluster.wait_healed(VOLUME);
+    for brick in [
+        cluster.brick(&primary.name),
+        cluster.host("gfs03").brick("new"),
+    ] {
+        assert!(has_expected_content(&brick.join("summed")));
+    }
+}
+
 #[test]
 fn a_corrupt_only_source_is_reported_until_the_file_is_replaced() {
     let (cluster, mount) = with_two_files();
     let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
     let old = cluster.brick(&backup.name);
-    corrupt(&cluster.brick(&primary.name).join("summed"));
-    let new = cluster.host("gfs03").brick_spec("new");
-    let replace = format!(
-        "volume replace-brick v01 {}:{} {new} commit force",
-        backup.name,
-        old.display()
-    );
-    primary.mortar(&replace).ok();
+    backup.stop_brickd();
+    corrupt_primary_and_replace(&cluster, primary, backup);
+    backup.start_brickd();
     cluster.wait_in_sync(VOLUME);
     for _ in 0..2 {
         let listed = primary.mortar("volume heal v01 info").ok();

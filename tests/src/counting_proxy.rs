@@ -15,7 +15,7 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, Request};
 use mortar_proto::frame::{Frame, Kind, MAGIC, PREAMBLE_BYTES};
 
-use crate::cluster::{Host, PORT};
+use crate::cluster::{Host, PORT, signal_process};
 
 /// The port that brickd listens on behind the proxy.
 pub const BACKEND_PORT: u16 = PORT + 1;
@@ -34,6 +34,8 @@ pub struct CountingProxy {
 struct ProxyState {
     requests: Mutex<Vec<String>>,
     drop_replies: AtomicBool,
+    /// A request, and the process to stop before it is forwarded.
+    freeze: Mutex<Option<(&'static str, u32)>>,
     /// (session, slot, sequence number) of each change whose reply was dropped.
     dropped: Mutex<HashSet<(u64, u32, u64)>>,
 }
@@ -93,6 +95,12 @@ impl CountingProxy {
     /// connection.
     pub fn drop_first_replies(&self) {
         self.state.drop_replies.store(true, Ordering::Relaxed);
+    }
+
+    /// Stops the process `pid` with SIGSTOP when the request `operations` is next sent, so that it
+    /// does not see the reply.
+    pub fn freeze_at(&self, operations: &'static str, pid: u32) {
+        *lock(&self.state.freeze) = Some((operations, pid));
     }
 
     /// Returns the number of dropped replies.
@@ -200,6 +208,9 @@ fn forward_requests(
             let request = request_of(&frame[PREAMBLE_BYTES..PREAMBLE_BYTES + header]);
             if !is_background(&request) {
                 lock(&state.requests).push(operations(&request));
+            }
+            if let Some((_, pid)) = lock(&state.freeze).take_if(|it| it.0 == operations(&request)) {
+                signal_process(pid, rustix::process::Signal::STOP);
             }
             if state.should_drop_reply(&request) {
                 drop_next_reply.store(true, Ordering::Release);

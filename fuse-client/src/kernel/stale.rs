@@ -13,6 +13,7 @@ use mortar_common::FsError;
 
 use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
+use crate::cache::NodeId;
 use crate::fs::{DirSink, Interrupt, PathRetries};
 
 /// How a request addresses its inode.
@@ -54,6 +55,7 @@ pub(super) struct StaleFilter<A> {
     inner: A,
     retries: Arc<PathRetries>,
     thread: u32,
+    node: NodeId,
     access: Access,
     /// Number of sessions lost so far, sampled when the request arrived.
     session_losses: u64,
@@ -65,6 +67,7 @@ impl<A> StaleFilter<A> {
             inner,
             retries: Arc::clone(retries),
             thread: request.caller.pid,
+            node: request.node,
             access: Access::of(&request.op),
             session_losses: retries.session_losses(),
         }
@@ -85,12 +88,15 @@ impl<A: Responder> Responder for StaleFilter<A> {
             (Reply::Error(error), access) if *error == FsError::Stale => {
                 *error = match access {
                     Access::Handle => FsError::Io,
-                    Access::Resolution | Access::Resolved => self.retries.stale(self.thread),
+                    Access::Resolution | Access::Resolved => {
+                        self.retries.stale(self.thread, self.node)
+                    }
                 };
             }
             (Reply::Entry(_), Access::Resolution) => {
                 self.retries.looked_up(self.thread, self.session_losses);
             }
+            (Reply::Created { entry, .. }, _) => self.retries.created(self.thread, entry.node),
             (_, Access::Resolution) => {}
             (_, Access::Handle | Access::Resolved) => self.retries.finished(self.thread),
         }

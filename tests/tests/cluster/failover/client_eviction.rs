@@ -17,6 +17,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tests::cluster::{AllowedLogLine, Cluster, Mount, signal_process, wait_until};
+use tests::counted::CountedVolume;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -126,6 +127,29 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
         text: "locks are lost",
         why: "the evicted client held a lock",
     }]);
+}
+
+/// Several mounts take part, because each may notice its eviction before it handles the reply.
+#[test]
+fn a_create_whose_file_is_freed_during_an_eviction_is_not_repeated() {
+    let counted = CountedVolume::new(1);
+    let victims = ["a", "b", "c"].map(|name| (name, counted.client().mount("gfs01:/v01", "")));
+    let orphans = counted.server().brick("brick0/.mortar/orphan");
+    std::thread::scope(|scope| {
+        let _frozen = victims.each_ref().map(|(name, victim)| {
+            let (frozen, path) = (Frozen(victim.pid()), victim.join(name));
+            counted.counter.freeze_at("Create", frozen.0);
+            scope.spawn(|| File::create_new(path).map(drop));
+            wait_until(WITHIN, "another mount removes the new file", || {
+                fs::remove_file(counted.mount.join(name)).is_ok()
+            });
+            frozen
+        });
+        wait_until(WITHIN, "the evicted clients' orphans are freed", || {
+            names(&orphans).is_empty()
+        });
+    });
+    assert_eq!(names(counted.mount.path()), [""; 0]);
 }
 
 #[derive(Clone, Copy)]

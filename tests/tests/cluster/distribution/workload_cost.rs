@@ -198,6 +198,8 @@ fn git_commits_and_repacks_a_repository() {
     let sources = source_tree();
     let sources = sources.path().display();
     assert_same_cost("git", DirRenames::SameParent, |counted, dir| {
+        // By default, most subdirectories of `.git/objects` are hashed.
+        keep_together(dir);
         let text = format!(
             "git init -q .; git config user.name m; git config user.email m@m; git config pack.threads 1; \
              git config gc.auto 0; \

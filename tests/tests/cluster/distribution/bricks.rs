@@ -11,4 +11,6 @@ mod replace;
 mod replica_count;
 mod round_trip;
 mod shrink;
+mod small_files;
+mod verifying_workload;
 mod writer;

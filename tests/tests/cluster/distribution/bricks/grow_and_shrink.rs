@@ -3,10 +3,9 @@
 //!
 //! `MORTAR_TEST_SCALE=full` uses 50,000 files with 5 GiB in total.
 
-use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -16,146 +15,13 @@ use tests::outage::StopWhenDropped;
 use tests::scale;
 use tests::simulator::Random;
 
+use super::verifying_workload::{ExpectedFile, WorkerStats, run_worker};
 use super::writer::brick_dir;
 
-const BLOCK_BYTES: usize = 4096;
 /// Number of worker threads; each has its own files.
 const WORKERS: usize = 3;
 /// Number of top-level directories, which are distributed over all replica sets.
 const DIRS: usize = 24;
-
-/// The expected state of a file. Each block encodes its file, its index and its version (write
-/// count).
-struct ExpectedFile {
-    number: usize,
-    dir: usize,
-    blocks: Vec<u32>,
-}
-
-fn block(number: usize, at: usize, version: u32) -> Vec<u8> {
-    let mark = (number as u64) << 40 | (at as u64) << 24 | u64::from(version & 0xff_ffff);
-    mark.to_le_bytes().repeat(BLOCK_BYTES / size_of::<u64>())
-}
-
-impl ExpectedFile {
-    fn path(&self, root: &Path) -> PathBuf {
-        root.join(format!("d{}/f{}", self.dir, self.number))
-    }
-
-    fn content(&self) -> Vec<u8> {
-        let blocks = self.blocks.iter().enumerate();
-        let blocks = blocks.map(|(at, version)| block(self.number, at, *version));
-        blocks.collect::<Vec<_>>().concat()
-    }
-
-    /// Describes the first difference from the expected content in the mount at `root`, or returns
-    /// `None` if the file matches.
-    fn difference(&self, root: &Path) -> Option<String> {
-        let path = self.path(root);
-        let actual = match fs::read(&path) {
-            Ok(actual) => actual,
-            Err(error) => return Some(format!("{}: {error}", path.display())),
-        };
-        let expected = self.content();
-        if actual == expected {
-            return None;
-        }
-        let differs = actual.iter().zip(&expected).position(|(a, b)| a != b);
-        let mark = |of: &[u8], at: usize| of.get(at..at + 8).map(|it| format!("{it:02x?}"));
-        let lens = (actual.len(), expected.len());
-        let at = differs.unwrap_or(lens.0.min(lens.1)) / 8 * 8;
-        let markers = (mark(&actual, at), mark(&expected, at));
-        let path = path.display();
-        Some(format!("{path} at {at}: {markers:?} of {lens:?} bytes"))
-    }
-
-    fn assert_matches_in(&self, root: &Path) {
-        if let Some(difference) = self.difference(root) {
-            std::thread::sleep(Duration::from_secs(2));
-            let later = self.difference(root);
-            panic!(
-                "actual and expected content differ in {difference}; on a later read: {later:?}"
-            );
-        }
-    }
-}
-
-/// Operation count and highest latency of the workers since the last measurement.
-#[derive(Default, Clone, Copy)]
-struct WorkerStats {
-    operations: u32,
-    longest: Duration,
-}
-
-/// Modifies `files` through the first mount and verifies them through both until `stop` is set.
-/// Returns their final expected state.
-fn run_worker(
-    mut files: Vec<ExpectedFile>,
-    roots: [&Path; 2],
-    pace: &Mutex<WorkerStats>,
-    stop: &AtomicBool,
-) -> Vec<ExpectedFile> {
-    let mut random = Random::of_this_run();
-    while !stop.load(Ordering::Relaxed) {
-        scale::pace();
-        let at = random.below(files.len());
-        let known = &mut files[at];
-        let began = Instant::now();
-        modify_randomly(known, roots[0], &mut random);
-        let took = began.elapsed();
-        known.assert_matches_in(roots[random.below(2)]);
-        let mut pace = pace.lock().unwrap();
-        pace.operations += 1;
-        pace.longest = pace.longest.max(took);
-    }
-    files
-}
-
-fn modify_randomly(known: &mut ExpectedFile, root: &Path, random: &mut Random) {
-    let path = known.path(root);
-    let len = known.blocks.len();
-    match random.below(10) {
-        // Overwrite some blocks in place.
-        0..=4 => {
-            let file = File::options().write(true).open(path).unwrap();
-            for at in (0..len).filter(|_| random.chance(20)) {
-                known.blocks[at] += 1;
-                let block = block(known.number, at, known.blocks[at]);
-                file.write_all_at(&block, (at * BLOCK_BYTES) as u64)
-                    .unwrap();
-            }
-            if random.chance(20) {
-                file.sync_all().unwrap();
-            }
-        }
-        5 => {
-            let mut file = File::options().append(true).open(path).unwrap();
-            known.blocks.push(1);
-            file.write_all(&block(known.number, len, 1)).unwrap();
-        }
-        6 => {
-            known.blocks.truncate(len.div_ceil(2).max(4));
-            let len = (known.blocks.len() * BLOCK_BYTES) as u64;
-            let file = File::options().write(true).open(path).unwrap();
-            file.set_len(len).unwrap();
-        }
-        // Replace the file atomically, as editors do.
-        7 => {
-            known.blocks.iter_mut().for_each(|version| *version += 1);
-            let new = path.with_extension("new");
-            fs::write(&new, known.content()).unwrap();
-            fs::rename(new, path).unwrap();
-        }
-        8 => {
-            fs::remove_file(&path).unwrap();
-            fs::write(path, known.content()).unwrap();
-        }
-        _ => {
-            known.dir = random.below(DIRS);
-            fs::rename(path, known.path(root)).unwrap();
-        }
-    }
-}
 
 /// Returns the disk space allocated to the files under `dir`.
 fn used_bytes(dir: &Path) -> u64 {
@@ -195,9 +61,10 @@ fn volume_grows_and_shrinks_under_a_verifying_workload() {
         let file = ExpectedFile {
             number,
             dir: random.below(DIRS),
+            link_dir: None,
             blocks: vec![0; len],
         };
-        fs::write(file.path(roots[0]), file.content()).unwrap();
+        file.create(roots[0]);
         known[number % WORKERS].push(file);
     }
 
@@ -215,7 +82,8 @@ fn volume_grows_and_shrinks_under_a_verifying_workload() {
     let stop = AtomicBool::new(false);
     let known = std::thread::scope(|scope| {
         let _stop = StopWhenDropped(&stop);
-        let workers = known.map(|files| scope.spawn(|| run_worker(files, roots, &pace, &stop)));
+        let workers =
+            known.map(|files| scope.spawn(|| run_worker(files, (roots, DIRS), &pace, &stop)));
         let fails = || workers.iter().any(|it| it.is_finished());
         let some_work = || {
             let began = Instant::now();

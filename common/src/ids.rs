@@ -74,9 +74,9 @@ impl Gfid {
     /// The subdirectory of [`Gfid::POINTERS`] that holds the records of migrations into and out of
     /// this set.
     pub const MIGRATIONS: Gfid = Gfid { hi: 1, lo: 25 };
-    /// The subdirectory of [`Gfid::POINTERS`] that holds this set's decisions on exchanges that other
+    /// The subdirectory of [`Gfid::POINTERS`] that holds this set's decisions on renames that other
     /// sets have requested.
-    pub const EXCHANGES: Gfid = Gfid { hi: 1, lo: 29 };
+    pub const DECISIONS: Gfid = Gfid { hi: 1, lo: 29 };
 
     /// Returns whether this gfid names a directory of which every replica set has its own instance:
     /// the root, or an internal directory in the root. Clients see the instance of the root's set.

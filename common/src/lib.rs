@@ -7,6 +7,7 @@
 pub mod boolean;
 pub mod cancellation;
 pub mod cpu_latency;
+pub mod directory_move;
 pub mod errors;
 pub mod ids;
 pub mod labels;

@@ -230,6 +230,11 @@ pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, 
         tells_pointers: true,
         ..CheckPage::default()
     };
+    let staged = present(brick.read_dir(&mortar_proto::data::ReadDir {
+        gfid: Some(Gfid::STAGED_POINTERS),
+        max_bytes: u32::MAX,
+        ..Default::default()
+    }))?;
     for &id in ids {
         let step = present(brick.heal_object(id))?;
         let Some(mut reported) = step.and_then(|step| pointer_record(id, &step)) else {
@@ -240,7 +245,10 @@ pub(super) fn lookup_pointers(brick: &Brick, ids: &[Gfid]) -> Result<CheckPage, 
         // did not happen.
         reported.is_unseen |= present(brick.object(object))?.is_some()
             || is_name_of(brick, Gfid::FORWARDING, &object.to_string(), id)?
-            || is_name_of(brick, Gfid::STAGED_POINTERS, &id.to_string(), id)?;
+            || staged
+                .iter()
+                .flat_map(|page| &page.entries)
+                .any(|entry| entry.gfid == Some(id));
         page.pointers.push(reported);
     }
     Ok(page)

@@ -9,12 +9,14 @@
 //! - [`migration`] moves objects to another set, and [`selection`] chooses them.
 //! - [`location`] tells clients where objects are.
 //! - [`root_aliases`] keeps the names in the root visible on every brick.
+//! - [`quarantine`] makes objects reachable that have lost their pointer.
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
 
 pub mod invalidation;
 pub mod location;
 pub mod migration;
 pub mod operation;
+pub mod quarantine;
 pub mod recovery;
 pub mod root_aliases;
 pub mod selection;
@@ -132,6 +134,7 @@ pub fn other_sets<'a>(
         this: set.index().0,
         layout,
         origin: operation.origin,
+        attempt: 0,
         migrations: set.migrations(),
         migration: None,
         replies,

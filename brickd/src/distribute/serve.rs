@@ -12,7 +12,6 @@ use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 use super::core::{LocalSet, invalidation, location, migration, operation, other_sets};
 use super::{Distributor, run};
 use crate::brick::offline::handle_path;
-use crate::replica::keys::{Key, Keys, Mode};
 use crate::replica::primary::plan;
 use crate::replica::{Executed, NotServed, Operation, RequestHandler};
 
@@ -109,7 +108,7 @@ impl Distributor {
         let collapses = self.migrations.collapses();
         let mut result = self.replica.execute_read(operation, others, output)?;
         if layout.is_some()
-            && let Some(keys) = self.keys_to_repeat_under(operation, &result, collapses)
+            && let Some(keys) = location::keys_to_repeat_under(self, operation, &result, collapses)
         {
             let _guard = self.replica.lock_keys(keys);
             result = self.replica.execute_read(operation, others, output)?;
@@ -132,38 +131,5 @@ impl Distributor {
         let path = found.remove(&gfid);
         let path = path.filter(|path| !path.contains(char::REPLACEMENT_CHARACTER));
         path.unwrap_or_else(|| handle_path(gfid))
-    }
-
-    /// Returns the conflict keys under which a lookup or listing must be repeated, if its `result`
-    /// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
-    /// local object replaces in between. `collapses` was read before the operation.
-    fn keys_to_repeat_under(
-        &self,
-        operation: &Operation<'_>,
-        result: &data::Result,
-        collapses: u64,
-    ) -> Option<Keys> {
-        let has_collapsed = self.migrations.collapses() != collapses;
-        let (directory, keys) = match &operation.op.op {
-            Some(OpKind::Lookup(lookup)) if result.errno == libc::ENOENT => {
-                let parent = lookup.parent.or(operation.previous)?;
-                (parent, Keys::for_entry(parent, &lookup.name))
-            }
-            Some(OpKind::Readdir(_)) => {
-                let before = result.objects.first()?;
-                let directory = before.gfid?;
-                if self.store().object(directory).ok()?.data_counter == before.data_counter
-                    && !has_collapsed
-                {
-                    return None;
-                }
-                let mut keys = Keys::none();
-                keys.add(Key::Object(directory), Mode::Change);
-                (directory, keys)
-            }
-            _ => return None,
-        };
-        let has_pointers = || self.store().object(plan::pointer_dir_of(directory)).is_ok();
-        (!plan::is_internal(directory) && (has_collapsed || has_pointers())).then_some(keys)
     }
 }

@@ -305,6 +305,7 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
         OpKind::Arrive(op) => {
             keys.add_entry(op.parent, &op.name);
             keys.add_object(op.pointer, Mode::Change);
+            keys.add_object(op.gfid, Mode::Change);
         }
         OpKind::Repoint(op) => keys.add_object(op.pointer, Mode::Change),
         // Their keys are known only after planning.

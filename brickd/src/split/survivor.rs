@@ -294,6 +294,7 @@ impl<'a> SurvivorOps<'a> {
         let rename = Rename {
             to_home: 0,
             skips_root_lock: false,
+            lock_owner: 0,
             from_parent: Some(from.parent),
             from_name: from.name.clone(),
             gfid: Some(gfid),

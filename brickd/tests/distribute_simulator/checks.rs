@@ -94,12 +94,17 @@ impl World {
             for directory in [
                 Gfid::RENAME_INTENTS,
                 Gfid::STAGED_POINTERS,
-                Gfid::EXCHANGES,
+                Gfid::DECISIONS,
                 Gfid::MIGRATIONS,
             ] {
                 let left = self.entries(set, directory);
                 assert!(left.is_empty(), "{set:?} has {left:?} in {directory}");
             }
+            let is_stand_in = self.layout().home_of(Gfid::ROOT) != set;
+            assert!(
+                !is_stand_in || self.entries(set, Gfid::ROOT).is_empty(),
+                "{set:?} has a second root"
+            );
             let orphans = self.set(set).store.orphans().unwrap();
             assert!(orphans.is_empty(), "{set:?} has the orphans {orphans:?}");
         }

@@ -8,7 +8,7 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, Create, Link, Lookup, Op, Rename, RenameMode, Request, RmDir, Unlink, Write,
+    self, Create, Link, Lookup, Op, ReadDir, Rename, RenameMode, Request, RmDir, Unlink, Write,
 };
 
 use super::model::{Action, Kind, Tree, content, split};
@@ -18,6 +18,7 @@ use brickd::distribute::core::{fsync_op, getattr_op, op};
 
 /// Maximum number of times that a client looks up a migrating file.
 const LOOKUPS_MAX: u32 = 100;
+pub(super) const NEVER_KILLED: u64 = u64::MAX / 2;
 
 pub(super) struct Client {
     pub world: Rc<World>,
@@ -36,7 +37,7 @@ impl Client {
             session,
             seq: 0,
             homes: BTreeMap::new(),
-            killed_at_ms: u64::MAX / 2,
+            killed_at_ms: NEVER_KILLED,
         }
     }
 
@@ -109,7 +110,38 @@ impl Client {
                 return self.run_on_file(action, path, tree).await;
             }
         };
-        object_of(self.call_in(tree.parent_of(path), kind).await?)
+        let is_dir = |path: &String| tree.0[path].kind == Kind::Directory;
+        let directory_to = match action {
+            Action::Rename(from, to, _) | Action::Whiteout(from, to, _) if is_dir(from) => Some(to),
+            Action::Exchange(from, to) if is_dir(from) || is_dir(to) => Some(to),
+            _ => None,
+        };
+        object_of(
+            match (kind, directory_to.filter(|to| parent(to) != parent(path))) {
+                (OpKind::Rename(rename), Some(to)) => {
+                    self.move_directory(rename, (path, to), tree).await?
+                }
+                (kind, _) => self.call_in(tree.parent_of(path), kind).await?,
+            },
+        )
+    }
+
+    /// Returns the names in `directory`.
+    pub async fn list(&mut self, directory: Gfid) -> Vec<Bytes> {
+        let page = ReadDir {
+            gfid: Some(directory),
+            ..ReadDir::default()
+        };
+        match self
+            .call_in(directory, OpKind::Readdir(page))
+            .await
+            .map(|it| it.ok)
+        {
+            Ok(Some(data::result::Ok::Readdir(page))) => {
+                page.entries.into_iter().map(|it| it.name).collect()
+            }
+            other => panic!("listing of {directory}: {other:?}"),
+        }
     }
 
     fn home_of(&self, gfid: Gfid) -> SetIndex {
@@ -120,7 +152,7 @@ impl Client {
     }
 
     /// Sends `kind` to the set of `directory`, and follows the directories that it names.
-    async fn call_in(
+    pub async fn call_in(
         &mut self,
         directory: Gfid,
         mut kind: OpKind,

@@ -5,20 +5,21 @@ use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
 
 use mortar_common::Gfid;
-use mortar_common::placement::SetIndex;
-use mortar_proto::data::FreeStep;
+use mortar_common::name::QUARANTINE_DIR;
+use mortar_common::placement::{Mobility, SetIndex};
 use mortar_proto::data::change::Step;
+use mortar_proto::data::{DirEntry, FreeStep};
 
 use super::client::Client;
 use super::ledger::{Ledger, Totals};
-use super::model::{Action, Kind, Node, Tree};
+use super::model::{Action, Kind, Node, Tree, split};
 use super::set::CLIENT_SESSIONS;
-use super::workload::{race, verify};
+use super::workload::{move_directories, race, verify};
 use super::{Bug, Owner, Scheduler, World};
-use brickd::distribute::core::LocalSet;
 use brickd::distribute::core::migration::{Batch, SMALL_FILE_BYTES, migrate};
 use brickd::distribute::core::recovery::{IntentKind, begin_if_due, recover};
 use brickd::distribute::core::selection::{self, Amount, Demand, Goal, Target};
+use brickd::distribute::core::{LocalSet, quarantine, root_aliases};
 use brickd::replica::clients::session_state::Reclaim;
 
 /// Maximum length of a history. A longer one has a deadlock or a livelock.
@@ -39,6 +40,8 @@ pub(super) enum Scenario {
     LostSet,
     /// All clients use the same names, and callers are killed. No file may lose its last name.
     Contention,
+    /// The same, but they only move directories. None may be cut off from the root.
+    DirectoryMoves,
 }
 
 pub(super) struct History {
@@ -60,21 +63,33 @@ impl History {
             moves_trees: scenario == Scenario::Drain || !seed.is_multiple_of(4),
             ledger: Rc::default(),
         };
+        if !history.moves_trees {
+            history
+                .scheduler
+                .world
+                .change_layout(|it| it.with_mobility(Mobility::Files));
+        }
         history.create_shared_directories();
         history.run_clients();
         let destroyed = history.inject_last_fault();
         history.settle();
         history.finish_drain();
-        history.check(&destroyed);
+        history.check();
+        history.check_quarantine(&destroyed);
         history.ledger.take().totals
     }
 
     fn create_shared_directories(&mut self) {
         let mut client = Client::new(&self.scheduler.world, 99);
+        let world = &self.scheduler.world;
+        let mut paths = Vec::from_iter(world.indexes().map(|set| (set, format!("/set{}", set.0))));
+        if self.scenario == Scenario::DirectoryMoves {
+            paths.extend((0..4).map(|number| (world.any_set(), format!("/d{number}"))));
+        }
         self.scheduler.spawn(Owner::Client, async move {
-            for set in client.world.indexes() {
+            for (set, path) in paths {
                 let (gfid, kind) = (client.new_gfid(set), Kind::Directory);
-                let mkdir = Action::Create(format!("/set{}", set.0), Node { gfid, kind });
+                let mkdir = Action::Create(path, Node { gfid, kind });
                 client.run(&mkdir, &Tree::default()).await.unwrap();
             }
         });
@@ -91,11 +106,17 @@ impl History {
                 Scenario::Contention => self
                     .scheduler
                     .spawn(Owner::Client, race(client, ledger, self.moves_trees)),
+                Scenario::DirectoryMoves => self
+                    .scheduler
+                    .spawn(Owner::Client, move_directories(client, ledger)),
                 _ => self.scheduler.spawn(Owner::Client, verify(client, ledger)),
             }
         }
         let end_ms = match self.scenario {
-            Scenario::Failovers | Scenario::Drain | Scenario::Contention => u64::MAX,
+            Scenario::Failovers
+            | Scenario::Drain
+            | Scenario::Contention
+            | Scenario::DirectoryMoves => u64::MAX,
             Scenario::KilledClients | Scenario::PowerLoss | Scenario::LostSet => {
                 world.draw(500..8_000)
             }
@@ -109,6 +130,8 @@ impl History {
                 2..15 => self.spawn_migration(set),
                 15..30 => self.tick(set),
                 30 if self.scenario == Scenario::Drain => self.advance_drain(set),
+                31 if world.one_in(8) => world.add_set(),
+                32 => self.spawn_alias_update(set),
                 _ => self.step(),
             }
         }
@@ -124,7 +147,8 @@ impl History {
             Scenario::Failovers
             | Scenario::Drain
             | Scenario::KilledClients
-            | Scenario::Contention => {}
+            | Scenario::Contention
+            | Scenario::DirectoryMoves => {}
             Scenario::PowerLoss => {
                 for set in world.indexes().filter(|it| *it == first || world.one_in(3)) {
                     world.trace(|| format!("set {} loses power", set.0));
@@ -181,6 +205,61 @@ impl History {
                     primary.order(free, Some(guard)).await.unwrap();
                 }
             });
+        }
+    }
+
+    fn spawn_alias_update(&mut self, set: SetIndex) {
+        let (primary, tree) = (
+            self.scheduler.primary(set),
+            self.scheduler.world.walk().tree,
+        );
+        let in_root = tree.0.iter().filter(|(path, _)| split(path).0.is_empty());
+        let entry = |(path, node): (&String, &Node)| DirEntry {
+            name: split(path).1.to_owned().into(),
+            gfid: Some(node.gfid),
+            ..DirEntry::default()
+        };
+        let root: Vec<DirEntry> = in_root.map(entry).collect();
+        self.scheduler.spawn(Owner::Primary(set), async move {
+            root_aliases::update(&primary, &root).await.unwrap();
+        });
+    }
+
+    /// Runs the quarantine in every set. It must leave all names alone, and free nothing.
+    /// `destroyed` lists the objects that a lost set had.
+    fn check_quarantine(&mut self, destroyed: &[Gfid]) {
+        let world = Rc::clone(&self.scheduler.world);
+        let before = world.walk();
+        for set in world.indexes() {
+            let (primary, layout) = (self.scheduler.primary(set), world.layout());
+            let new_gfid = Client::new(&world, 0).new_gfid(set);
+            self.scheduler.spawn(Owner::Primary(set), async move {
+                let (names, _) = quarantine::scan(&primary, &layout).await.unwrap();
+                quarantine::confirm(&primary, &layout, &names, new_gfid)
+                    .await
+                    .unwrap();
+            });
+        }
+        self.settle();
+        let (mut after, ledger) = (world.walk(), self.ledger.borrow());
+        let quarantined = Vec::from_iter(
+            after
+                .tree
+                .0
+                .extract_if(.., |path, _| path.contains(QUARANTINE_DIR)),
+        );
+        assert_eq!(before.tree, after.tree);
+        if self.scenario == Scenario::LostSet {
+            return check_isolation(&world, &ledger, destroyed);
+        }
+        for (path, node) in quarantined {
+            let is_linked = ledger.files.get(&node.gfid).is_some_and(|it| it.links > 0);
+            assert!(
+                is_linked
+                    || before.names_of(node.gfid) == 0
+                    || self.scenario == Scenario::PowerLoss,
+                "{path} has a name"
+            );
         }
     }
 
@@ -277,6 +356,7 @@ impl History {
             if !remote.is_empty() && !has_root && !homes.values().any(|it| *it == set) {
                 return;
             }
+            self.spawn_alias_update(set);
             self.spawn_migration(set);
             self.settle();
             self.advance_drain(set);
@@ -299,24 +379,22 @@ impl History {
         }
     }
 
-    /// Checks the promises of the scenario. `destroyed` lists the objects that a lost set had.
-    fn check(&self, destroyed: &[Gfid]) {
+    /// Checks the promises of the scenario.
+    fn check(&self) {
         let (world, ledger) = (&self.scheduler.world, self.ledger.borrow());
         if self.scenario == Scenario::LostSet {
-            return check_isolation(world, &ledger, destroyed);
+            return;
         }
         let walk = world.check_settled();
+        for (path, node) in &ledger.initial.0 {
+            assert_eq!(walk.names_of(node.gfid), 1, "names of the former {path}");
+        }
         let has_power_loss = self.scenario == Scenario::PowerLoss;
         for (gfid, promise) in &ledger.files {
             if has_power_loss && promise.synced_len.is_none() {
                 continue;
             }
-            // Another client may remove or move a file before its old name is gone.
-            let may_dangle = self.scenario == Scenario::Contention;
-            assert!(
-                may_dangle || !walk.dangling.contains(gfid),
-                "a name of {gfid} dangles"
-            );
+            assert!(!walk.dangling.contains(gfid), "a name of {gfid} dangles");
             let names = walk.names_of(*gfid);
             assert!(names <= 1 + promise.links, "{gfid} has {names} names");
             if !promise.may_be_removed {

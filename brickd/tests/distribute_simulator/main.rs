@@ -5,8 +5,10 @@
 //! callers and cuts the power. One in-memory store stands for all replicas of a set; replication
 //! has its own simulator in the `tests` crate.
 
+mod bugs;
 mod checks;
 mod client;
+mod directory_moves;
 mod history;
 mod ledger;
 mod model;
@@ -22,46 +24,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use brickd::distribute::core::recovery::IntentKind;
 use brickd::replica::primary::plan::error_reply;
 use bytes::Bytes;
-use mortar_common::FsError;
-use mortar_common::placement::{Layout, Mobility, SetIndex};
+use mortar_common::placement::{Layout, Mobility, PastLayout, SetIndex};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{self, Request};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::bugs::Bug;
 use self::set::{Primary, SimSet};
-
-/// A fault planted in the commands, to prove that the checks detect it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Bug {
-    /// A rename intent is not durable before the destination set is asked.
-    UnsyncedIntent,
-    /// A pointer's target is unlinked before the pointer's deletion is durable.
-    UnsyncedDeletion,
-    /// A new pointer is not durable, although a synced file or a migration relies on it.
-    UnsyncedPointer,
-    /// A migrating file is unlinked before its copy is durable.
-    UnsyncedCopy,
-    /// A set replies to another set's link, mkdir or unlink before it is durable.
-    UnsyncedRemoteLink,
-    /// A migration is committed or activated, but not durably.
-    UnsyncedCommit,
-    /// The target set serves a complete copy before the source has committed its migration.
-    EarlyActivation,
-    /// A cutover does not wait for renames and migrations that concern its pointers.
-    NoInterlock,
-    /// Writes during a migration are not copied again.
-    UntrackedWrites,
-    /// A retransmitted request is executed again.
-    NoReplyCache,
-    /// Intents of this kind are never recovered.
-    NoRecovery(IntentKind),
-}
 
 /// The state that all tasks of one history share.
 struct World {
+    /// The last one is not part of the volume until it is added.
     sets: Vec<SimSet>,
     /// All sets and clients adopt a new layout at once.
     layout: RefCell<Arc<Layout>>,
@@ -93,12 +69,13 @@ impl World {
         let mut random = StdRng::seed_from_u64(seed);
         let set = |_| SimSet::new(random.random_range(0..3_600_000));
         Rc::new(World {
-            sets: (0..sets).map(set).collect(),
+            sets: (0..=sets).map(set).collect(),
             layout: RefCell::new(Arc::new(
                 Layout::even(sets).with_mobility(Mobility::Everything),
             )),
             random: RefCell::new(random),
-            clock_ms: Cell::new(0),
+            // The gfids of internal directories have the timestamps 0 and 1.
+            clock_ms: Cell::new(2),
             bug,
             has_timeouts: Cell::new(false),
             inbox: RefCell::default(),
@@ -118,6 +95,33 @@ impl World {
     fn change_layout(&self, change: impl FnOnce(Layout) -> Layout) {
         self.layout
             .replace(Arc::new(change(Layout::clone(&self.layout()))));
+    }
+
+    /// Adds the spare set, if that has not happened and no set is being removed.
+    fn add_set(&self) {
+        let (old, new) = (self.layout(), self.sets.len() as u32 - 1);
+        if old.sets().any(|it| it.0 == new)
+            || !(0..=new).all(|it| old.accepts_objects(SetIndex(it)))
+        {
+            return;
+        }
+        self.trace(|| format!("set {new} is added"));
+        let past = PastLayout {
+            until_us: self.clock_ms.get() + 1,
+            ranges: old.ranges().to_vec(),
+        };
+        let history = Vec::from_iter((self.bug != Some(Bug::NoLayoutHistory)).then_some(past));
+        let grown = old.with_more_sets(new, 1).with_history(history).unwrap();
+        let mobility = if old.moves_directories() {
+            Mobility::Everything
+        } else {
+            Mobility::Files
+        };
+        self.change_layout(|_| {
+            grown
+                .with_mobility(mobility)
+                .with_root(old.home_of(Gfid::ROOT))
+        });
     }
 
     fn indexes(&self) -> impl Iterator<Item = SetIndex> + use<> {

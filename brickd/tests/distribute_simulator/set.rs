@@ -8,16 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, SessionId};
+use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, Change, GfidList, Migrate, Op, Request, SessionOpenStep, Time};
+use mortar_proto::data::{self, Change, Op, Request, SessionOpenStep, Time};
 
 use super::{Bug, Message, World, suspend};
 use brickd::brick::{HealSource, Store};
 use brickd::distribute::core::recovery::Schedule;
 use brickd::distribute::core::{
-    LocalSet, invalidation, location, migration, op, operation, other_sets,
+    LocalSet, invalidation, location, migration, operation, other_sets,
 };
 use brickd::replica::clients::session_state::{CacheLookup, SessionTable};
 use brickd::replica::keys::{KeyQueue, Keys, keys_of_op};
@@ -60,15 +60,7 @@ impl SimSet {
     pub fn new(clock_skew_ms: u64) -> Self {
         let mut sessions = SessionTable::new();
         for session in CLIENT_SESSIONS {
-            let open = SessionOpenStep {
-                session,
-                pid: session as u32,
-                ..SessionOpenStep::default()
-            };
-            sessions.apply(&Change {
-                step: Some(Step::SessionOpen(open)),
-                ..Change::default()
-            });
+            open_session(&mut sessions, session, "");
         }
         SimSet {
             store: FakeStore::new(),
@@ -103,6 +95,19 @@ impl SimSet {
         self.durable.replace(FakeStore::new());
         self.restart();
     }
+}
+
+fn open_session(sessions: &mut SessionTable, session: u64, mount_point: &str) {
+    let open = SessionOpenStep {
+        session,
+        pid: session as u32,
+        mount_point: mount_point.to_owned(),
+        ..SessionOpenStep::default()
+    };
+    sessions.apply(&Change {
+        step: Some(Step::SessionOpen(open)),
+        ..Change::default()
+    });
 }
 
 #[derive(Default)]
@@ -145,7 +150,7 @@ impl Drop for Guard<'_> {
 
 /// The current primary of a set.
 pub(super) struct Primary {
-    world: Rc<World>,
+    pub world: Rc<World>,
     index: SetIndex,
     memory: Rc<PrimaryMemory>,
 }
@@ -165,6 +170,55 @@ impl Primary {
 
     fn state(&self) -> &SimSet {
         self.world.set(self.index)
+    }
+
+    /// As in a real session, a request that has timed out is cancelled by the sender's next change.
+    /// One that a failed primary has left unanswered may be retransmitted.
+    pub async fn send(
+        &self,
+        to: SetIndex,
+        ops: Vec<Op>,
+        payload: &[u8],
+    ) -> Option<Vec<data::Result>> {
+        let world = &self.world;
+        let is_change = !ops.iter().all(plan::is_read);
+        let abandoned = self.memory.abandoned.borrow().clone().into_iter();
+        let cancels = abandoned.filter_map(|(set, id)| (is_change && set == to).then_some(id));
+        let session = world.draw(100..1 << 40);
+        if is_change {
+            open_session(
+                &mut world.set(to).sessions.lock().unwrap(),
+                session,
+                INTER_SET_MOUNT_POINT,
+            );
+        }
+        let request = Request {
+            session,
+            ops,
+            seq: 1,
+            for_set: true,
+            ..Request::default()
+        };
+        let patience_ms = match world.has_timeouts.get() && world.one_in(25) {
+            true => world.draw(0..30),
+            false => PATIENCE_MS,
+        };
+        let sent = (request, Bytes::copy_from_slice(payload));
+        let (cancels, served_by) = (
+            Vec::from_iter(cancels),
+            world.set(to).memory.borrow().clone(),
+        );
+        let mut results = world
+            .call(to, sent.clone(), cancels.clone(), patience_ms)
+            .await;
+        if results.is_none() && !Rc::ptr_eq(&served_by, &world.set(to).memory.borrow()) {
+            results = world.call(to, sent, cancels, patience_ms).await;
+        }
+        if results.is_none() {
+            world.trace(|| format!("set {} abandons {session}", self.index.0));
+            self.memory.abandoned.borrow_mut().push((to, session));
+        }
+        results
     }
 
     /// Serves a request as `distribute/serve.rs` does.
@@ -209,7 +263,39 @@ impl Primary {
             return Ok(operation::execute(self, layout, operation).await?.result);
         }
         invalidation::receive(self, operation.op).await?;
-        let (keys, others) = (Keys::none(), other_sets(self, layout, operation, &[]));
+        let Some(OpKind::Readdir(page)) = &operation.op.op else {
+            return self.read(operation);
+        };
+        // A listing reads the directory, and its pointers some time later.
+        let (directory, collapses) = (page.gfid.unwrap(), self.migrations().collapses());
+        let mut seen = self.world.entries(self.index, directory);
+        let was_here = self.read(operation)?.errno == 0;
+        self.sleep(Duration::MAX).await;
+        seen.extend(
+            self.world
+                .entries(self.index, plan::pointer_dir_of(directory)),
+        );
+        let mut result = self.read(operation)?;
+        if let (true, Some(data::result::Ok::Readdir(listed))) = (was_here, &mut result.ok) {
+            listed
+                .entries
+                .retain(|entry| seen.iter().any(|(name, _)| entry.name == *name));
+        }
+        match location::keys_to_repeat_under(self, operation, &result, collapses) {
+            Some(keys) if self.world.bug != Some(Bug::ListingNotRepeated) => {
+                let _guard = self.lock_keys(keys).await;
+                self.read(operation)
+            }
+            Some(_) | None => Ok(result),
+        }
+    }
+
+    fn read(&self, operation: &Operation<'_>) -> Result<data::Result, NotServed> {
+        let layout = self.world.layout();
+        let (keys, others) = (
+            Keys::none(),
+            other_sets(self, Some(&layout), operation, &[]),
+        );
         let context = self.context(operation, &keys, others);
         match plan::read(operation.op, &context, &mut Vec::new()) {
             Err(PlanError::Frozen(_)) => Err(NotServed::not_ready("frozen")),
@@ -243,7 +329,8 @@ impl Primary {
     }
 
     /// Applies `step` on all replicas. The primary may fail just before or just after.
-    async fn apply(&self, step: Step, origin: Origin, payload: &[u8]) {
+    async fn apply(&self, mut step: Step, origin: Origin, payload: &[u8]) {
+        self.plant_in_step(&mut step);
         suspend().await;
         let (state, set) = (self.state(), self.index.0);
         self.world.trace(|| format!("set {set} applies {step:?}"));
@@ -272,37 +359,6 @@ impl Primary {
         }
         suspend().await;
     }
-
-    /// Returns whether the planted bug skips `fsync`.
-    fn skips_fsync(&self, fsync: &data::FsyncStep) -> bool {
-        let gfid = fsync.gfid.unwrap_or_default();
-        let is_deleted = self.sessions(|sessions| sessions.is_orphan(gfid));
-        let records = migration::list_records(self).unwrap();
-        match self.world.bug {
-            Some(Bug::UnsyncedIntent) => gfid == Gfid::RENAME_INTENTS,
-            Some(Bug::UnsyncedDeletion) => is_deleted,
-            Some(Bug::UnsyncedPointer) => {
-                let is_symlink = self
-                    .store()
-                    .object(gfid)
-                    .is_ok_and(|it| it.mode & libc::S_IFMT == libc::S_IFLNK);
-                is_symlink && !is_deleted
-            }
-            Some(Bug::UnsyncedCommit) => {
-                gfid == Gfid::MIGRATIONS && records.iter().any(|it| it.phase.is_outgoing())
-            }
-            Some(Bug::UnsyncedCopy) => records.iter().any(|it| !it.phase.is_outgoing()),
-            Some(Bug::UnsyncedRemoteLink) => gfid == Gfid::REMOTE,
-            Some(
-                Bug::UntrackedWrites
-                | Bug::EarlyActivation
-                | Bug::NoInterlock
-                | Bug::NoReplyCache
-                | Bug::NoRecovery(_),
-            )
-            | None => false,
-        }
-    }
 }
 
 impl LocalSet for Primary {
@@ -317,7 +373,10 @@ impl LocalSet for Primary {
     }
 
     fn pool_level(&self) -> u32 {
-        mortar_proto::wire::LEVEL
+        match self.world.bug {
+            Some(Bug::NoExchange) => mortar_proto::wire::LEVEL_REMOTE_ENTRIES - 1,
+            Some(_) | None => mortar_proto::wire::LEVEL,
+        }
     }
 
     fn is_primary(&self) -> bool {
@@ -428,7 +487,6 @@ impl LocalSet for Primary {
         Ok(())
     }
 
-    /// As in a real session, a request that has timed out is cancelled by the sender's next change.
     async fn request(
         &self,
         to: SetIndex,
@@ -436,36 +494,10 @@ impl LocalSet for Primary {
         payload: &[u8],
         _: Duration,
     ) -> Option<Vec<data::Result>> {
-        let (world, mut ops) = (&self.world, ops);
-        let count = ops.len();
-        if world.bug == Some(Bug::EarlyActivation) {
-            ops.extend(ops.iter().find_map(activation_of));
+        match self.world.bug {
+            Some(bug) => self.request_with(bug, to, ops, payload).await,
+            None => self.send(to, ops, payload).await,
         }
-        let is_query = |it: &Op| matches!(&it.op, Some(OpKind::Migrate(it)) if matches!(it.action, Some(Action::ListBusy(_))));
-        if world.bug == Some(Bug::NoInterlock) && ops.iter().any(is_query) {
-            return Some(vec![data::Result::default()]);
-        }
-        let is_change = !ops.iter().all(plan::is_read);
-        let abandoned = self.memory.abandoned.borrow().clone().into_iter();
-        let cancels = abandoned.filter_map(|(set, id)| (is_change && set == to).then_some(id));
-        let session = world.draw(100..1 << 40);
-        let request = Request {
-            session,
-            ops,
-            for_set: true,
-            ..Request::default()
-        };
-        let patience_ms = match world.has_timeouts.get() && world.one_in(25) {
-            true => world.draw(0..30),
-            false => PATIENCE_MS,
-        };
-        let sent = (request, Bytes::copy_from_slice(payload));
-        let results = world.call(to, sent, cancels.collect(), patience_ms).await;
-        if results.is_none() {
-            world.trace(|| format!("set {} abandons {session}", self.index.0));
-            self.memory.abandoned.borrow_mut().push((to, session));
-        }
-        results.map(|all| all.into_iter().take(count).collect())
     }
 
     async fn announce_migration(&self, _: SessionId, _: Gfid, _: SetIndex) -> Option<SessionId> {
@@ -488,17 +520,4 @@ impl LocalSet for Primary {
             suspend().await;
         }
     }
-}
-
-/// Returns the operation that activates the copies which `seal` completes, if it completes any.
-fn activation_of(seal: &Op) -> Option<Op> {
-    let Some(OpKind::Migrate(Migrate {
-        id,
-        action: Some(Action::Seal(_)),
-    })) = seal.op
-    else {
-        return None;
-    };
-    let action = Some(Action::Activate(GfidList::default()));
-    Some(op(OpKind::Migrate(Migrate { id, action })))
 }

@@ -80,6 +80,11 @@ fn racing_and_killed_callers_lose_no_file() {
 }
 
 #[test]
+fn racing_and_killed_moves_make_no_directory_cycle() {
+    run_seeds(Scenario::DirectoryMoves);
+}
+
+#[test]
 fn every_planted_bug_is_detected() {
     // Only release 0.2.0 wrote forwarding records.
     let kinds = IntentKind::ALL
@@ -97,6 +102,19 @@ fn every_planted_bug_is_detected() {
         (Bug::UntrackedWrites, Scenario::Failovers),
         (Bug::NoInterlock, Scenario::Failovers),
         (Bug::NoReplyCache, Scenario::Failovers),
+        (Bug::SilenceMeansGone, Scenario::Failovers),
+        (Bug::LateRenameReplaces, Scenario::Contention),
+        (Bug::NoDecision, Scenario::DirectoryMoves),
+        (Bug::NoMoveLocks, Scenario::DirectoryMoves),
+        (Bug::LocksEndWithCaller, Scenario::DirectoryMoves),
+        (Bug::NoExchange, Scenario::Failovers),
+        (Bug::TrustsBackReference, Scenario::Failovers),
+        (Bug::SweepFrees, Scenario::LostSet),
+        (Bug::QuarantineCollides, Scenario::LostSet),
+        (Bug::CutoverWaitsForRenames, Scenario::Failovers),
+        (Bug::ListingNotRepeated, Scenario::Failovers),
+        (Bug::AliasIsEntry, Scenario::Failovers),
+        (Bug::NoLayoutHistory, Scenario::Failovers),
     ];
     for (bug, scenario) in others.into_iter().chain(unrecovered) {
         let fails = |seed, bug| catch_unwind(|| History::run(seed, scenario, bug, false)).is_err();

@@ -50,6 +50,14 @@ pub(super) async fn verify(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
         }
         let settled = vec![tree.clone()];
         ledger.borrow_mut().expected.insert(prefix.clone(), settled);
+        if let Some(path) = world.pick(tree.0.keys()).filter(|_| world.one_in(3)) {
+            let names = client.list(tree.parent_of(path)).await;
+            assert_eq!(
+                names.iter().filter(|it| **it == split(path).1).count(),
+                1,
+                "{path} in {names:?}"
+            );
+        }
     }
 }
 
@@ -60,9 +68,6 @@ pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>, moves_
         let tree = world.walk().tree;
         let action = tree.random_action(&world, "n", &client);
         let set_of = |path: &str| world.layout().home_of(tree.parent_of(path));
-        let makes_no_cycle = |from: &String, to: &String| {
-            tree.0[from].kind != Kind::Directory || is_shared(split(to).0)
-        };
         let is_tracked = |action: &Action| match action {
             Action::Append(_) | Action::Whiteout(..) => false,
             // Within one set, a replace may remove a file that the client has not seen.
@@ -70,11 +75,6 @@ pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>, moves_
                 if moves_trees || set_of(from) == set_of(to) =>
             {
                 false
-            }
-            // Mounts prevent directory cycles with a lock that is not simulated.
-            Action::Rename(from, to, _) => makes_no_cycle(from, to),
-            Action::Exchange(one, other) => {
-                makes_no_cycle(one, other) && makes_no_cycle(other, one)
             }
             _ => true,
         };
@@ -90,6 +90,42 @@ pub(super) async fn race(mut client: Client, ledger: Rc<RefCell<Ledger>>, moves_
         world.trace(|| format!("client {} begins {action:?}", client.session));
         if client.run(&action, &tree).await.is_ok() {
             ledger.borrow_mut().succeed(&action, &tree);
+        }
+    }
+}
+
+/// Moves the same few directories into each other, and kills many of the callers.
+pub(super) async fn move_directories(mut client: Client, ledger: Rc<RefCell<Ledger>>) {
+    let world = Rc::clone(&client.world);
+    for number in 0..ACTIONS / 2 {
+        let tree = world.walk().tree;
+        let movable = || world.pick(tree.0.keys().filter(|it| !is_shared(it)).cloned());
+        let (Some(from), Some(other)) = (movable(), movable()) else {
+            continue;
+        };
+        let into = |directory: &str| {
+            Action::Rename(
+                from.clone(),
+                format!("{directory}/d{}-{number}", client.session),
+                RenameMode::RenameNoreplace,
+            )
+        };
+        let action = match world.draw(0..6) {
+            0 => Action::Exchange(from.clone(), other),
+            1 | 2 => into(""),
+            _ => into(&other),
+        };
+        if tree.after(&action).is_some() {
+            let patience_ms = if world.one_in(2) {
+                world.draw(0..60)
+            } else {
+                HISTORY_MAX_MS
+            };
+            client.killed_at_ms = world.clock_ms.get() + patience_ms;
+            ledger.borrow_mut().begin(&action, &tree);
+            world.trace(|| format!("client {} begins {action:?}", client.session));
+            // Any result is possible, because the other clients move the same directories.
+            let _ = client.run(&action, &tree).await;
         }
     }
 }

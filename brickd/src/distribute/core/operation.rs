@@ -18,7 +18,9 @@ use super::{
     other_sets, request_one,
 };
 use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::primary::plan::{self, Planned, PlannedReply, RemoteRequest, RemoteResult};
+use crate::replica::primary::plan::{
+    self, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult,
+};
 use crate::replica::{Attempt, Executed, NotServed, Operation, error_result};
 use crate::steps::{StepKind, step_info};
 
@@ -46,10 +48,15 @@ pub async fn execute(
         let result = migration::receive(set, message, operation.payload.clone()).await;
         return Ok(Executed::unconfirmed(result));
     }
-    let executed = resolve_and_apply(set, layout, operation).await;
     if matches!(&operation.op.op, Some(OpKind::Arrive(arrive)) if arrive.intent.is_some()) {
+        // Its decision answers a duplicate. The reply cache could not hold the whole result.
+        let request = Request::default();
+        let uncached = Operation::internal(operation.op, &request);
+        let executed = resolve_and_apply(set, layout, &uncached).await;
         set.recovery().request(IntentKind::Decision);
+        return executed;
     }
+    let executed = resolve_and_apply(set, layout, operation).await;
     // The client may give up on its rename, which would leave the entry in both sets.
     if executed.is_err() && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
         set.recovery().request(IntentKind::Rename);
@@ -91,8 +98,10 @@ async fn resolve_and_apply(
     // An object may be removed while its lock is not held.
     let outlives_lock =
         |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(..));
+    let attempt = layout.map_or(0, |_| set.now().as_nanos() as u64);
     loop {
         let others = other_sets(set, layout, operation, &replies);
+        let others = others.map(|it| OtherSets { attempt, ..it });
         match set.attempt(operation, others).await? {
             Attempt::NeedsRename(object) => {
                 // The other rename may involve an object that this operation has locked.
@@ -243,6 +252,14 @@ async fn ask_other_set(
     layout: Option<&Layout>,
     request: &RemoteRequest,
 ) -> Result<RemoteResult, NotServed> {
+    let is_removal = matches!(
+        request,
+        RemoteRequest::Unlink(_) | RemoteRequest::RemoveDirectory(_)
+    );
+    if is_removal && !set.is_current() {
+        // A deposed primary would undo a rename that its successor has completed.
+        return Err(NotServed::not_ready("the primary's lease has expired"));
+    }
     let reply = match layout {
         Some(layout) => request_durably(set, layout, request).await,
         None => None,
@@ -348,7 +365,7 @@ fn cross_set_rename_source(set: &impl LocalSet, op: &Op) -> Option<Gfid> {
 /// Returns whether `op` may be part of an exchange, which leaves pointers to collapse.
 fn may_exchange_between_sets(set: &impl LocalSet, op: &Op) -> bool {
     match &op.op {
-        Some(OpKind::Arrive(arrive)) => arrive.intent.is_some(),
+        Some(OpKind::Arrive(arrive)) => arrive.how() == RenameMode::RenameExchange,
         Some(OpKind::EndMove(_)) => true,
         Some(OpKind::Rename(rename)) if rename.how() == RenameMode::RenameExchange => {
             cross_set_rename_source(set, op).is_some()

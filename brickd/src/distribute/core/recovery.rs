@@ -149,6 +149,12 @@ async fn deliver_durably(
     let count = ops.len();
     match set.request(to, ops, &[], REMOTE_TIMEOUT).await {
         Some(done) if done.len() == count && done.iter().all(|it| it.errno == 0) => results,
+        // A set that was lost or removed has no intents.
+        Some(done)
+            if object == Gfid::RENAME_INTENTS && done.iter().any(|it| it.errno == libc::ESTALE) =>
+        {
+            results
+        }
         reply => {
             debug!(
                 ?reply,

@@ -11,11 +11,12 @@ use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{GetAttr, ReadLink};
 use tracing::{debug, warn};
 
-use super::schedule::Coverage;
-use super::{Existence, PointerTarget};
 use crate::brick::BrickError;
-use crate::distribute::Distributor;
 use crate::distribute::core::LocalSet;
+use crate::distribute::core::quarantine::{
+    Coverage, Existence, PointerTarget, pointer_targets_in, query_existence, request_one_op,
+};
+use crate::distribute::{Distributor, run};
 use crate::replica::primary::plan::is_internal;
 
 impl Distributor {
@@ -34,7 +35,7 @@ impl Distributor {
         let mut misplaced = Vec::new();
         for gfid in suspects {
             // A set restored from a backup may hold a duplicate of the object.
-            match self.query_existence(layout.home_of(gfid), &[gfid])[0] {
+            match run(query_existence(self, layout.home_of(gfid), &[gfid]))[0] {
                 Existence::Missing => misplaced.push(gfid),
                 Existence::Exists => {}
                 Existence::Unknown => return Ok(Coverage::Partial),
@@ -95,7 +96,7 @@ impl Distributor {
         })?;
         let mut coverage = Coverage::Complete;
         if layout.has_migrated() {
-            let remotes = self.pointer_targets_in(Gfid::REMOTE)?.into_iter();
+            let remotes = pointer_targets_in(self, Gfid::REMOTE)?.into_iter();
             for file in remotes.filter(|it| !is_immobile(it.is_directory) && is_suspect(it.object))
             {
                 match self.pointer_relies_on_layout(&file) {
@@ -117,7 +118,11 @@ impl Distributor {
     /// Returns `Some(false)` if the entry is missing, and `None` if the entry's set does not reply.
     fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
-        let text = self.request_one_op(set, OpKind::Readlink(ReadLink { gfid }))?;
+        let text = run(request_one_op(
+            self,
+            set,
+            OpKind::Readlink(ReadLink { gfid }),
+        ))?;
         let Some(Answer::Bytes(text)) = text.ok else {
             return Some(false);
         };
@@ -129,7 +134,7 @@ impl Distributor {
             gfid,
             ..GetAttr::default()
         };
-        let found = self.request_one_op(set, OpKind::Getattr(get))?;
+        let found = run(request_one_op(self, set, OpKind::Getattr(get)))?;
         Some(
             found
                 .objects

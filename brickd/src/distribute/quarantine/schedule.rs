@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use crate::distribute::core::quarantine::Coverage;
+
 /// Default interval between full scans.
 const SCAN_EVERY_MS: u64 = 600_000;
 /// How long a pointer must be missing before its object is quarantined. A shorter gap may be a
@@ -23,13 +25,6 @@ pub enum QuarantinePass {
     Confirm(BTreeSet<Bytes>),
     /// Recount the quarantined objects, because root may have removed some.
     Count,
-}
-
-/// Whether a scan got replies from every replica set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Coverage {
-    Complete,
-    Partial,
 }
 
 /// The due times of one primary's quarantine passes, and the suspects awaiting confirmation.

@@ -28,6 +28,7 @@ mod read;
 mod remote;
 mod remote_request;
 mod rename;
+mod rename_decision;
 mod rename_destination;
 mod rename_exchange;
 mod rename_intent;
@@ -58,7 +59,6 @@ use crate::replica::primary::order::Origin;
 
 pub use copy_range::COPY_RANGE_BYTES_MAX;
 pub use detach::unseen_rename;
-pub use exchange_between_sets::Decision;
 pub use forwarding::{ForwardingAction, Redirect};
 pub use migrating::{Member, Migrations};
 pub use read::{READ_BYTES_MAX, read};
@@ -67,6 +67,7 @@ pub use remote::{
     is_internal_op, pointer_dir_of, read_pointer,
 };
 pub use remote_request::{RemoteObject, RemoteRequest, RemoteResult};
+pub use rename_decision::Decision;
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
 pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
 

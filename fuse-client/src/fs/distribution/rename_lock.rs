@@ -1,19 +1,12 @@
-//! Prevents directory cycles when a directory changes its parent in a distributed volume.
-//!
-//! A directory must not become its own descendant. The local kernel checks this for the tree that
-//! it has cached, and a replica set for the directories that it stores. Two mounts could still move
-//! two directories into each other if their ancestors span several sets. So a mount locks the
-//! moved directory exclusively, and the new parent and its ancestors below the common ancestor shared.
-//! Nothing can then move into the moved subtree. The holder verifies both cached paths, bottom up.
-//!
-//! Each lock costs two changes in the set of its directory. Older releases serialize all directory
-//! moves by a lock on the volume's root instead. It is taken too if the volume admits such clients.
+//! Takes the locks of a directory move in a distributed volume, and verifies its cached paths.
+//! [`mortar_common::directory_move`] has the rules.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mortar_common::directory_move::{Ancestor, LockMode, LockTarget, Move, Precautions};
+use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Lock, LockKind, LockType, Rename, SetLock, op};
 
@@ -31,55 +24,46 @@ const LOOKUPS_MAX: usize = 64;
 /// The last lock owner ID used. Each rename in this process gets its own.
 static LAST_OWNER: AtomicU64 = AtomicU64::new(0);
 
-/// The move of a directory to another parent.
-pub(in crate::fs) struct Move {
-    pub moved: Gfid,
-    pub from: NodeId,
-    pub to: NodeId,
-}
-
-/// A directory with its parent and its name in that parent.
-struct Ancestor {
-    directory: Gfid,
-    parent: Gfid,
-    name: Box<[u8]>,
-}
-
 /// Guard for the locks that keep other mounts from making conflicting moves.
 pub(in crate::fs) struct RenameLockGuard<'a> {
     fs: &'a Fs,
     caller: Caller,
     owner: u64,
-    locked: Vec<Gfid>,
+    locked: Vec<LockTarget>,
 }
 
 impl Drop for RenameLockGuard<'_> {
     fn drop(&mut self) {
         let caller = uninterruptible(self.caller);
-        for directory in self.locked.drain(..).rev() {
-            let unlock = lock_op(caller, self.owner, directory, LockType::LockUnlock);
+        for target in self.locked.drain(..).rev() {
+            let unlock = lock_op(caller, self.owner, target, LockType::LockUnlock);
             if let Err(error) = self
                 .fs
                 .change_op(caller, unlock.clone(), Idempotency::Repeatable)
             {
                 tracing::debug!(%error, "cannot release a directory rename lock: will retry in the background");
-                self.fs.failed_unlocks.push(directory, unlock);
+                self.fs.failed_unlocks.push(target.range().0, unlock);
             }
         }
     }
 }
 
 impl RenameLockGuard<'_> {
-    /// Returns whether the lock of older releases is not held.
-    pub fn skips_root_lock(&self) -> bool {
-        self.locked.first() != Some(&Gfid::ROOT)
+    /// Records in `rename` which locks it relies on.
+    pub fn protect(&self, rename: &mut Rename) {
+        rename.lock_owner = self.owner;
+        rename.skips_root_lock = self.locked.first() != Some(&LockTarget::WholeRoot);
     }
 
-    /// Waits for the lock on `directory` until a signal interrupts the caller.
-    fn acquire(&mut self, directory: Gfid, how: LockType) -> FsResult<()> {
-        let (fs, caller) = (self.fs, self.caller);
+    /// Waits for the lock on `target` until a signal interrupts the caller.
+    fn acquire(&mut self, target: LockTarget, mode: LockMode) -> FsResult<()> {
+        let (fs, caller, directory) = (self.fs, self.caller, target.range().0);
+        let how = match mode {
+            LockMode::Shared => LockType::LockRead,
+            LockMode::Exclusive => LockType::LockWrite,
+        };
         fs.retry_unlocks(caller, &fs.session_of(directory)?)?;
-        let lock = |how| lock_op(caller, self.owner, directory, how);
+        let lock = |how| lock_op(caller, self.owner, target, how);
         while let Err(error) = fs.change_op(caller, lock(how), Idempotency::Repeatable) {
             if error != FsError::Again {
                 // The primary may have granted the lock.
@@ -91,7 +75,7 @@ impl RenameLockGuard<'_> {
                 return Err(FsError::Interrupted);
             }
         }
-        self.locked.push(directory);
+        self.locked.push(target);
         Ok(())
     }
 }
@@ -103,53 +87,22 @@ impl Fs {
     pub(in crate::fs) fn lock_and_check_moves(
         &self,
         caller: Caller,
-        moves: &[Move],
+        moves: Vec<Move>,
+        layout: &Layout,
     ) -> FsResult<RenameLockGuard<'_>> {
-        let (mut wanted, mut paths, mut makes_cycle) = (BTreeMap::new(), Vec::new(), false);
-        let has_old_clients = self
-            .router
-            .layout()
-            .is_some_and(|it| it.admits_old_clients());
-        for it in moves {
-            let (mut from, mut to) = (
-                self.cached_ancestors(it.from)?,
-                self.cached_ancestors(it.to)?,
-            );
-            let is_common =
-                |(one, other): &(&Ancestor, &Ancestor)| one.directory == other.directory;
-            let common = from
-                .iter()
-                .rev()
-                .zip(to.iter().rev())
-                .take_while(is_common)
-                .count();
-            makes_cycle |= to.iter().any(|ancestor| ancestor.directory == it.moved);
-            for ancestor in &to[..to.len() - common] {
-                wanted
-                    .entry(ancestor.directory)
-                    .or_insert(LockType::LockRead);
-            }
-            wanted.insert(it.moved, LockType::LockWrite);
-            // Older releases do not respect these locks, but under the root's lock one path suffices.
-            if !has_old_clients {
-                from.truncate(from.len() - common);
-                to.truncate(to.len() - common);
-                paths.push(from);
-            }
-            paths.push(to);
-        }
-        if has_old_clients {
-            wanted.insert(Gfid::ROOT, LockType::LockWrite);
-        }
+        let Precautions {
+            locks,
+            paths,
+            makes_cycle,
+        } = Precautions::of(moves, layout);
         let mut guard = RenameLockGuard {
             fs: self,
             caller,
             owner: LAST_OWNER.fetch_add(1, Ordering::Relaxed) + 1,
             locked: Vec::new(),
         };
-        // The order of gfids prevents deadlock.
-        for (directory, how) in wanted {
-            guard.acquire(directory, how)?;
+        for (target, mode) in locks {
+            guard.acquire(target, mode)?;
         }
         paths
             .iter()
@@ -184,7 +137,7 @@ impl Fs {
 
     /// Returns `dir` and its cached ancestors, bottom up, without the mount's root. Fails with ELOOP
     /// after 4096 levels.
-    fn cached_ancestors(&self, mut dir: NodeId) -> FsResult<Vec<Ancestor>> {
+    pub(in crate::fs) fn cached_ancestors(&self, mut dir: NodeId) -> FsResult<Vec<Ancestor>> {
         let mut path = Vec::new();
         while path.len() < ANCESTORS_MAX {
             let Some(place) = self.dir_locations.get(dir) else {
@@ -231,12 +184,13 @@ impl Fs {
     }
 }
 
-fn lock_op(caller: Caller, owner: u64, directory: Gfid, how: LockType) -> op::Op {
+fn lock_op(caller: Caller, owner: u64, target: LockTarget, how: LockType) -> op::Op {
+    let (directory, range) = target.range();
     let lock = Lock {
         kind: LockKind::LockPosix.into(),
         r#type: how.into(),
-        start: 0,
-        end: i64::MAX as u64,
+        start: *range.start(),
+        end: *range.end(),
         owner,
         pid: caller.pid,
         ..Lock::default()

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use mortar_common::directory_move::Move;
 use mortar_common::name::check_entry_name;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
@@ -13,7 +14,6 @@ use mortar_proto::data::{
 
 use crate::cache::NodeId;
 use crate::fs::coherence::invalidations::Invalidation;
-use crate::fs::distribution::rename_lock::Move;
 use crate::fs::{Fs, FsResult, target_object};
 use mortar_client::session::Idempotency;
 
@@ -49,7 +49,7 @@ impl Fs {
     /// Renames the entry `from` to `to`, each given as (parent directory, name), and updates the
     /// dentry caches. Fails once with ESTALE if another mount has replaced the source, so that the
     /// kernel looks up both names again. Moving a directory in a volume of several replica sets
-    /// takes the volume-wide rename lock.
+    /// takes locks against cycles.
     pub fn rename(
         &self,
         caller: Caller,
@@ -81,6 +81,7 @@ impl Fs {
             to_gfid: replaced.filter(|_| how == RenameMode::RenameExchange),
             replaces: None,
             skips_root_lock: false,
+            lock_owner: 0,
             to_home: SetIndex::to_home(layout.map(|_| self.home_of(to_gfid))),
         };
         let checks_gfid = moved.is_some() || rename.to_gfid.is_some();
@@ -150,16 +151,16 @@ impl Fs {
         [from, to]: [NodeId; 2],
         target: Option<Gfid>,
     ) -> FsResult<(Answered, Instant)> {
-        if from == to || self.router.layout().is_none() {
+        let Some(layout) = self.router.layout().filter(|_| from != to) else {
             return self.send_rename(caller, rename.clone(), target);
-        }
+        };
         let (is_exchange, mut attempts) = (
             rename.how() == RenameMode::RenameExchange,
             1..PIN_ATTEMPTS_MAX,
         );
         let is_pinned = rename.gfid.is_some() && (!is_exchange || rename.to_gfid.is_some());
         loop {
-            let (mut pinned, mut moves) = (rename.clone(), Vec::new());
+            let (mut pinned, mut moves, mut moves_directory) = (rename.clone(), Vec::new(), false);
             let source = (&mut pinned.gfid, &rename.from_name, from, to);
             let other = is_exchange.then_some((&mut pinned.to_gfid, &rename.to_name, to, from));
             for (gfid, name, from, to) in [source].into_iter().chain(other) {
@@ -172,16 +173,24 @@ impl Fs {
                 if *gfid.get_or_insert(moved) != moved {
                     return Err(FsError::Stale);
                 }
-                moves.extend((mode & libc::S_IFMT == libc::S_IFDIR).then_some(Move {
-                    moved,
-                    from,
-                    to,
-                }));
+                moves_directory |= mode & libc::S_IFMT == libc::S_IFDIR;
+                moves.push((moved, from, to));
             }
-            let locks = (!moves.is_empty())
-                .then(|| self.lock_and_check_moves(caller, &moves))
+            let with_paths = |(moved, from, to)| {
+                Ok(Move {
+                    moved,
+                    parent: self.inodes.gfid(from)?,
+                    from: self.cached_ancestors(from)?,
+                    to: self.cached_ancestors(to)?,
+                })
+            };
+            let moves = moves.into_iter().map(with_paths);
+            let locks = moves_directory
+                .then(|| {
+                    self.lock_and_check_moves(caller, moves.collect::<FsResult<_>>()?, &layout)
+                })
                 .transpose()?;
-            pinned.skips_root_lock = locks.as_ref().is_some_and(|it| it.skips_root_lock());
+            locks.iter().for_each(|it| it.protect(&mut pinned));
             match self.send_rename(caller, pinned, target) {
                 Err(FsError::Stale) if !is_pinned && attempts.next().is_some() => {}
                 outcome => return outcome,

@@ -3,7 +3,7 @@
 //! | intent | stored as | settled by |
 //! |---|---|---|
 //! | rename | a symlink in [`Gfid::RENAME_INTENTS`] | resuming the rename |
-//! | decision | a symlink in [`Gfid::EXCHANGES`] | removing it once its rename intent is gone |
+//! | decision | a symlink in [`Gfid::DECISIONS`] | removing it once its rename intent is gone |
 //! | hidden pointer | a pointer behind a local object | deleting the pointer |
 //! | local pointer | a pointer to an object of this set | collapsing the pointer |
 //! | migration | a directory in [`Gfid::MIGRATIONS`] | finishing or aborting the migration |
@@ -41,7 +41,7 @@ use crate::steps::step_info;
 pub enum Intent {
     /// This object is being renamed into a directory of another set.
     Rename(Gfid),
-    /// This set has accepted or refused another set's exchange.
+    /// This set has accepted or refused another set's rename.
     Decision(Decision),
     /// A pointer is behind the local object of this name.
     HiddenPointer { directory: Gfid, name: Bytes },
@@ -79,6 +79,8 @@ enum RemoteChange {
     Unlink(Gfid, Pointer),
     /// Redirects the pointer to a file that has migrated.
     Redirect(Box<Redirect>),
+    /// Checks that the rename intent of this decision is gone.
+    EndRename(Decision),
 }
 
 impl Intent {
@@ -94,7 +96,7 @@ impl Intent {
             IntentKind::Rename => named_in(Gfid::RENAME_INTENTS, Intent::Rename),
             IntentKind::Forward => named_in(Gfid::FORWARDING, Intent::Forward),
             IntentKind::Decision => {
-                list_entries(set, Gfid::EXCHANGES, Gfid::EXCHANGES).map(|all| {
+                list_entries(set, Gfid::DECISIONS, Gfid::DECISIONS).map(|all| {
                     let decisions = all.iter().filter_map(|it| Decision::from_name(&it.name));
                     decisions.map(Intent::Decision).collect()
                 })
@@ -121,7 +123,12 @@ impl Intent {
     pub(super) async fn advance(&self, set: &impl LocalSet) -> Result<Progress, NotServed> {
         match self {
             Intent::Rename(object) => complete_rename(set, *object).await?,
-            Intent::Decision(decision) => return forget_decision(set, *decision).await,
+            Intent::Decision(decision) => {
+                return Ok(Progress::Notify(Notice {
+                    to: decision.source,
+                    change: RemoteChange::EndRename(*decision),
+                }));
+            }
             Intent::HiddenPointer { directory, name } => {
                 let keys = Keys::for_entry(*directory, name);
                 // A running rename also has both entries briefly, under this key.
@@ -163,6 +170,7 @@ impl Notice {
                 gfid: Some(pointer.object),
             }),
             RemoteChange::Redirect(redirect) => OpKind::Repoint(redirect.repoint.clone()),
+            RemoteChange::EndRename(decision) => return getattr_op(decision.intent),
         })
     }
 
@@ -172,7 +180,11 @@ impl Notice {
         match (&self.change, result.errno) {
             (RemoteChange::Unlink(..), 0) => Some(Gfid::REMOTE),
             (RemoteChange::Redirect(redirect), 0) => redirect.repoint.pointer,
-            (RemoteChange::Unlink(..) | RemoteChange::Redirect(_), _) => None,
+            (RemoteChange::EndRename(_), libc::ESTALE) => Some(Gfid::RENAME_INTENTS),
+            (
+                RemoteChange::Unlink(..) | RemoteChange::Redirect(_) | RemoteChange::EndRename(_),
+                _,
+            ) => None,
         }
     }
 
@@ -181,7 +193,7 @@ impl Notice {
     pub(super) fn must_be_confirmed(&self, result: &data::Result) -> bool {
         match self.change {
             RemoteChange::Redirect(_) => result.errno == 0,
-            RemoteChange::Unlink(..) => false,
+            RemoteChange::Unlink(..) | RemoteChange::EndRename(_) => false,
         }
     }
 
@@ -192,6 +204,10 @@ impl Notice {
         result: &data::Result,
     ) -> Result<Progress, NotServed> {
         let removal = match (&self.change, result.errno) {
+            (RemoteChange::EndRename(decision), libc::ESTALE) => {
+                return forget_decision(set, *decision).await;
+            }
+            (RemoteChange::EndRename(_), _) => return Ok(Progress::Postponed),
             // The target has migrated again. This set will soon learn its new home.
             (RemoteChange::Unlink(..), _) if has_migrated(result) => {
                 return Ok(Progress::Postponed);

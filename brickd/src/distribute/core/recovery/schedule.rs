@@ -9,7 +9,7 @@ use std::time::Duration;
 pub enum IntentKind {
     /// A rename into a directory of another set.
     Rename,
-    /// A decision on another set's exchange.
+    /// A decision on another set's rename.
     Decision,
     /// A pointer behind a local object of the same name, or to an object of this set.
     Pointer,

@@ -11,7 +11,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, RenameStep, RmDirStep, UnlinkStep};
 
 use super::context::{S_IFMT, gfid_of, is_dir, lookup};
-use super::remote::{Dentry, has_pointers, pointer_dir_of};
+use super::remote::{Dentry, PointerEntry, has_pointers, pointer_dir_of};
 use super::rename::is_in_subtree;
 use super::{Context, PlanError};
 
@@ -41,10 +41,38 @@ impl Context<'_> {
         nonce: u64,
         entry_set: SetIndex,
     ) -> Result<Vec<Step>, PlanError> {
-        let this = self.others.ok_or(FsError::CrossDevice)?.this;
-        let Dentry::Local(gfid, object) = self.dentry(parent, name)? else {
-            return Ok(Vec::new());
-        };
+        match self.dentry(parent, name)? {
+            Dentry::Local(_, object) => Ok(self
+                .detach_local((parent, name), &object, nonce, entry_set)?
+                .0),
+            Dentry::Remote(_) | Dentry::Absent => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns the steps that detach the `entry` of the local `object` for a rename, and the pointer
+    /// that they create.
+    pub(super) fn detach_for_rename(
+        &self,
+        entry: (Gfid, &Bytes),
+        object: &Object,
+    ) -> Result<(Vec<Step>, PointerEntry), PlanError> {
+        let others = self.others.ok_or(FsError::CrossDevice)?;
+        self.check_space_for_pointer()?;
+        let nonce = others.origin.stable_hash() ^ others.attempt ^ 1 << 63;
+        self.detach_local(entry, object, nonce, SetIndex(others.this))
+    }
+
+    fn detach_local(
+        &self,
+        (parent, name): (Gfid, &Bytes),
+        object: &Object,
+        nonce: u64,
+        entry_set: SetIndex,
+    ) -> Result<(Vec<Step>, PointerEntry), PlanError> {
+        let (this, gfid) = (
+            self.others.ok_or(FsError::CrossDevice)?.this,
+            gfid_of(object)?,
+        );
         if gfid.is_in_every_set() {
             return Err(FsError::CrossDevice.into());
         }
@@ -62,10 +90,18 @@ impl Context<'_> {
             remote_name: away.to_vec(),
             home: Some(SetIndex(this)),
         };
-        Ok(vec![
+        let steps = vec![
             Step::Create(self.pointer_step((parent, name), pointer_id, &pointer)?),
-            unseen_rename(&object, (parent, name), (self.ensure_remote_dir()?, &away)),
-        ])
+            unseen_rename(object, (parent, name), (self.ensure_remote_dir()?, &away)),
+        ];
+        let entry = PointerEntry {
+            pointer_id,
+            dir: pointer_dir_of(parent),
+            pointer,
+            shown_in: self.directory_to_timestamp(parent),
+            is_last_link: true,
+        };
+        Ok((steps, entry))
     }
 
     /// Returns the two steps that collapse the pointer `name` in `parent`, or none if its object is

@@ -19,8 +19,8 @@
 //!   could be unreachable after a power loss.
 //! - A directory is removed in its home set first. Otherwise entries could be created in it
 //!   meanwhile.
-//! - A pointer that replaces a file first gets the new name while hidden behind that file.
-//!   Otherwise the name would briefly not exist.
+//! - A file that a pointer replaces is first detached. Otherwise the name would briefly not exist, or
+//!   the pointer would briefly have two.
 //! - A pointer keeps its id when it changes sets, and every set is queried for it before its object
 //!   is quarantined. Otherwise that object would appear to have no entry.
 //! - The change that removes the old entry also records the client's request in the reply cache.
@@ -70,6 +70,8 @@ pub struct OtherSets<'a> {
     pub layout: &'a Layout,
     /// Identifies the client operation; unchanged across retransmissions.
     pub origin: Origin,
+    /// Distinguishes the transmissions of one operation.
+    pub attempt: u64,
     /// The objects that are migrating into or out of this set.
     pub migrations: &'a Migrations,
     /// The migration on whose behalf the operation runs. Its objects are not restricted.

@@ -17,6 +17,9 @@ use crate::replica::primary::order::Origin;
 pub(super) struct RenameIntent {
     /// Identifies the client operation that started the rename.
     pub origin: Origin,
+    /// Distinguishes the intents of one operation. It is `None` below `LEVEL_MIGRATIONS`, and the
+    /// destination set then records no decision.
+    pub attempt: Option<u64>,
     /// The requested rename; `gfid` is always set. In an exchange, `replaces` is the other object.
     pub rename: Rename,
     /// The whiteout that takes the old name.
@@ -46,6 +49,7 @@ impl RenameIntent {
             self.whiteout
                 .map(|it| format!(" whiteout={},{},{}", it.gfid, it.uid, it.gid)),
         );
+        head.extend(self.attempt.map(|it| format!(" attempt={it}")));
         head.push('/');
         [head.as_bytes(), &rename.from_name, b"/", &rename.to_name].concat()
     }
@@ -71,10 +75,11 @@ impl RenameIntent {
             to_name: Bytes::copy_from_slice(to_name),
             ..Rename::default()
         };
-        let mut whiteout = None;
+        let (mut whiteout, mut attempt) = (None, None);
         for word in words {
             match word.split(['=', ',']).collect::<Vec<_>>()[..] {
                 ["home", home] => rename.to_home = home.parse().ok()?,
+                ["attempt", number] => attempt = Some(number.parse().ok()?),
                 ["whiteout", gfid, uid, gid] => {
                     whiteout = Some(Whiteout {
                         gfid: gfid.parse().ok()?,
@@ -88,6 +93,7 @@ impl RenameIntent {
         }
         Some(RenameIntent {
             origin,
+            attempt,
             rename,
             whiteout,
         })
@@ -99,12 +105,16 @@ impl RenameIntent {
 
     /// Returns the gfid of the pointer that the destination set creates, unless it reuses the old one.
     pub fn new_pointer(&self) -> Gfid {
-        self.object().pointer(self.origin.stable_hash())
+        self.object().pointer(self.nonce())
     }
 
     /// Returns the gfid of the symlink in which this rename intent is stored on the brick.
     pub fn record_gfid(&self) -> Gfid {
-        self.object().pointer(!self.origin.stable_hash())
+        self.object().pointer(!self.nonce())
+    }
+
+    fn nonce(&self) -> u64 {
+        self.origin.stable_hash() ^ self.attempt.unwrap_or(0)
     }
 
     pub fn create_step(&self) -> CreateStep {
@@ -181,6 +191,7 @@ mod tests {
     fn rename_intent_round_trips_through_text() {
         let ids = [3, 4, 5].map(|lo| Some(Gfid { hi: 9, lo }));
         let intent = RenameIntent {
+            attempt: Some(6),
             origin: Origin {
                 session: u64::MAX,
                 slot: 2,
@@ -242,6 +253,7 @@ mod tests {
         assert!(
             RenameIntent {
                 origin,
+                attempt: Some(u64::MAX),
                 rename,
                 whiteout
             }

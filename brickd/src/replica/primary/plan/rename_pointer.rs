@@ -4,12 +4,12 @@ use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{LinkStep, Object, Rename, RenameMode, RenameStep, UnlinkStep};
-use mortar_proto::wire::LEVEL_REMOTE_ENTRIES;
+use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_REMOTE_ENTRIES};
 
 use super::context::is_dir;
 use super::remote::{Dentry, PointerEntry, Prerequisite};
 use super::remote_request::RemoteObject;
-use super::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local};
+use super::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local, without_links};
 use super::whiteout::Whiteout;
 use super::{Context, Plan, PlanError, Planned, Work};
 
@@ -188,11 +188,8 @@ fn remove_old_name(
 /// Plans a rename whose source file or directory is stored in another replica set, and whose
 /// existing destination is stored in this set. `at` is the source's directory entry.
 ///
-/// To replace the destination atomically, the rename takes three steps:
-/// 1. Link `at` under the destination name, where lookups still find the old destination. If this
-///    link is missing, returns a `Prerequisite` error that makes the caller create it.
-/// 2. Remove the old destination, so that lookups find the source.
-/// 3. Remove the source's old name.
+/// The destination is first detached or, if it is a directory, removed. One step then moves the
+/// pointer, so a crash cannot leave it with two names.
 fn replace_local(
     op: &Rename,
     at: &PointerEntry,
@@ -201,16 +198,48 @@ fn replace_local(
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
     check_types(at.is_dir(), is_dir(&object))?;
-    if is_dir(&object) {
-        check_empty(gfid, context)?;
-    }
+    let (mut steps, replaced) = match is_dir(&object) {
+        true => {
+            check_empty(gfid, context)?;
+            context.clear_hidden_pointer(to_parent, &op.to_name)?;
+            let rmdir = rmdir_local(to_parent, &op.to_name, gfid, object);
+            (Vec::from_iter(rmdir.step().cloned()), None)
+        }
+        false if context.others.is_some_and(|it| it.level < LEVEL_MIGRATIONS) => {
+            return replace_without_detaching(op, at, (to_parent, gfid, object), whiteout, context);
+        }
+        false => {
+            let (steps, old) = context.detach_for_rename((to_parent, &op.to_name), &object)?;
+            (steps, Some(old))
+        }
+    };
+    let to = (to_parent, context.ensure_pointer_dir(to_parent)?);
+    steps.extend(
+        rename(op, at, to, replaced.as_ref(), whiteout, context)
+            .step()
+            .cloned(),
+    );
+    let mut planned = Planned::of_steps(steps, vec![gfid]);
+    planned.freed = replaced.is_none().then(|| without_links(object));
+    planned
+        .removed_pointers
+        .extend(replaced.map(|old| old.pointer));
+    Ok(planned)
+}
+
+/// Replaces a local file with the pointer `at` while a peer is too old to detach files. Links the
+/// pointer behind the file, unlinks the file, and then removes the pointer's old name.
+fn replace_without_detaching(
+    op: &Rename,
+    at: &PointerEntry,
+    (to_parent, gfid, object): (Gfid, Gfid, Object),
+    whiteout: Option<&Whiteout>,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
     if let Some(link) = context.missing_hidden_link(at, to_parent, &op.to_name)? {
         return Err(Prerequisite::Local(vec![link]).into());
     }
-    let mut planned = match is_dir(&object) {
-        true => rmdir_local(to_parent, &op.to_name, gfid, object),
-        false => unlink_local(to_parent, &op.to_name, gfid, object, context),
-    };
+    let mut planned = unlink_local(to_parent, &op.to_name, gfid, object, context);
     let (removal, cleanup) = remove_old_name(op, at, whiteout);
     planned.next_steps.push(removal);
     planned.commit_step = planned.next_steps.len();

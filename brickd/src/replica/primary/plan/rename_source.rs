@@ -7,7 +7,7 @@
 //!    point.
 //! 3. The source set removes the old entry, and then the intent.
 //!
-//! Both entries exist for a moment, but never neither. The destination's part is idempotent, so a
+//! Both entries exist for a moment, but never neither. The destination records its decision, so a
 //! retrying client or a later primary can resume at any step.
 //!
 //! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
@@ -69,6 +69,7 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
     }
     let intent = RenameIntent {
         origin: others.origin,
+        attempt: (others.level >= LEVEL_MIGRATIONS).then_some(others.attempt),
         whiteout: Whiteout::of(op, from_parent, context)?,
         rename: Rename {
             from_parent: Some(from_parent),
@@ -130,8 +131,8 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     let adds_link = arrive.pointer == Some(intent.new_pointer()) && !is_dir_mode(arrive.file_type);
     let arrived = match context.remote_reply(RemoteRequest::Rename(to_set, Box::new(arrive))) {
         Err(PlanError::Refused(error)) => {
-            if error == FsError::Stale && adds_link {
-                // An earlier attempt may have added the link before the directory migrated.
+            if adds_link && (intent.attempt.is_some() || error == FsError::Stale) {
+                // An interrupted attempt may have added the link without staging its pointer.
                 match context.remote_reply(RemoteRequest::Unlink(new_link)) {
                     Ok(_) | Err(PlanError::Refused(_)) => {}
                     Err(other) => return Err(other),
@@ -139,7 +140,7 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
             }
             let mut planned = Planned::disk(intent.unlink_step(), Vec::new());
             planned.reply = PlannedReply::Refused(error);
-            planned.dir_to_sync = is_exchange.then_some(Gfid::RENAME_INTENTS);
+            planned.dir_to_sync = Some(Gfid::RENAME_INTENTS);
             return Ok(planned.into());
         }
         other => other?,
@@ -160,7 +161,9 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
         planned
     } else {
         // Both names link to the same object: POSIX requires a no-op.
-        Planned::disk(intent.unlink_step(), Vec::new())
+        let mut planned = Planned::disk(intent.unlink_step(), Vec::new());
+        planned.dir_to_sync = Some(Gfid::RENAME_INTENTS);
+        planned
     };
     add_remote_objects(&mut planned, object, arrived);
     Ok(planned.into())
@@ -247,7 +250,7 @@ fn destination_request(
         away: remote_name,
         how: how.into(),
         replaces: op.replaces,
-        intent: is_exchange.then(|| intent.record_gfid()),
+        intent: intent.attempt.map(|_| intent.record_gfid()),
         intent_set: others.this,
     };
     Ok((SetIndex(to_set), arrive))
@@ -346,7 +349,7 @@ impl Context<'_> {
 
     /// Checks that the staging directory exists. If not, returns a `Prerequisite` error, which
     /// makes the caller create it and plan again. A rename from another replica set prepares its
-    /// new entry there before it overwrites an existing name.
+    /// new entry there.
     pub(super) fn ensure_staging_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("arriving", Gfid::STAGED_POINTERS)
     }

@@ -39,7 +39,7 @@ impl HealSource for FakeStore {
     fn drop_page_cache(&self, _: Gfid, _: u64, _: u64) {}
 
     fn find_paths(&self, _: &[Gfid], _: usize) -> HashMap<Gfid, String> {
-        unreachable!("only reports need paths")
+        Default::default()
     }
 
     fn each_handle(

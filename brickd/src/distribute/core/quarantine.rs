@@ -1,0 +1,364 @@
+//! Quarantines objects whose pointer in another replica set is missing.
+//!
+//! A missing pointer does not prove that the object was deleted: the other set may have been lost,
+//! or restored from a backup. So nothing is freed here. The object is renamed into a directory of
+//! this set that root sees as `/.mortar-quarantine-SET`. It keeps its name, which contains its
+//! pointer's gfid, and is renamed back if that pointer reappears.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::name::QUARANTINE_DIR;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{Gfid, pointer};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Create, DirEntry, Lookup, Rename, RenameMode};
+use tracing::{info, warn};
+
+use super::{LocalSet, getattr_op, list_entries, op, request_one};
+use crate::brick::BrickError;
+use crate::replica::primary::plan::{INTERNAL_DIR_MODE, pointer_dir_of};
+
+/// Timeout of a request to another replica set.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of objects queried in one request.
+const QUERY_BATCH: usize = 32;
+/// Number of candidate names for the quarantine directory. Users of older releases may have taken
+/// some.
+const DIRECTORY_NAMES: usize = 8;
+
+/// Whether a scan got replies from every replica set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Coverage {
+    /// It did.
+    Complete,
+    /// It must be repeated.
+    Partial,
+}
+
+/// Whether an object or pointer exists, according to the replica sets queried.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::distribute) enum Existence {
+    Exists,
+    Missing,
+    /// A set did not reply, or replied with an unexpected error.
+    Unknown,
+}
+
+/// A local object whose directory entry is a pointer in another replica set.
+pub(in crate::distribute) struct PointerTarget {
+    name: Bytes,
+    pub object: Gfid,
+    pub is_directory: bool,
+    pub pointer: Gfid,
+    pub pointer_set: SetIndex,
+}
+
+impl PointerTarget {
+    fn from_entry(entry: DirEntry) -> Option<Self> {
+        let object = entry.gfid?;
+        let (pointer, set) = pointer::pointer_to(object, &entry.name)?;
+        Some(PointerTarget {
+            is_directory: entry.r#type << 12 == libc::S_IFDIR,
+            name: entry.name,
+            object,
+            pointer,
+            pointer_set: SetIndex(set),
+        })
+    }
+}
+
+/// Returns the names of the local objects that have content but no pointer. Also restores quarantined
+/// objects whose pointer has reappeared.
+///
+/// # Errors
+/// Any error from the brick.
+pub async fn scan(
+    set: &impl LocalSet,
+    layout: &Layout,
+) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
+    let mut coverage = Coverage::Complete;
+    match find_quarantine_dir(set).await {
+        Some(Ok(directory)) => {
+            for (remote, existence) in
+                check_pointers(set, layout, pointer_targets_in(set, directory)?).await
+            {
+                if existence == Existence::Exists
+                    && move_pointer_target(set, &remote, directory, Gfid::REMOTE).await
+                {
+                    info!(gfid = %remote.object, "object moved back from \
+                            /.mortar-quarantine-SET: its directory entry has reappeared");
+                }
+            }
+        }
+        Some(Err(_free_name)) => {}
+        None => coverage = Coverage::Partial,
+    }
+    let mut suspects = BTreeSet::new();
+    for (remote, existence) in
+        check_pointers(set, layout, pointer_targets_in(set, Gfid::REMOTE)?).await
+    {
+        match existence {
+            Existence::Missing if layout.is_draining(set.index()) || has_content(set, &remote) => {
+                suspects.insert(remote.name);
+            }
+            Existence::Missing | Existence::Exists => {}
+            Existence::Unknown => coverage = Coverage::Partial,
+        }
+    }
+    Ok((suspects, coverage))
+}
+
+/// Returns whether the local object that `remote` describes is a non-empty file or directory.
+/// An object that has lost its directory entry is quarantined only if it has content, because
+/// empty objects are normal leftovers of interrupted creates.
+fn has_content(set: &impl LocalSet, remote: &PointerTarget) -> bool {
+    let is_empty = |directory| match set.store().is_empty_dir(directory) {
+        Ok(is_empty) => is_empty,
+        Err(error) => matches!(error, BrickError::Refused { .. }),
+    };
+    match remote.is_directory {
+        true => !is_empty(remote.object) || !is_empty(pointer_dir_of(remote.object)),
+        false => set
+            .store()
+            .object(remote.object)
+            .is_ok_and(|it| it.size > 0),
+    }
+}
+
+/// Quarantines those of the objects `names` that still have no pointer. Returns the ones that must
+/// stay where they are. A new quarantine directory gets `new_gfid`, which must be placed in this set.
+///
+/// # Errors
+/// Any error from the brick.
+pub async fn confirm(
+    set: &impl LocalSet,
+    layout: &Layout,
+    names: &BTreeSet<Bytes>,
+    new_gfid: Gfid,
+) -> Result<Vec<Bytes>, BrickError> {
+    let mut remotes = pointer_targets_in(set, Gfid::REMOTE)?;
+    remotes.retain(|remote| names.contains(&remote.name));
+    let (mut directory, mut stranded) = (None, Vec::new());
+    for (remote, existence) in check_pointers(set, layout, remotes).await {
+        if existence != Existence::Missing {
+            continue;
+        }
+        let (name, gfid) = (String::from_utf8_lossy(&remote.name), remote.object);
+        match can_be_quarantined(set, layout, &remote).await {
+            Some(true) => {
+                if directory.is_none() {
+                    directory = ensure_quarantine_dir(set, layout, new_gfid).await;
+                }
+                let Some(directory) = directory else {
+                    break;
+                };
+                if move_pointer_target(set, &remote, Gfid::REMOTE, directory).await {
+                    warn!(%name, %gfid, "object quarantined (moved to \
+                            /.mortar-quarantine-SET, like lost+found): its directory entry in \
+                            another replica set is missing. It is moved back if the entry \
+                            reappears");
+                }
+            }
+            Some(false) => {
+                let path = set.store().path_of(gfid).unwrap_or_default();
+                warn!(path, %gfid, "an object has lost its directory entry and could not be \
+                        quarantined (moved to /.mortar-quarantine-SET): clients would look for \
+                        it in another replica set. Its data is kept on the brick, at the logged \
+                        path");
+                stranded.push(remote.name);
+            }
+            None => {}
+        }
+    }
+    Ok(stranded)
+}
+
+/// Returns whether a local object that has lost its directory entry can be moved to the
+/// quarantine directory (this replica set's `lost+found`). `remote` describes the object.
+///
+/// Returns `Some(false)` if clients would send requests for the object to another replica set,
+/// or if another set has an object with the same gfid, as after a restore from a backup.
+/// Returns `None` if another set had to be queried and gave no definite reply.
+async fn can_be_quarantined(
+    set: &impl LocalSet,
+    layout: &Layout,
+    remote: &PointerTarget,
+) -> Option<bool> {
+    let this = set.index();
+    if !layout.has_migrated() || remote.is_directory && !layout.moves_directories() {
+        return Some(layout.home_of(remote.object) == this);
+    }
+    let others: BTreeSet<SetIndex> = layout.sets().filter(|other| *other != this).collect();
+    for other in others {
+        match query_existence(set, other, &[remote.object]).await[0] {
+            Existence::Exists => return Some(false),
+            Existence::Missing => {}
+            Existence::Unknown => return None,
+        }
+    }
+    Some(true)
+}
+
+pub(in crate::distribute) fn pointer_targets_in(
+    set: &impl LocalSet,
+    directory: Gfid,
+) -> Result<Vec<PointerTarget>, BrickError> {
+    let entries = list_entries(set, directory, directory)?.into_iter();
+    Ok(entries.filter_map(PointerTarget::from_entry).collect())
+}
+
+/// Asks other replica sets whether they still hold the directory entries of the local objects
+/// `remotes`. Returns each object with the result. An entry may have been renamed or
+/// migrated into any set, so it counts as missing only if no set has it.
+async fn check_pointers(
+    set: &impl LocalSet,
+    layout: &Layout,
+    remotes: Vec<PointerTarget>,
+) -> Vec<(PointerTarget, Existence)> {
+    let mut by_set: BTreeMap<SetIndex, Vec<PointerTarget>> = BTreeMap::new();
+    for remote in remotes {
+        by_set.entry(remote.pointer_set).or_default().push(remote);
+    }
+    let mut checked = Vec::new();
+    for (other, remotes) in by_set {
+        let pointers: Vec<Gfid> = remotes.iter().map(|remote| remote.pointer).collect();
+        checked.extend(
+            remotes
+                .into_iter()
+                .zip(query_existence(set, other, &pointers).await),
+        );
+    }
+    for other in layout.sets() {
+        let may_be_there = |(remote, existence): &&mut (PointerTarget, Existence)| {
+            remote.pointer_set != other && *existence == Existence::Missing
+        };
+        let moved: Vec<_> = checked.iter_mut().filter(may_be_there).collect();
+        let pointers: Vec<Gfid> = moved.iter().map(|(remote, _)| remote.pointer).collect();
+        for ((_, existence), found_in_set) in moved
+            .into_iter()
+            .zip(query_existence(set, other, &pointers).await)
+        {
+            *existence = found_in_set;
+        }
+    }
+    checked
+}
+
+/// Queries replica set `other` and returns, for each of `gfids`, whether the object exists there.
+/// The result is `Unknown` if that set does not reply or fails, or if this replica stops or is
+/// no longer primary.
+pub(in crate::distribute) async fn query_existence(
+    set: &impl LocalSet,
+    other: SetIndex,
+    gfids: &[Gfid],
+) -> Vec<Existence> {
+    let mut found = Vec::new();
+    while found.len() < gfids.len() && set.is_primary() {
+        let ops = gfids[found.len()..].iter().take(QUERY_BATCH);
+        let ops = ops.copied().map(getattr_op);
+        // A request stops at its first failed operation.
+        let results = set.request(other, ops.collect(), &[], REMOTE_TIMEOUT).await;
+        let Some(results) = results.filter(|results| !results.is_empty()) else {
+            break;
+        };
+        found.extend(results.iter().map(|result| match result.errno {
+            0 => Existence::Exists,
+            libc::ESTALE => Existence::Missing,
+            _ => Existence::Unknown,
+        }));
+    }
+    found.resize(gfids.len(), Existence::Unknown);
+    found
+}
+
+/// Looks up this replica set's quarantine directory (its `lost+found`) in the volume's root.
+///
+/// Returns `Some(Ok(gfid))` if the directory exists, or `Some(Err(name))` with a free name
+/// under which to create it. Returns `None` if the lookup gets no reply or other files occupy
+/// all candidate names.
+pub(in crate::distribute) async fn find_quarantine_dir(
+    set: &impl LocalSet,
+) -> Option<Result<Gfid, Bytes>> {
+    let mut name = format!("{QUARANTINE_DIR}{}", set.index().0);
+    for _ in 0..DIRECTORY_NAMES {
+        let lookup = Lookup {
+            parent: Some(Gfid::ROOT),
+            name: name.clone().into(),
+        };
+        let result = request_one_op(
+            set,
+            set.layout()?.home_of(Gfid::ROOT),
+            OpKind::Lookup(lookup),
+        )
+        .await?;
+        let gfid = result.objects.first().and_then(|object| object.gfid);
+        let is_ours = |gfid: &Gfid| {
+            let found = set.store().object(*gfid);
+            found.is_ok_and(|it| it.uid == 0 && it.mode & libc::S_IFMT == libc::S_IFDIR)
+        };
+        let directory = gfid.filter(is_ours);
+        if directory.is_some() || result.errno == libc::ENOENT {
+            return Some(directory.ok_or(name.into()));
+        }
+        name.push('~');
+    }
+    None
+}
+
+async fn ensure_quarantine_dir(set: &impl LocalSet, layout: &Layout, gfid: Gfid) -> Option<Gfid> {
+    let name = match find_quarantine_dir(set).await? {
+        Ok(directory) => return Some(directory),
+        Err(name) => name,
+    };
+    let create = Create {
+        parent: Some(Gfid::ROOT),
+        name,
+        gfid: Some(gfid),
+        mode: libc::S_IFDIR | INTERNAL_DIR_MODE,
+        exclusive: true,
+        ..Create::default()
+    };
+    let errno = request_one_op(set, layout.home_of(Gfid::ROOT), OpKind::Create(create))
+        .await?
+        .errno;
+    if errno != 0 {
+        warn!(
+            errno,
+            "cannot create the quarantine directory (like lost+found): objects that have \
+                 lost their directory entry stay in place on the brick"
+        );
+    }
+    find_quarantine_dir(set).await?.ok()
+}
+
+/// Moves an object into or out of quarantine, by renaming it from directory `from` to directory
+/// `to` under the same name. `remote` describes the object, which is stored in this replica
+/// set. Never overwrites, and returns whether the rename succeeded.
+async fn move_pointer_target(
+    set: &impl LocalSet,
+    remote: &PointerTarget,
+    from: Gfid,
+    to: Gfid,
+) -> bool {
+    let rename = Rename {
+        from_parent: Some(from),
+        from_name: remote.name.clone(),
+        gfid: Some(remote.object),
+        to_parent: Some(to),
+        to_name: remote.name.clone(),
+        how: RenameMode::RenameNoreplace.into(),
+        ..Rename::default()
+    };
+    let result = request_one_op(set, set.index(), OpKind::Rename(rename)).await;
+    result.is_some_and(|result| result.errno == 0)
+}
+
+pub(in crate::distribute) async fn request_one_op(
+    set: &impl LocalSet,
+    other: SetIndex,
+    kind: OpKind,
+) -> Option<data::Result> {
+    request_one(set, other, op(kind), REMOTE_TIMEOUT).await
+}

@@ -1,0 +1,181 @@
+//! The destination set's durable decision on a rename between replica sets: a symlink in
+//! [`Gfid::DECISIONS`], named after the source's rename intent.
+//!
+//! A repeated request gets the same answer, even if the new entry has been renamed or removed since.
+//! The decision is removed once the intent is durably gone, and no request is executed without its
+//! intent.
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Arrive, CreateStep, ReadDir, UnlinkStep};
+
+use super::context::{S_IFLNK, gfid_of, lookup};
+use super::remote::Prerequisite;
+use super::remote_request::{RemoteObject, RemoteRequest};
+use super::{Context, PlanError};
+
+const ACCEPTED: &str = "accepted";
+const SAME_OBJECT: &str = "same";
+
+/// The content of a decision. A completed exchange stores the displaced pointer instead.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    /// Recorded just before the commit. It is final once the prepared link has moved to the new name.
+    Accepted,
+    /// Both names link to the same object, so POSIX requires a no-op.
+    SameObject,
+    Refused(FsError),
+}
+
+/// Returns the errno with which a destination set refuses a rename after `error`. Passes on an error
+/// that is no refusal.
+pub(super) fn refusal_for(error: PlanError) -> Result<FsError, PlanError> {
+    match error {
+        PlanError::Refused(error) => Ok(error),
+        // Two opposing renames would deadlock, so the source set retries.
+        PlanError::Prerequisite(first) if matches!(*first, Prerequisite::CompleteRename(_)) => {
+            Ok(FsError::Again)
+        }
+        PlanError::Prerequisite(_) | PlanError::Brick(_) | PlanError::Frozen(_) => Err(error),
+    }
+}
+
+/// A destination set's decision on the rename `intent` of the set `source`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Decision {
+    /// The gfid of the rename intent.
+    pub intent: Gfid,
+    /// The set that holds the intent.
+    pub source: SetIndex,
+}
+
+impl Decision {
+    /// Parses the name of an entry in [`Gfid::DECISIONS`].
+    pub fn from_name(name: &[u8]) -> Option<Self> {
+        let (intent, source) = str::from_utf8(name).ok()?.split_once('.')?;
+        Some(Decision {
+            intent: intent.parse().ok()?,
+            source: SetIndex(source.parse().ok()?),
+        })
+    }
+
+    pub(super) fn name(self) -> Bytes {
+        format!("{}.{}", self.intent, self.source.0).into()
+    }
+
+    /// Returns the step that removes this decision, if it exists. The intent must be gone.
+    ///
+    /// # Errors
+    /// Any error from the brick.
+    pub fn removal(self, context: &Context<'_>) -> Result<Option<Step>, PlanError> {
+        let found = lookup(context.store, Gfid::DECISIONS, &self.name())?;
+        Ok(found.map(|entry| {
+            Step::Unlink(UnlinkStep {
+                parent: Some(Gfid::DECISIONS),
+                name: self.name(),
+                gfid: entry.gfid,
+                ..UnlinkStep::default()
+            })
+        }))
+    }
+
+    /// Returns the decision that `op` requests. Peers below `LEVEL_MIGRATIONS` request none.
+    pub(super) fn of(op: &Arrive) -> Option<Self> {
+        let source = SetIndex(op.intent_set);
+        op.intent.map(|intent| Decision { intent, source })
+    }
+
+    /// Returns the recorded verdict, if any.
+    pub(super) fn verdict(self, context: &Context<'_>) -> Result<Option<Verdict>, PlanError> {
+        let Some(entry) = lookup(context.store, Gfid::DECISIONS, &self.name())? else {
+            return Ok(None);
+        };
+        let text = context.store.read_link(gfid_of(&entry)?)?;
+        Ok(Some(match str::from_utf8(&text).unwrap_or_default() {
+            ACCEPTED => Verdict::Accepted,
+            SAME_OBJECT => Verdict::SameObject,
+            errno => Verdict::Refused(errno.parse().map_or(FsError::Io, FsError::from_errno)),
+        }))
+    }
+
+    /// Returns the `Prerequisite` that records `verdict` in place of any earlier entry.
+    pub(super) fn record<T>(self, verdict: Verdict, context: &Context<'_>) -> Result<T, PlanError> {
+        let text = match verdict {
+            Verdict::Accepted => ACCEPTED.to_owned(),
+            Verdict::SameObject => SAME_OBJECT.to_owned(),
+            Verdict::Refused(error) => error.errno().to_string(),
+        };
+        let mut steps = Vec::from_iter(self.removal(context)?);
+        steps.push(symlink(
+            Gfid::DECISIONS,
+            self.name(),
+            self.intent,
+            text.into(),
+        ));
+        Err(Prerequisite::Local(steps).into())
+    }
+
+    /// Must precede any work on an undecided request. Fails with ESTALE for a late duplicate, whose
+    /// intent is gone.
+    pub(super) fn begin(self, context: &Context<'_>) -> Result<(), PlanError> {
+        match self.has_intent(context)? {
+            true => context.ensure_pointers_subdir("decisions", Gfid::DECISIONS),
+            false => Err(FsError::Stale.into()),
+        }
+    }
+
+    fn has_intent(self, context: &Context<'_>) -> Result<bool, PlanError> {
+        let intent = RemoteObject {
+            object: self.intent,
+            home: Some(self.source),
+        };
+        match context.remote_reply(RemoteRequest::Stat(intent, Bytes::new())) {
+            Err(PlanError::Refused(FsError::Stale)) => Ok(false),
+            other => other.map(|_| true),
+        }
+    }
+}
+
+impl Context<'_> {
+    /// Returns whether this set has the pointer `id`. An obsolete decision that holds it is
+    /// a `Prerequisite` to remove, and a current one fails with EAGAIN.
+    pub(super) fn has_pointer(&self, id: Gfid) -> Result<bool, PlanError> {
+        if self.store.object(id).is_err() {
+            return Ok(false);
+        }
+        let mut page = ReadDir {
+            gfid: Some(Gfid::DECISIONS),
+            max_bytes: u32::MAX,
+            ..ReadDir::default()
+        };
+        while self.store.object(Gfid::DECISIONS).is_ok() {
+            let listed = self.store.read_dir(&page)?;
+            let holder = listed.entries.iter().find(|it| it.gfid == Some(id));
+            if let Some(decision) = holder.and_then(|it| Decision::from_name(&it.name)) {
+                return Err(match decision.has_intent(self)? {
+                    true => FsError::Again.into(),
+                    false => Prerequisite::Local(Vec::from_iter(decision.removal(self)?)).into(),
+                });
+            }
+            match listed.entries.last().filter(|_| !listed.end) {
+                Some(last) => (page.after_hash, page.after_name) = (last.hash, last.name.clone()),
+                None => break,
+            }
+        }
+        self.check_no_copied_pointers()?;
+        Ok(true)
+    }
+}
+
+pub(super) fn symlink(parent: Gfid, name: Bytes, gfid: Gfid, text: Vec<u8>) -> Step {
+    Step::Create(CreateStep {
+        parent: Some(parent),
+        name,
+        gfid: Some(gfid),
+        mode: S_IFLNK | 0o777,
+        target: text.into(),
+        ..CreateStep::default()
+    })
+}

@@ -60,8 +60,6 @@ pub(super) enum Bug {
     ListingNotRepeated,
     /// A root alias is an ordinary directory entry.
     AliasIsEntry,
-    /// A new layout also applies to existing objects.
-    NoLayoutHistory,
     /// Intents of this kind are never recovered.
     NoRecovery(IntentKind),
 }

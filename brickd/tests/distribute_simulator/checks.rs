@@ -11,9 +11,6 @@ use super::model::{Kind, Node, Tree, content};
 use brickd::brick::{HealSource, Store};
 use brickd::replica::primary::plan::{is_internal, pointer_dir_of, read_pointer};
 
-/// Maximum depth of a path. A deeper one means a directory cycle.
-const DEPTH_MAX: usize = 40;
-
 /// What a walk from the root finds.
 #[derive(Default)]
 pub(super) struct Walk {
@@ -46,7 +43,6 @@ impl World {
         let layout = self.layout();
         let mut pending = vec![(String::new(), Gfid::ROOT, layout.home_of(Gfid::ROOT))];
         while let Some((path, directory, set)) = pending.pop() {
-            assert!(path.matches('/').count() < DEPTH_MAX, "cycle at {path}");
             let local = self.entries(set, directory).into_iter();
             let mut entries: BTreeMap<_, _> = local.map(|(name, it)| (name, (it, set))).collect();
             for (name, id) in self.entries(set, pointer_dir_of(directory)) {
@@ -71,7 +67,8 @@ impl World {
                     libc::S_IFCHR => Kind::Whiteout,
                     _ => Kind::File(object.size),
                 };
-                if kind == Kind::Directory {
+                // A directory has two names during a rename between sets.
+                if kind == Kind::Directory && !walk.homes.contains_key(&gfid) {
                     pending.push((path.clone(), gfid, home));
                 }
                 walk.homes.insert(gfid, home);

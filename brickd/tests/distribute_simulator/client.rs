@@ -43,7 +43,11 @@ impl Client {
 
     /// Generates the gfid of an object that is placed in `set`.
     pub fn new_gfid(&self, set: SetIndex) -> Gfid {
-        let slot = self.world.layout().slot_in(set, 0).unwrap();
+        let slot = self
+            .world
+            .layout()
+            .slot_in(set, self.world.draw(0..u64::MAX))
+            .unwrap();
         let random = self.world.draw(1..1 << 16) << 2;
         Gfid::new(slot, self.world.clock_ms.get(), random)
     }

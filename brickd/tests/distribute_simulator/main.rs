@@ -110,8 +110,7 @@ impl World {
             until_us: self.clock_ms.get() + 1,
             ranges: old.ranges().to_vec(),
         };
-        let history = Vec::from_iter((self.bug != Some(Bug::NoLayoutHistory)).then_some(past));
-        let grown = old.with_more_sets(new, 1).with_history(history).unwrap();
+        let grown = old.with_more_sets(new, 1).with_history(vec![past]).unwrap();
         let mobility = if old.moves_directories() {
             Mobility::Everything
         } else {

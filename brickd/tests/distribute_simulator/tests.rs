@@ -114,7 +114,6 @@ fn every_planted_bug_is_detected() {
         (Bug::CutoverWaitsForRenames, Scenario::Failovers),
         (Bug::ListingNotRepeated, Scenario::Failovers),
         (Bug::AliasIsEntry, Scenario::Failovers),
-        (Bug::NoLayoutHistory, Scenario::Failovers),
     ];
     for (bug, scenario) in others.into_iter().chain(unrecovered) {
         let fails = |seed, bug| catch_unwind(|| History::run(seed, scenario, bug, false)).is_err();

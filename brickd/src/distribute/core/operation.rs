@@ -48,15 +48,21 @@ pub async fn execute(
         let result = migration::receive(set, message, operation.payload.clone()).await;
         return Ok(Executed::unconfirmed(result));
     }
-    if matches!(&operation.op.op, Some(OpKind::Arrive(arrive)) if arrive.intent.is_some()) {
+    let is_exchange = is_exchange_between_sets(set, operation.op);
+    let is_decided = matches!(&operation.op.op, Some(OpKind::Arrive(it)) if it.intent.is_some());
+    let executed = if is_decided {
         // Its decision answers a duplicate. The reply cache could not hold the whole result.
         let request = Request::default();
         let uncached = Operation::internal(operation.op, &request);
         let executed = resolve_and_apply(set, layout, &uncached).await;
         set.recovery().request(IntentKind::Decision);
-        return executed;
+        executed
+    } else {
+        resolve_and_apply(set, layout, operation).await
+    };
+    if is_exchange {
+        set.recovery().request(IntentKind::Pointer);
     }
-    let executed = resolve_and_apply(set, layout, operation).await;
     // The client may give up on its rename, which would leave the entry in both sets.
     if executed.is_err() && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
         set.recovery().request(IntentKind::Rename);
@@ -83,7 +89,10 @@ pub(super) async fn execute_internal(
 /// it. If that set rejects the rename, the old name stays and the result is still `Ok`.
 pub(super) async fn complete_rename(set: &impl LocalSet, object: Gfid) -> Result<(), NotServed> {
     let end = op(OpKind::EndMove(EndMove { gfid: Some(object) }));
-    execute_internal(set, &end).await.map(drop)
+    let completed = execute_internal(set, &end).await.map(drop);
+    // It may have been an exchange.
+    set.recovery().request(IntentKind::Pointer);
+    completed
 }
 
 /// Attempts an operation repeatedly, supplying what it needs from other sets, until it has a result.
@@ -185,9 +194,6 @@ async fn finish(
         make_durable(set, directory).await?;
     }
     invalidation::send(set, planned, operation.session()).await;
-    if may_exchange_between_sets(set, operation.op) {
-        set.recovery().request(IntentKind::Pointer);
-    }
     if let Some(OpKind::MakeAway(make)) = &operation.op.op
         && let Some(file) = make.step.as_ref().and_then(|step| step.gfid)
         && make.named_durably
@@ -362,11 +368,10 @@ fn cross_set_rename_source(set: &impl LocalSet, op: &Op) -> Option<Gfid> {
     inspect(set, &Keys::none(), |it| it.destination_set(rename)).and(rename.from_parent)
 }
 
-/// Returns whether `op` may be part of an exchange, which leaves pointers to collapse.
-fn may_exchange_between_sets(set: &impl LocalSet, op: &Op) -> bool {
+/// Returns whether `op` is part of an exchange, which leaves pointers to collapse even if it fails.
+fn is_exchange_between_sets(set: &impl LocalSet, op: &Op) -> bool {
     match &op.op {
         Some(OpKind::Arrive(arrive)) => arrive.how() == RenameMode::RenameExchange,
-        Some(OpKind::EndMove(_)) => true,
         Some(OpKind::Rename(rename)) if rename.how() == RenameMode::RenameExchange => {
             cross_set_rename_source(set, op).is_some()
         }

@@ -1,13 +1,12 @@
 //! Takes the locks of a directory move in a distributed volume, and verifies its cached paths.
 //! [`mortar_common::directory_move`] has the rules.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::directory_move::{Ancestor, LockMode, LockTarget, Move, Precautions};
 use mortar_common::placement::Layout;
-use mortar_common::{FsError, Gfid};
+use mortar_common::{FsError, ids};
 use mortar_proto::data::{Caller, Lock, LockKind, LockType, Rename, SetLock, op};
 
 use crate::cache::NodeId;
@@ -20,9 +19,6 @@ const SERVER_WAIT: Duration = Duration::from_millis(100);
 const ANCESTORS_MAX: usize = 1 << 12;
 /// Maximum number of entries verified in one request.
 const LOOKUPS_MAX: usize = 64;
-
-/// The last lock owner ID used. Each rename in this process gets its own.
-static LAST_OWNER: AtomicU64 = AtomicU64::new(0);
 
 /// Guard for the locks that keep other mounts from making conflicting moves.
 pub(in crate::fs) struct RenameLockGuard<'a> {
@@ -98,7 +94,8 @@ impl Fs {
         let mut guard = RenameLockGuard {
             fs: self,
             caller,
-            owner: LAST_OWNER.fetch_add(1, Ordering::Relaxed) + 1,
+            // A primary identifies the locks by their owner alone.
+            owner: ids::random_id(),
             locked: Vec::new(),
         };
         for (target, mode) in locks {

@@ -52,9 +52,11 @@ pub(super) async fn begin<S: LocalSet>(
         true => Some(clear_root(set, record).await?),
         false => None,
     };
-    set.recovery().request(IntentKind::Migration);
     set.migrations().mark_intact(id);
-    record::create(set, record).await?;
+    let created = record::create(set, record).await;
+    // A pass that began earlier would miss the record, and the source may never send more.
+    set.recovery().request(IntentKind::Migration);
+    created?;
     set.migrations()
         .enter(record, &record::members(set, record)?);
     // This leaves little for the sync of the cutover.

@@ -77,6 +77,7 @@ fn exchange(
     if Some(other.ok_or(FsError::NotFound)?) != op.replaces {
         return Err(FsError::Stale.into());
     }
+    context.check_entry_locked(parent, other.unwrap_or_default(), op.lock_owner)?;
     for object in other.into_iter().chain([pointer.object]) {
         context.check_no_pending_rename(object)?;
     }

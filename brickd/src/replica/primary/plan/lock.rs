@@ -1,5 +1,6 @@
 //! Plans acquiring and releasing POSIX locks and flocks.
 
+use mortar_common::directory_move::LockTarget;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Lock, LockKind, LockStep, LockType, ReleaseOwner, SetLock};
@@ -77,6 +78,32 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
         whole_handle: op.whole_handle,
     };
     Ok(Planned::memory(Step::Lock(step), vec![gfid]))
+}
+
+impl Context<'_> {
+    /// Fails with ESTALE unless `owner` still has the exclusive lock that moving `object` out of
+    /// `parent` needs. A delayed request can outlive its locks, and so can that of an evicted mount.
+    /// Owner 0 needs no lock.
+    pub(super) fn check_entry_locked(
+        &self,
+        parent: Gfid,
+        object: Gfid,
+        owner: u64,
+    ) -> Result<(), FsError> {
+        let (start, end) = LockTarget::Entry { parent, object }.range().1.into_inner();
+        let probe = Lock {
+            kind: LockKind::LockPosix.into(),
+            r#type: LockType::LockRead.into(),
+            start,
+            end,
+            ..Lock::default()
+        };
+        let holder = || self.query_state(|sessions| sessions.conflicting_lock(parent, &probe));
+        match owner == 0 || holder().is_some_and(|it| it.owner == owner) {
+            true => Ok(()),
+            false => Err(FsError::Stale),
+        }
+    }
 }
 
 /// Validates a request's lock and returns it with the caller's session filled in. A flock is

@@ -1,12 +1,9 @@
 //! Plans renames, including `RENAME_NOREPLACE`, `RENAME_EXCHANGE` and `RENAME_WHITEOUT`.
 
-use mortar_common::directory_move::LockTarget;
 use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{
-    Lock, LockKind, LockType, Object, Rename, RenameMode, RenameStep, SplitWork,
-};
+use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitWork};
 
 use super::context::{check_name, is_dir};
 use super::remote::{Dentry, PointerEntry};
@@ -126,30 +123,16 @@ fn plan_cross_set(op: &Rename, context: &Context<'_>) -> Result<Option<Plan>, Pl
     }
 }
 
-/// Fails with ESTALE if a directory move lacks a lock against cycles. A delayed request can outlive
-/// its locks, and so can the request of an evicted mount.
+/// Fails with ESTALE if a directory move lacks a lock against cycles.
 fn check_move_locks(op: &Rename, parent: Gfid, context: &Context<'_>) -> Result<(), FsError> {
-    let object = op.gfid.unwrap_or_default();
-    let is_locked = || {
-        let (_, range) = LockTarget::Entry { parent, object }.range();
-        let lock = Lock {
-            kind: LockKind::LockPosix.into(),
-            r#type: LockType::LockWrite.into(),
-            start: *range.start(),
-            end: *range.end(),
-            owner: op.lock_owner,
-            session: context.session.0,
-            ..Lock::default()
-        };
-        context.query_state(|sessions| sessions.holds_overlapping_lock(parent, &lock))
-    };
-    let has_old_clients = context
-        .others
-        .is_some_and(|it| it.layout.admits_old_clients());
-    match op.skips_root_lock && has_old_clients || op.lock_owner != 0 && !is_locked() {
-        true => Err(FsError::Stale),
-        false => Ok(()),
+    if op.skips_root_lock
+        && context
+            .others
+            .is_some_and(|it| it.layout.admits_old_clients())
+    {
+        return Err(FsError::Stale);
     }
+    context.check_entry_locked(parent, op.gfid.unwrap_or_default(), op.lock_owner)
 }
 
 fn is_same_entry(op: &Rename) -> bool {

@@ -50,6 +50,7 @@ impl RenameIntent {
                 .map(|it| format!(" whiteout={},{},{}", it.gfid, it.uid, it.gid)),
         );
         head.extend(self.attempt.map(|it| format!(" attempt={it}")));
+        head.extend((rename.lock_owner != 0).then(|| format!(" owner={}", rename.lock_owner)));
         head.push('/');
         [head.as_bytes(), &rename.from_name, b"/", &rename.to_name].concat()
     }
@@ -80,6 +81,7 @@ impl RenameIntent {
             match word.split(['=', ',']).collect::<Vec<_>>()[..] {
                 ["home", home] => rename.to_home = home.parse().ok()?,
                 ["attempt", number] => attempt = Some(number.parse().ok()?),
+                ["owner", owner] => rename.lock_owner = owner.parse().ok()?,
                 ["whiteout", gfid, uid, gid] => {
                     whiteout = Some(Whiteout {
                         gfid: gfid.parse().ok()?,
@@ -207,6 +209,7 @@ mod tests {
                 how: RenameMode::RenameNoreplace.into(),
                 replaces: Some(Gfid::default()),
                 to_home: 7,
+                lock_owner: 8,
                 ..Rename::default()
             },
             whiteout: Some(Whiteout {
@@ -235,6 +238,7 @@ mod tests {
             to_name: name,
             replaces: id,
             to_home: u32::MAX,
+            lock_owner: u64::MAX,
             ..Rename::default()
         };
         let whiteout = id.map(|gfid| Whiteout {

@@ -78,6 +78,7 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
             to_parent: Some(context.gfid_or_previous(op.to_parent)?),
             to_name: op.to_name.clone(),
             how: op.how,
+            lock_owner: if is_exchange { op.lock_owner } else { 0 },
             replaces: if is_exchange { op.to_gfid } else { op.replaces },
             to_home: SetIndex::to_home(context.destination_set(op)),
             ..Rename::default()
@@ -252,6 +253,7 @@ fn destination_request(
         replaces: op.replaces,
         intent: intent.attempt.map(|_| intent.record_gfid()),
         intent_set: others.this,
+        lock_owner: op.lock_owner,
     };
     Ok((SetIndex(to_set), arrive))
 }

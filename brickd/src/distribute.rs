@@ -91,8 +91,7 @@ impl Distributor {
     pub fn set_layout(&self, layout: Option<Layout>, version: u64) {
         let is_distributed = layout.is_some();
         let this = SetIndex(self.replica.setting().set);
-        self.migrations
-            .set_draining(layout.as_ref().is_some_and(|it| it.is_draining(this)));
+        self.migrations.adopt_layout(layout.as_ref(), this);
         self.layout.set(layout, version);
         if is_distributed {
             self.timer.call_once(|| self.start_timer());

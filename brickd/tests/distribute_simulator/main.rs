@@ -95,6 +95,10 @@ impl World {
     fn change_layout(&self, change: impl FnOnce(Layout) -> Layout) {
         self.layout
             .replace(Arc::new(change(Layout::clone(&self.layout()))));
+        for index in self.indexes() {
+            let memory = self.set(index).memory.borrow();
+            memory.migrations.adopt_layout(Some(&self.layout()), index);
+        }
     }
 
     /// Adds the spare set, if that has not happened and no set is being removed.

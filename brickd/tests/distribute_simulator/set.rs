@@ -51,7 +51,7 @@ pub(super) struct PrimaryMemory {
     objects: Locks,
     pub recovery: Schedule,
     writes: WriteTracker,
-    migrations: Migrations,
+    pub migrations: Migrations,
     /// The sessions of this primary's requests that have timed out, with the set that they went to.
     abandoned: RefCell<Vec<(SetIndex, u64)>>,
 }
@@ -158,9 +158,7 @@ pub(super) struct Primary {
 impl Primary {
     pub fn new(world: &Rc<World>, index: SetIndex) -> Self {
         let memory = world.set(index).memory.borrow().clone();
-        memory
-            .migrations
-            .set_draining(world.layout().is_draining(index));
+        memory.migrations.adopt_layout(Some(&world.layout()), index);
         Primary {
             world: Rc::clone(world),
             index,

@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mortar_client::session::Requester;
 use mortar_common::migration::{Phase, Record};
-use mortar_common::placement::SetIndex;
+use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Object, Op};
@@ -42,6 +42,8 @@ pub struct Migrations {
     /// Whether any object is migrating. Lets requests skip the lock.
     has_members: AtomicBool,
     is_draining: AtomicBool,
+    /// Whether the root directory may migrate, and this set has only a stand-in for it.
+    lacks_root: AtomicBool,
     collapses: AtomicU64,
     ended: AtomicU64,
 }
@@ -168,10 +170,14 @@ impl Migrations {
         self.lock().intact.contains_key(&id)
     }
 
-    /// Sets whether this replica set is being emptied. Unlike a request's layout, this is current
-    /// under the request's conflict keys.
-    pub fn set_draining(&self, is_draining: bool) {
+    /// Records what `layout` says about the replica set `this`. A request keeps the layout with which
+    /// it began, whereas these facts are current under its conflict keys.
+    pub fn adopt_layout(&self, layout: Option<&Layout>, this: SetIndex) {
+        let is_draining = layout.is_some_and(|it| it.is_draining(this));
+        let lacks_root =
+            layout.is_some_and(|it| it.moves_directories() && it.home_of(Gfid::ROOT) != this);
         self.is_draining.store(is_draining, Ordering::SeqCst);
+        self.lacks_root.store(lacks_root, Ordering::SeqCst);
     }
 
     /// Returns whether this replica set refuses objects from other sets.
@@ -245,8 +251,7 @@ impl Context<'_> {
         let Some(others) = &self.others else {
             return Ok(());
         };
-        let is_stand_in =
-            || others.layout.moves_directories() && others.layout.home_of(gfid).0 != others.this;
+        let is_stand_in = || others.migrations.lacks_root.load(Ordering::SeqCst);
         match others.migrations.record_of(gfid) {
             Some(record) if Some(record.id) == others.migration => Ok(()),
             Some(record) if is_frozen(record.phase) => Err(PlanError::Frozen(record.id)),

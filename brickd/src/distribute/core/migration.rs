@@ -206,7 +206,9 @@ pub async fn migrate(set: &impl LocalSet, batch: &Batch<'_>) -> Result<Migrated,
         set.recovery().request(IntentKind::Migration);
     }
     set.migrations().unclaim(id);
-    if result.is_err() || !run.skipped.is_empty() {
+    // A detached entry may have been renamed out of its directory before the cutover.
+    let has_directory = run.roots.iter().any(|it| super::is_dir(&it.object));
+    if result.is_err() || !run.skipped.is_empty() || has_directory {
         set.recovery().request(IntentKind::Pointer);
     }
     for (session, file) in run.announced.into_keys() {

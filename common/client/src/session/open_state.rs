@@ -425,6 +425,16 @@ impl OpenState {
         lost
     }
 
+    /// Flags the locks on `gfid` as lost, unless the file is known to have left this replica set.
+    pub fn lose_unannounced_locks(&self, gfid: Gfid) {
+        let mut state = self.lock();
+        let held = state.held.get_mut(&gfid).filter(|it| it.set == self.set);
+        for lock in held.into_iter().flat_map(|it| it.locks.drain(..)) {
+            self.table.suspects.add(&lock);
+            lock.lost.store(true, Ordering::Release);
+        }
+    }
+
     /// Builds the `Open` operations that reopen this client's files on the server after its session
     /// was lost. Each inner vector fills one request, with at most `REOPEN_OPS_MAX` operations.
     ///

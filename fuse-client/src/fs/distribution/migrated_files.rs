@@ -203,7 +203,8 @@ impl Fs {
 
     /// Looks for an object that the set `expected` has refused without naming a new home, and records
     /// its location if another set has it. A bind mount or an open descriptor has no path that the
-    /// kernel could look up again. Skips the sets that are down.
+    /// kernel could look up again. For a directory it finally waits for the sets that are down, because
+    /// one that is not found counts as removed.
     fn search_sets(&self, caller: Caller, gfid: Gfid, expected: SetIndex) -> FsResult<()> {
         let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
         let is_file = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFREG);
@@ -221,8 +222,20 @@ impl Fs {
         sets.retain(|set| *set != expected);
         sets.push(expected);
         let mut hints = 0..MIGRATIONS_FOLLOWED_MAX;
-        while let Some(set) = sets.pop() {
-            let reply = self.router.session_with(set)?.call_unless_down(&call)?;
+        let is_dir = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFDIR);
+        let mut down = Vec::new();
+        loop {
+            let (set, reply) = if let Some(set) = sets.pop() {
+                (set, self.router.session_with(set)?.call_unless_down(&call)?)
+            } else if let Some(set) = down.pop() {
+                (
+                    set,
+                    Some(self.router.session_with(set)?.call(call.clone())?),
+                )
+            } else {
+                break;
+            };
+            down.extend((is_dir && reply.is_none()).then_some(set));
             let result = reply.and_then(|mut reply| reply.results.pop());
             let Some(found) = result.as_ref().and_then(|it| it.objects.first()) else {
                 continue;
@@ -251,6 +264,13 @@ impl Fs {
         if self.handles.files_of(gfid).is_empty() {
             self.router.cache_home(gfid, SetIndex::to_home(Some(to)));
             return Ok(());
+        }
+        // A removed set cannot report the eviction, in which the file's locks were released.
+        if self.router.layout().is_some_and(|it| it.is_retired(from)) {
+            self.router
+                .session_with(from)?
+                .open_state()
+                .lose_unannounced_locks(gfid);
         }
         let reopen = op::Op::Open(Open {
             gfid: Some(gfid),

@@ -41,7 +41,7 @@ use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, Unlin
 use mortar_proto::wire::LEVEL_OPEN_FILES;
 
 use super::context::{S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup};
-use super::remote_request::{RemoteRequest, RemoteResult};
+use super::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 use super::{Context, Migrations, PlanError, Planned};
 use crate::brick::store::Store;
 use crate::replica::primary::order::Origin;
@@ -332,10 +332,30 @@ impl Context<'_> {
     ) -> Result<(), PlanError> {
         match self.remote_reply(RemoteRequest::stat(&at.pointer)) {
             Err(PlanError::Refused(FsError::Stale)) => {
+                self.check_not_drained(at)?;
                 Err(Prerequisite::Local(vec![at.unlink_step(name)]).into())
             }
             other => other.map(drop),
         }
+    }
+
+    /// Fails with EIO if `at` leads to a removed replica set, and another set has its object. A set
+    /// that was restored from a backup has such pointers. They are not dangling.
+    pub(super) fn check_not_drained(&self, at: &PointerEntry) -> Result<(), PlanError> {
+        let target = RemoteObject::of(&at.pointer);
+        let layout = self.others.map(|it| it.layout);
+        let layout = layout.filter(|it| it.is_retired(target.home_set(it)));
+        for home in layout.into_iter().flat_map(Layout::sets).map(Some) {
+            match self.remote_reply(RemoteRequest::Stat(
+                RemoteObject { home, ..target },
+                Bytes::new(),
+            )) {
+                Err(PlanError::Refused(FsError::Stale)) => {}
+                Err(other) => return Err(other),
+                Ok(_) => return Err(FsError::Io.into()),
+            }
+        }
+        Ok(())
     }
 
     /// Returns the gfid of the internal directory for those entries of `directory` that point to

@@ -72,7 +72,14 @@ impl Arrival<'_> {
             planned.dir_to_sync.get_or_insert(directory);
             Ok(planned.into())
         };
+        // Only the transmission that records a verdict has queried the intent.
+        let mut replies = context.others.iter().flat_map(|others| others.replies);
+        let is_repeated = !replies.any(|(sent, _)| matches!(sent, RemoteRequest::Stat(..)));
         match recorded {
+            // The source set may have learned the object's new home since, and must start over.
+            Some(Verdict::Refused(FsError::Stale)) if is_repeated => {
+                return durably(self.refuse(FsError::Again)?, Gfid::DECISIONS);
+            }
             Some(Verdict::Refused(error)) => return durably(self.refuse(error)?, Gfid::DECISIONS),
             Some(Verdict::SameObject) => return durably(self.roll_back()?, Gfid::DECISIONS),
             Some(Verdict::Accepted) if self.staged.is_none() && !self.has_remote_link()? => {

@@ -197,7 +197,9 @@ fn rmdir_pointer(
 /// counts as success.
 pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(), PlanError> {
     match context.remote_reply(RemoteRequest::RemoveDirectory(at.pointer.clone())) {
-        Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Ok(()),
+        Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => {
+            context.check_not_drained(at)
+        }
         other => other.map(drop),
     }
 }

@@ -87,6 +87,7 @@ impl TestSet {
             space: self.space,
             held_keys: held,
             others: self.placement.as_ref().map(|(this, layout)| OtherSets {
+                attempt: 0,
                 this: *this,
                 layout,
                 origin: Origin {

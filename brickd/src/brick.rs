@@ -17,6 +17,7 @@ mod dirty_spans;
 mod disk_format;
 mod durable;
 mod external_deletion;
+mod growth;
 mod handle;
 mod heal_source;
 mod inner;

@@ -48,6 +48,7 @@ pub(super) struct CachedInode {
     descriptor_recent: AtomicBool,
     /// End offset of the last read, for detecting sequential reads.
     read_end: AtomicU64,
+    pub growth: super::growth::Growth,
     pub stream: SequentialWrites,
     pub losses: super::lost_ranges::LossCounter,
 }
@@ -182,6 +183,7 @@ impl CachedInode {
             descriptor_recent: AtomicBool::new(true),
             read_end: AtomicU64::new(0),
             stream: SequentialWrites::default(),
+            growth: Default::default(),
             losses: Default::default(),
         }
     }

@@ -37,7 +37,11 @@ impl Inner {
         // Read the cached state first, so that the on-disk attributes are never older than the
         // counters.
         let state = *inode.state();
-        let stat = self.stat(&self.target(&inode)?)?;
+        let target = self.target(&inode)?;
+        let (stat, size) = inode.growth.observe(|| {
+            self.stat(&target)
+                .map(|it| (it, it.st_size.max(0).cast_unsigned()))
+        })?;
         let mut nlink = stat.st_nlink as u32;
         // Exclude a file's handle, and `.mortar` in the root, from the link count.
         if !inode.is_dir() || (gfid == Gfid::ROOT && nlink > 2) {
@@ -54,7 +58,7 @@ impl Inner {
             uid: stat.st_uid,
             gid: stat.st_gid,
             rdev: state.rdev.unwrap_or(0),
-            size: stat.st_size.max(0).cast_unsigned(),
+            size,
             blocks: stat.st_blocks.max(0).cast_unsigned(),
             atime: state.atime.or(Some(disk_atime)),
             mtime: Some(state.mtime),
@@ -112,9 +116,14 @@ impl Inner {
 
     pub fn read(&self, gfid: Gfid, offset: u64, len: u32, into: &mut Vec<u8>) -> Result<(), Errno> {
         let (inode, fd) = self.file(gfid)?;
-        let read = || read_into(&fd, offset, len as usize, into);
-        FileLosses::of(&inode, &fd)
-            .checked_read(offset..offset.saturating_add(len.into()), read)?;
+        let (kept, range) = (into.len(), offset..offset.saturating_add(len.into()));
+        let ((), end) = inode.growth.observe(|| {
+            into.truncate(kept);
+            let read = || read_into(&fd, offset, len as usize, into);
+            FileLosses::of(&inode, &fd).checked_read(range.clone(), read)?;
+            Ok::<_, Errno>(((), offset.saturating_add((into.len() - kept) as u64)))
+        })?;
+        into.truncate(kept + end.saturating_sub(offset) as usize);
         if len >= READ_AHEAD_BYTES_MIN && inode.record_read(offset, len.into()) {
             // Hint the kernel to read the next chunk while this one is sent.
             let next = offset.saturating_add(len.into());

@@ -11,6 +11,7 @@ use crate::brick::durable;
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::Touch;
 use crate::brick::lost_ranges::FileLosses;
+use crate::steps::BLOCK_BYTES;
 
 /// Buffer size for emulating fallocate and copy_file_range where the file system lacks them.
 const COPY_BYTES: usize = 256 * 1024;
@@ -27,7 +28,15 @@ impl Inner {
         }
         let gfid = required_gfid(step.gfid)?;
         let (inode, fd) = self.file(gfid)?;
-        durable::write_all(&fd, step.offset, payload)?;
+        let write = || durable::write_all(&fd, step.offset, payload);
+        let spans_pages = step.offset % BLOCK_BYTES + u64::from(step.len) > BLOCK_BYTES;
+        let stat = spans_pages.then(|| rustix::fs::fstat(&fd)).transpose()?;
+        match stat.map(|it| it.st_size.max(0).cast_unsigned()) {
+            Some(size) if size < step.offset.saturating_add(step.len.into()) => {
+                inode.growth.extend(size, write)?
+            }
+            Some(_) | None => write()?,
+        }
         FileLosses::of(&inode, &fd).clear(step.offset..step.offset + u64::from(step.len))?;
         self.track_write(&inode.stream, &fd, step.offset, payload.len() as u64);
         self.clear_privileges(&inode, &fd, step.new_mode, step.drop_capability)?;

@@ -262,3 +262,33 @@ fn concurrent_changes_in_one_directory_match_serial_execution() {
     assert_eq!(fix.handles().len(), 201);
     assert_eq!(fix.brick().stored_state().last_number, last);
 }
+
+#[test_macros::needs_root]
+#[test]
+fn readers_never_see_part_of_an_append() {
+    const RECORD_BYTES: u64 = 40_001;
+    const RECORDS: u64 = 1_000;
+    let fix = Fixture::new();
+    let (file, brick) = (fix.file(Gfid::ROOT, "f"), fix.brick());
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut size = 0;
+            while size < RECORDS * RECORD_BYTES {
+                let mut tail = Vec::new();
+                brick
+                    .read(file, size, RECORD_BYTES as u32, &mut tail)
+                    .unwrap();
+                size = brick.object(file).unwrap().size;
+                assert_eq!(
+                    [size, tail.len() as u64].map(|it| it % RECORD_BYTES),
+                    [0, 0]
+                );
+                assert!(std::time::Instant::now() < deadline);
+            }
+        });
+        for record in 0..RECORDS {
+            fix.write(file, record * RECORD_BYTES, &[1; RECORD_BYTES as usize]);
+        }
+    });
+}

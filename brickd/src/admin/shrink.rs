@@ -394,7 +394,11 @@ pub(super) fn choose_move_targets<'a>(
     set: &ReplicaSet,
     states: &HashMap<u64, BrickState>,
 ) -> Result<Vec<MoveTarget<'a>>, Refusal> {
-    let freed = disks_of(set, states);
+    let leaving = volume
+        .sets
+        .iter()
+        .filter(|it| it.index == set.index || it.drain != 0);
+    let freed: BTreeSet<_> = leaving.flat_map(|it| disks_of(it, states)).collect();
     let others = volume
         .bricks
         .iter()

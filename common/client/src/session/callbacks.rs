@@ -94,6 +94,10 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
     let (mut channel, mut answered) = (None, CallbackResponse::default());
     let started = Instant::now();
     while let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) {
+        if session.view.is_retired(session.set) {
+            // A removed set cannot report that it had evicted this mount.
+            return session.open_state.suspect_lock_holders();
+        }
         let is_new = started.elapsed() < FAST_POLL_PERIOD;
         let delay = if is_new {
             OPENING_POLL_INTERVAL

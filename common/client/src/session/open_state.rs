@@ -27,7 +27,7 @@ pub use suspects::{Suspect, Suspects};
 /// Maximum number of opens re-registered per request after fencing.
 const REOPEN_OPS_MAX: usize = 256;
 
-/// Maximum number of open files that may be migrating at a time. Further migrations are declined.
+/// Maximum number of announced migrations beyond one for each open file. Further ones are declined.
 const MIGRATING_MAX: usize = 4096;
 
 /// Interval at which a blocked caller is checked for cancellation.
@@ -149,7 +149,7 @@ impl OpenState {
             held.migrated |= held.set != self.set;
             held.set = self.set;
         }
-        if to == self.set || state.migrating.len() >= MIGRATING_MAX {
+        if to == self.set || state.migrating.len() >= state.held.len() + MIGRATING_MAX {
             state.migrating.remove(&gfid);
             return false;
         }
@@ -423,6 +423,14 @@ impl OpenState {
             }
         }
         lost
+    }
+
+    /// Records every holder of a lock in this replica set as a [`Suspect`].
+    pub fn suspect_lock_holders(&self) {
+        let state = self.lock();
+        let here = state.held.values().filter(|it| it.set == self.set);
+        here.flat_map(|it| &it.locks)
+            .for_each(|lock| self.table.suspects.add(lock));
     }
 
     /// Flags the locks on `gfid` as lost, unless the file is known to have left this replica set.

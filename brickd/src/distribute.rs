@@ -22,8 +22,10 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::{Layout, SetIndex};
+use mortar_proto::registry::ReplicaSet;
 
 use self::alias_schedule::AliasSchedule;
+use self::core::generation::{self, Generation};
 use self::core::recovery::{self, IntentKind, Schedule};
 use self::driver::run;
 use self::layout::CurrentLayout;
@@ -50,6 +52,7 @@ pub struct Distributor {
     /// Locks on objects whose directory entry is being changed with the help of another set.
     object_locks: ConflictScheduler,
     migrations: Migrations,
+    generation: Generation,
     recovery: Schedule,
     placement_hints: PlacementHints,
     aliases: AliasSchedule,
@@ -71,6 +74,7 @@ impl Distributor {
             layout: CurrentLayout::default(),
             object_locks: ConflictScheduler::default(),
             migrations: Migrations::default(),
+            generation: Generation::default(),
             recovery: Schedule::default(),
             placement_hints: PlacementHints::default(),
             aliases: AliasSchedule::default(),
@@ -96,6 +100,16 @@ impl Distributor {
         if is_distributed {
             self.timer.call_once(|| self.start_timer());
         }
+    }
+
+    /// Adopts the generations that the registry has for the volume's `sets`.
+    pub fn set_generations(&self, sets: &[ReplicaSet]) {
+        let own = sets
+            .iter()
+            .find(|it| it.index == self.replica.setting().set);
+        let highest = sets.iter().map(|it| it.generation).max();
+        self.generation
+            .adopt(own.map_or(0, |it| it.generation), highest.unwrap_or(0));
     }
 
     /// Returns the version of the volume's layout that this brick has adopted.
@@ -134,6 +148,9 @@ impl Distributor {
             if recovery::begin_if_due(self, kind) {
                 self.in_background("recovery", move |this| run(recovery::recover(this, kind)));
             }
+        }
+        if generation::is_behind(self) {
+            return;
         }
         let reclaim = self.replica.lock_session_state().reclaim();
         if reclaim == Reclaim::Over {

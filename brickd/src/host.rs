@@ -30,8 +30,8 @@ use std::time::{Duration, Instant};
 
 use mortar_common::{BrickId, Incarnation, PeerId, VolumeId};
 use mortar_proto::control::{
-    BrickState, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest, RootNames,
-    RootNamesRequest, VolumeHealReply, VolumeHealRequest,
+    BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest,
+    RootNames, RootNamesRequest, VolumeHealReply, VolumeHealRequest,
 };
 use mortar_proto::data::{Goodbye, Hello, Role};
 use mortar_proto::registry::{self as reg, BrickStatus, View, Volume, VolumeStatus};
@@ -343,6 +343,7 @@ impl BrickHost {
                     replica.set_limits(volume.limits.unwrap_or_default());
                     self.set_options(volume, replica);
                     self.store_before_layout(volume, brick, distributor.layout_version());
+                    distributor.set_generations(&volume.sets);
                     distributor.set_layout(layout_of(volume), volume.layout_version);
                     let epochs = volume.sets.iter().flat_map(|set| &set.epoch);
                     distributor.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
@@ -444,6 +445,7 @@ impl BrickHost {
         );
         self.set_options(volume, &replica);
         let distributor = Distributor::new(replica, ports);
+        distributor.set_generations(&volume.sets);
         distributor.set_layout(layout_of(volume), volume.layout_version);
         distributor.set_default_placement(Options::of(volume).placement);
         self.lock_running().insert(id, distributor);
@@ -551,6 +553,12 @@ impl LocalBricks for BrickHost {
                 ..CheckPage::default()
             };
         };
+        if request.ask() == CheckAsk::CheckExplain
+            && let Some(distributor) = self.lock_running().get(&id)
+        {
+            // The check has found something, perhaps an object without a directory entry.
+            distributor.request_quarantine_scan();
+        }
         let page = crate::check::page(&brick, &|gfid| replica.is_open(gfid), request);
         let page = page.unwrap_or_else(|failure| CheckPage {
             refusal: failure.to_string(),

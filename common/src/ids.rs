@@ -77,6 +77,9 @@ impl Gfid {
     /// The subdirectory of [`Gfid::POINTERS`] that holds this set's decisions on renames that other
     /// sets have requested.
     pub const DECISIONS: Gfid = Gfid { hi: 1, lo: 29 };
+    /// The subdirectory of [`Gfid::POINTERS`] that holds the superseded files of a restored set, until
+    /// their data is in the quarantine.
+    pub const SUPERSEDED: Gfid = Gfid { hi: 1, lo: 33 };
 
     /// Returns whether this gfid names a directory of which every replica set has its own instance:
     /// the root, or an internal directory in the root. Clients see the instance of the root's set.

@@ -12,6 +12,7 @@ pub mod errors;
 pub mod ids;
 pub mod labels;
 pub mod latency;
+pub mod link_dir;
 pub mod logging;
 pub mod migration;
 pub mod name;

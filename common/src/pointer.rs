@@ -4,6 +4,7 @@
 //! identifies the object.
 
 use crate::Gfid;
+use crate::link_dir::LinkDir;
 use crate::name::{NAME_BYTES_MAX, check_entry_name};
 use crate::placement::SetIndex;
 
@@ -17,7 +18,7 @@ pub struct Pointer {
     pub object: Gfid,
     /// The target's file type, as `S_IFMT` bits.
     pub file_type: u32,
-    /// The target's name in the directory [`Gfid::REMOTE`] of its home set.
+    /// The target's name in a [`LinkDir`] of its home set.
     pub remote_name: Vec<u8>,
     /// The target's home set, if it differs from the one that the layout assigns.
     pub home: Option<SetIndex>,
@@ -78,12 +79,13 @@ impl Pointer {
 }
 
 /// Builds the internal name of an object whose directory entry is in another replica set. The
-/// object is stored under that name in the hidden directory [`Gfid::REMOTE`].
+/// object is stored under that name in the hidden directory `dir`.
 ///
-/// The format is `<name>~<low 64 bits of pointer, in hex>.<set>`. `pointer` is the gfid of the
+/// The format is `<name>~<low 64 bits of pointer, in hex>.<set>[-<group>]`. `pointer` is the gfid of the
 /// directory entry, and `set` is the set that holds the entry. `name` is truncated to fit.
-pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32) -> Vec<u8> {
-    let unique = format!("~{:016x}.{set}", pointer.lo);
+pub fn build_remote_name(name: &[u8], pointer: Gfid, set: u32, dir: LinkDir) -> Vec<u8> {
+    let mut unique = format!("~{:016x}.{set}", pointer.lo);
+    unique.extend(dir.group_name().map(|group| format!("-{group}")));
     let max_len = NAME_BYTES_MAX - unique.len();
     let mut remote_name = name[..name.len().min(max_len)].to_vec();
     remote_name.extend_from_slice(unique.as_bytes());
@@ -101,6 +103,12 @@ pub fn next_remote_name(remote_name: &[u8], attempt: u16) -> Vec<u8> {
     let max_len = NAME_BYTES_MAX - number.len() - MIGRATION_TAG_BYTES;
     let this = format!("~{:04x}{attempt:04x}", last.wrapping_add(1));
     [&name[..name.len().min(max_len)], this.as_bytes(), number].concat()
+}
+
+/// Returns whether `remote_name` may have been built by [`next_remote_name`] with `attempt`.
+pub fn is_from_attempt(remote_name: &[u8], attempt: u16) -> bool {
+    let suffix = split_remote_name(remote_name).2;
+    remote_name[..remote_name.len() - suffix.len()].ends_with(format!("{attempt:04x}").as_bytes())
 }
 
 /// Returns the name that a migration gives the link of an unlinked but open `file`.
@@ -148,7 +156,7 @@ pub fn pointer_to(object: Gfid, remote_name: &[u8]) -> Option<(Gfid, u32)> {
         hi: object.hi.max(1),
         lo,
     };
-    Some((pointer, set.parse().ok()?)).filter(|_| pointer.is_pointer())
+    Some((pointer, set.split('-').next()?.parse().ok()?)).filter(|_| pointer.is_pointer())
 }
 
 #[cfg(test)]
@@ -177,7 +185,7 @@ mod tests {
             crate::ids::GfidGenerator::default().generate_placed(crate::placement::Slot::new(5));
         let pointer = object.pointer(77);
         for name in [&b"a~b"[..], &[b'x'; 255], b""] {
-            let remote_name = build_remote_name(name, pointer, 12);
+            let remote_name = build_remote_name(name, pointer, 12, LinkDir::Top);
             assert!(remote_name.len() <= NAME_BYTES_MAX);
             assert_eq!(pointer_to(object, &remote_name), Some((pointer, 12)));
         }
@@ -191,7 +199,7 @@ mod tests {
             crate::ids::GfidGenerator::default().generate_placed(crate::placement::Slot::new(5));
         let number = object.pointer(77);
         for name in [&b"a~b"[..], &[b'x'; 255], b""] {
-            let first = build_remote_name(name, number, 12);
+            let first = build_remote_name(name, number, 12, LinkDir::Top);
             let second = next_remote_name(&first, 1);
             let third = next_remote_name(&second, u16::MAX);
             assert!(first != second && second != third);

@@ -59,7 +59,7 @@ pub const LEVEL_LOSE: u32 = 11;
 pub const LEVEL_REMOTE_ENTRIES: u32 = 12;
 /// Objects of every type migrate (`Migrate`), and no migration starts below this level. Names can be
 /// exchanged between replica sets. Clients follow directories, and the registry can remove a set:
-/// `AllowDirectoryMoves`, `DrainSet` and `MoveRoot`.
+/// `AllowDirectoryMoves`, `DrainSet`, `MoveRoot` and `RaiseGeneration`.
 pub const LEVEL_MIGRATIONS: u32 = 14;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";

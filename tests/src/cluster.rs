@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
-pub use check::{AllowedLogLine, assert_bricks_equal, brick_differences};
+pub use check::{AllowedLogLine, assert_bricks_equal, brick_differences, links_in};
 pub use disk::DiskFault;
 pub use docker::{Container, Docker, RunOptions};
 pub use host::{CLI_TIMEOUT, FAKETIME, Host, PORT};

@@ -177,7 +177,7 @@ fn volume_findings(
         }
         findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
-    for (issue, cure) in health::quarantine_problems(&volume.status) {
+    for (issue, cure) in health::restore_problems(&volume.status) {
         findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
     for issue in volume.heals.iter().flat_map(health::heal_problems) {

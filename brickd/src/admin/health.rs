@@ -60,9 +60,21 @@ pub fn sets_without_primary(status: &VolumeStatusReply) -> Vec<String> {
         .collect()
 }
 
-/// Returns a (problem, suggested fix) pair for each brick that reports quarantined objects, which
-/// are objects that no directory entry refers to.
-pub fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
+/// Returns a (problem, suggested fix) pair for each replica set that awaits its reconciliation, or has
+/// quarantined objects.
+pub fn restore_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
+    let behind = status.bricks.iter().filter(|brick| brick.is_behind).map(|brick| {
+        let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
+        (
+            format!("replica set {set} was restored from a backup that predates a migration, so its files \
+                 are unavailable until it is reconciled with the other sets"),
+            "wait. If another replica set is down, bring it back or abandon it".to_owned(),
+        )
+    });
+    behind.chain(quarantine_problems(status)).collect()
+}
+
+fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
     let bricks = status.bricks.iter().filter(|brick| brick.quarantined > 0);
     let of_brick = |brick: &BrickState| {
         let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
@@ -88,7 +100,7 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
     let found = status.bricks.iter().flat_map(brick_problems);
     let found = found.chain(sets_without_primary(status));
     let found = found.chain(
-        quarantine_problems(status)
+        restore_problems(status)
             .into_iter()
             .map(|(message, _)| message),
     );

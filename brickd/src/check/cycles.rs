@@ -18,8 +18,11 @@ const POINTERS_MAX: usize = 1 << 20;
 /// stored in this set, here `path` or an ancestor. Returns the low 64 bits of the pointer's gfid,
 /// or `None` if `path` is not under such a directory.
 pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
-    let mut names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
-    let (number, _) = pointer::pointer_to(Gfid::ROOT, names.nth(1)?.as_bytes())?;
+    let names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
+    let (number, _) = names
+        .skip(1)
+        .take(2)
+        .find_map(|it| pointer::pointer_to(Gfid::ROOT, it.as_bytes()))?;
     Some(number.lo)
 }
 
@@ -113,9 +116,15 @@ mod tests {
     #[test]
     fn path_yields_the_pointer_number_of_its_remote_directory() {
         let number = Gfid { hi: 5, lo: 6 }.pointer(7);
-        let name = String::from_utf8(pointer::build_remote_name(b"a~b", number, 2)).unwrap();
+        let name = String::from_utf8(pointer::build_remote_name(
+            b"a~b",
+            number,
+            2,
+            mortar_common::link_dir::LinkDir::Group(7),
+        ))
+        .unwrap();
         for below in ["", "/c/d"] {
-            let path = format!("/{REMOTE_DIR}1/{name}{below}");
+            let path = format!("/{REMOTE_DIR}1/07/{name}{below}");
             assert_eq!(enclosing_remote_dir(&path), Some(number.lo));
         }
         assert_eq!(enclosing_remote_dir(&format!("/a/{name}")), None);

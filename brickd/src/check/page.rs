@@ -391,7 +391,7 @@ impl Pager<'_> {
                 part.sum = part.sum.wrapping_add(sum);
                 part.names += 1;
                 self.page.names.extend_from_slice(&leads_to.to_bytes());
-                if gfid == Gfid::REMOTE {
+                if gfid.is_link_dir() && !leads_to.is_link_dir() {
                     self.page.away.push(CheckedPointer {
                         object: entry.gfid,
                         away: entry.name.to_vec(),

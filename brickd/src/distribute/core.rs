@@ -10,13 +10,16 @@
 //! - [`location`] tells clients where objects are.
 //! - [`root_aliases`] keeps the names in the root visible on every brick.
 //! - [`quarantine`] makes objects reachable that have lost their pointer.
+//! - [`generation`] detects that a restored set has missed migrations, and [`reconcile`] repeats them.
 //! - [`recovery`] settles the durable intents that any of these leaves behind.
 
+pub mod generation;
 pub mod invalidation;
 pub mod location;
 pub mod migration;
 pub mod operation;
 pub mod quarantine;
+pub mod reconcile;
 pub mod recovery;
 pub mod root_aliases;
 pub mod selection;
@@ -31,6 +34,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, DirEntry, Fsync, FsyncStep, GetAttr, Object, Op, ReadDir, Request};
 
+use self::generation::Generation;
 use self::recovery::Schedule;
 use crate::brick::{BrickError, HealSource};
 use crate::replica::clients::session_state::SessionTable;
@@ -65,6 +69,8 @@ pub trait LocalSet {
     fn epoch(&self) -> u64;
     /// Returns whether the local brick has every change of the set at this moment.
     fn is_current(&self) -> bool;
+    /// Returns whether the set continues without a quorum, so that any change may cause a split-brain.
+    fn is_standalone(&self) -> bool;
     /// Returns a monotonic time. It bounds waits, and never decides an outcome.
     fn now(&self) -> Duration;
     /// Returns the local brick, for reading.
@@ -75,6 +81,8 @@ pub trait LocalSet {
     fn writes(&self) -> &WriteTracker;
     /// Returns the table of migrating objects.
     fn migrations(&self) -> &Migrations;
+    /// Returns what this primary knows of the set's generation.
+    fn generation(&self) -> &Generation;
     /// Returns the schedule of the recovery loop.
     fn recovery(&self) -> &Schedule;
     /// Calls `plan` with the planner's inputs for an internal operation that holds the keys `held`.
@@ -118,6 +126,8 @@ pub trait LocalSet {
     /// Has the registry record that set `to` stores the root directory instead of this one. Returns
     /// whether [`LocalSet::layout`] says so afterwards.
     async fn move_root(&self, to: SetIndex) -> bool;
+    /// Has the registry record this set's `generation`, and returns whether it has.
+    async fn raise_generation(&self, generation: u64) -> bool;
     /// Waits for `duration`.
     async fn sleep(&self, duration: Duration);
 }
@@ -191,6 +201,14 @@ async fn order_planned(
             return Ok(());
         }
     }
+}
+
+/// Creates the directory for the link that has the name `link`, unless it exists.
+async fn ensure_link_dir(set: &impl LocalSet, link: &[u8]) -> Result<(), PlanError> {
+    order_planned(set, None, Keys::none(), |it| {
+        it.ensure_link_dir(link).map(|_| Vec::new())
+    })
+    .await
 }
 
 /// Returns the key, or the object lock, that excludes every other use of `object`.

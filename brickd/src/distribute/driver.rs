@@ -13,6 +13,7 @@ use mortar_proto::data::{self, Op};
 
 use super::Distributor;
 use super::core::LocalSet;
+use super::core::generation::Generation;
 use super::core::recovery::Schedule;
 use crate::brick::HealSource;
 use crate::replica::clients::session_state::SessionTable;
@@ -58,6 +59,10 @@ impl LocalSet for Distributor {
         self.replica.may_read()
     }
 
+    fn is_standalone(&self) -> bool {
+        self.replica.is_standalone()
+    }
+
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -76,6 +81,10 @@ impl LocalSet for Distributor {
 
     fn migrations(&self) -> &Migrations {
         &self.migrations
+    }
+
+    fn generation(&self) -> &Generation {
+        &self.generation
     }
 
     fn recovery(&self) -> &Schedule {
@@ -139,6 +148,10 @@ impl LocalSet for Distributor {
         }
         self.layout
             .wait_for(|it| it.home_of(Gfid::ROOT) != self.index())
+    }
+
+    async fn raise_generation(&self, generation: u64) -> bool {
+        self.ports.raise_generation(generation).is_ok()
     }
 
     async fn sleep(&self, duration: Duration) {

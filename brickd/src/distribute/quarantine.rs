@@ -46,7 +46,7 @@ impl Distributor {
     }
 
     /// Schedules an early scan, because an object seems to have lost its directory entry.
-    pub(super) fn request_quarantine_scan(&self) {
+    pub fn request_quarantine_scan(&self) {
         lock(&self.quarantine.schedule).request_scan();
     }
 

@@ -331,11 +331,12 @@ impl Distributor {
     }
 
     fn report_rebalance_waiting(&self, what: &str) -> Round {
-        self.set_rebalance_detail(what);
+        self.report_rebalance_blocked(what);
         Round::Idle
     }
 
     fn report_rebalance_blocked(&self, what: &str) -> Round {
+        lock(&self.rebalancer.progress).bytes_per_s = 0;
         self.set_rebalance_detail(what);
         Round::Blocked
     }
@@ -344,13 +345,13 @@ impl Distributor {
     /// does not reply.
     fn sizes_of_sets(&self, layout: &Layout) -> Result<Vec<(SetIndex, StatFs)>, Round> {
         let sets = layout.sets().filter(|set| layout.accepts_objects(*set));
-        let sizes: Option<_> = sets
-            .map(|set| Some((set, self.statfs_of_set(set)?)))
+        let sizes: Result<_, SetIndex> = sets
+            .map(|set| Ok((set, self.statfs_of_set(set).ok_or(set)?)))
             .collect();
-        sizes.ok_or_else(|| {
-            self.set_rebalance_detail(
-                "waiting for the other replica sets to report their free space",
-            );
+        sizes.map_err(|SetIndex(set)| {
+            self.report_rebalance_blocked(&format!(
+                "waiting for replica set {set} to report its free space"
+            ));
             Round::Unanswered
         })
     }

@@ -9,7 +9,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
-use super::core::{LocalSet, invalidation, location, migration, operation, other_sets};
+use super::core::{LocalSet, generation, invalidation, location, migration, operation, other_sets};
 use super::{Distributor, run};
 use crate::brick::offline::handle_path;
 use crate::replica::primary::plan;
@@ -97,6 +97,7 @@ impl Distributor {
     ) -> Result<Executed, NotServed> {
         if self.layout.get().is_some_and(|it| it.has_migrated()) {
             migration::load_table(self)?;
+            generation::admit(self, operation.op)?;
         }
         if !plan::is_read(operation.op) {
             let layout = self.layout.for_change(operation.op)?;

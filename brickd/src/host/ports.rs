@@ -11,8 +11,8 @@ use mortar_common::{BrickId, Gfid, PeerId, VolumeId};
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::{
-    AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer, ReplicaSet,
-    SetOldClients, View, Volume, command::What,
+    AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer, RaiseGeneration,
+    ReplicaSet, SetOldClients, View, Volume, command::What,
 };
 use tracing::{debug, info};
 
@@ -283,6 +283,14 @@ impl VolumePorts for SetPorts {
             volume: self.volume.clone(),
             from: self.set.index,
             to: to.0,
+        }))
+    }
+
+    fn raise_generation(&self, generation: u64) -> Result<(), String> {
+        self.commit(What::RaiseGeneration(RaiseGeneration {
+            volume: self.volume.clone(),
+            set: self.set.index,
+            generation,
         }))
     }
 

@@ -13,6 +13,7 @@ use mortar_proto::registry::{self as reg, View, Volume};
 
 use super::{BrickHost, reserve_from_options};
 use crate::distribute::Distributor;
+use crate::distribute::core::generation;
 use crate::options::Options;
 use crate::registry::GenerationStatus;
 use crate::replica::core::Role;
@@ -91,6 +92,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     if role == Role::Primary {
         state.relocations = Some(distributor.rebalance_progress());
         state.quarantined = distributor.quarantined_count();
+        state.is_behind = generation::is_behind(distributor);
     }
     let (shown, detail) = match role {
         Role::Starting => (

@@ -80,6 +80,7 @@ pub fn level_of(command: &Command) -> u32 {
             | What::AllowDirectoryMoves(_)
             | What::DrainSet(_)
             | What::RetireSet(_)
+            | What::RaiseGeneration(_)
             | What::MoveRoot(_),
         ) => wire::LEVEL_MIGRATIONS,
     }

@@ -226,6 +226,7 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         What::SetOldClients(command) => drain::set_old_clients(view, command),
         What::DrainSet(command) => drain::drain_set(view, command),
         What::RetireSet(command) => drain::retire_set(view, command),
+        What::RaiseGeneration(command) => sets::raise_generation(view, command),
         What::MoveRoot(command) => drain::move_root(view, command),
         What::SetAdminAllow(command) => {
             view.admin_allow.clone_from(&command.hosts);

@@ -5,6 +5,7 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mortar_common::link_dir::LinkDir;
 use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
 use mortar_common::name::PRIVATE_DIR;
 use mortar_common::placement::SetIndex;
@@ -21,7 +22,7 @@ pub struct Source {
     pub brick: OfflineBrick,
     /// The names in the root that clients see.
     pub root_names: Vec<CString>,
-    /// The directories with objects whose entry is a pointer: that of the remote objects, and each
+    /// The directories with objects whose entry is a pointer: the link directories, and each
     /// migration record with its phase.
     holders: Vec<(Dir, Option<Phase>)>,
     pointers: Option<Dir>,
@@ -62,7 +63,15 @@ impl Source {
                 _ => root_names.push(name),
             }
         }
-        let mut holders = Vec::from_iter(remote.map(|dir| (dir, None)));
+        let mut holders = Vec::new();
+        for group in LinkDir::all().filter_map(LinkDir::group_name) {
+            holders.extend(
+                subdirectory(remote.as_ref(), &group)
+                    .map_err(unreadable)?
+                    .map(|dir| (dir, None)),
+            );
+        }
+        holders.extend(remote.map(|dir| (dir, None)));
         if let Some(records) =
             subdirectory(pointers.as_ref(), MIGRATIONS_DIR).map_err(unreadable)?
         {
@@ -117,6 +126,9 @@ impl Sources {
                 for name in names {
                     // No pointer leads to an entry without a readable gfid, so it ends in lost+found.
                     let gfid = dir.node(&name).ok().and_then(|node| node.gfid);
+                    if gfid.is_some_and(Gfid::is_link_dir) {
+                        continue;
+                    }
                     let links = remote_links.entry(gfid.unwrap_or_default()).or_default();
                     links.push(RemoteLink { set, name, holder });
                 }

@@ -60,6 +60,8 @@ pub(super) enum Bug {
     ListingNotRepeated,
     /// A root alias is an ordinary directory entry.
     AliasIsEntry,
+    /// A restored set serves objects that have migrated since its backup.
+    NoGeneration,
     /// Intents of this kind are never recovered.
     NoRecovery(IntentKind),
 }
@@ -84,7 +86,7 @@ impl Primary {
                 gfid == Gfid::MIGRATIONS && records.iter().any(|it| it.phase.is_outgoing())
             }
             Some(Bug::UnsyncedCopy) => records.iter().any(|it| !it.phase.is_outgoing()),
-            Some(Bug::UnsyncedRemoteLink) => gfid == Gfid::REMOTE,
+            Some(Bug::UnsyncedRemoteLink) => gfid.is_link_dir(),
             Some(_) | None => false,
         }
     }
@@ -131,7 +133,7 @@ impl Primary {
                 it.intent = None
             }
             (Bug::TrustsBackReference, OpKind::Getattr(get)) => {
-                let links = self.world.entries(self.index(), Gfid::REMOTE).into_iter();
+                let links = self.world.links(self.index()).into_iter();
                 let mut pointers =
                     links.filter_map(|(name, it)| pointer::pointer_to(it, name.as_bytes()));
                 if pointers.any(|(id, hint)| Some(id) == get.gfid && hint != to.0) {

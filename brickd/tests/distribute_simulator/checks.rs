@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mortar_common::Gfid;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::ReadDir;
 
@@ -19,6 +20,8 @@ pub(super) struct Walk {
     pub homes: BTreeMap<Gfid, SetIndex>,
     /// The missing objects of pointers.
     pub dangling: Vec<Gfid>,
+    /// The paths of pointers whose object exists, but lacks their link.
+    pub unlinked: Vec<String>,
     /// The paths of pointers behind a local object, or to one.
     pub needless: Vec<String>,
 }
@@ -37,6 +40,12 @@ impl World {
             .collect()
     }
 
+    /// Returns the links of `set` to which pointers lead.
+    pub fn links(&self, set: SetIndex) -> Vec<(String, Gfid)> {
+        let entries = LinkDir::all().flat_map(|dir| self.entries(set, dir.gfid()));
+        entries.filter(|(_, gfid)| !gfid.is_link_dir()).collect()
+    }
+
     /// Walks the volume from its root. Misses objects whose pointers are being redirected.
     pub fn walk(&self) -> Walk {
         let mut walk = Walk::default();
@@ -48,6 +57,13 @@ impl World {
             for (name, id) in self.entries(set, pointer_dir_of(directory)) {
                 let pointer = read_pointer(&self.set(set).store, id).unwrap().unwrap();
                 let home = pointer.home.unwrap_or(layout.home_of(pointer.object));
+                let (store, link) = (&self.set(home).store, &pointer.remote_name);
+                if store.object(pointer.object).is_ok()
+                    && store.lookup(Gfid::link_dir_of(link), link).is_err()
+                {
+                    walk.unlinked
+                        .push(format!("{path}/{name} to {}", pointer.object));
+                }
                 if home == set {
                     walk.needless.push(format!("{path}/{name}"));
                 }
@@ -129,11 +145,7 @@ impl World {
     /// retry may leave a link for the quarantine, so objects that `may_leak` are exempt.
     pub fn check_no_leaks(&self, walk: &Walk, may_leak: impl Fn(Gfid) -> bool) {
         for set in self.indexes() {
-            for (name, gfid) in self
-                .entries(set, Gfid::REMOTE)
-                .into_iter()
-                .filter(|it| !may_leak(it.1))
-            {
+            for (name, gfid) in self.links(set).into_iter().filter(|it| !may_leak(it.1)) {
                 let object = self.set(set).store.object(gfid).unwrap();
                 if walk.homes.get(&gfid) != Some(&set) {
                     assert!(object.size == 0, "{set:?} leaks {name}");

@@ -13,6 +13,7 @@ use mortar_proto::data::{DirEntry, FreeStep};
 use super::client::Client;
 use super::ledger::{Ledger, Totals};
 use super::model::{Action, Kind, Node, Tree, split};
+use super::restore::Backups;
 use super::set::CLIENT_SESSIONS;
 use super::workload::{move_directories, race, verify};
 use super::{Bug, Owner, Scheduler, World};
@@ -21,6 +22,7 @@ use brickd::distribute::core::recovery::{IntentKind, begin_if_due, recover};
 use brickd::distribute::core::selection::{self, Amount, Demand, Goal, Target};
 use brickd::distribute::core::{LocalSet, quarantine, root_aliases};
 use brickd::replica::clients::session_state::Reclaim;
+use brickd::replica::primary::plan::fake_store::FakeStore;
 
 /// Maximum length of a history. A longer one has a deadlock or a livelock.
 pub(super) const HISTORY_MAX_MS: u64 = 400_000;
@@ -38,6 +40,8 @@ pub(super) enum Scenario {
     PowerLoss,
     /// The same, but one set is lost for good. No other set may lose a file.
     LostSet,
+    /// The same, but sets are restored from backups. Every object must have one owner.
+    Restore,
     /// All clients use the same names, and callers are killed. No file may lose its last name.
     Contention,
     /// The same, but they only move directories. None may be cut off from the root.
@@ -50,6 +54,7 @@ pub(super) struct History {
     /// Whether directories migrate.
     moves_trees: bool,
     ledger: Rc<RefCell<Ledger>>,
+    backups: Backups,
 }
 
 impl History {
@@ -62,6 +67,7 @@ impl History {
             scenario,
             moves_trees: scenario == Scenario::Drain || !seed.is_multiple_of(4),
             ledger: Rc::default(),
+            backups: Backups::default(),
         };
         if !history.moves_trees {
             history
@@ -120,6 +126,7 @@ impl History {
             Scenario::KilledClients | Scenario::PowerLoss | Scenario::LostSet => {
                 world.draw(500..8_000)
             }
+            Scenario::Restore => world.draw(4_000..16_000),
         };
         world.has_timeouts.set(true);
         while self.scheduler.is_running(Owner::Client) && world.clock_ms.get() < end_ms {
@@ -132,6 +139,7 @@ impl History {
                 30 if self.scenario == Scenario::Drain => self.advance_drain(set),
                 31 if world.one_in(8) => world.add_set(),
                 32 => self.spawn_alias_update(set),
+                33 if self.scenario == Scenario::Restore => self.backups.take(&world, set),
                 _ => self.step(),
             }
         }
@@ -156,11 +164,22 @@ impl History {
                     world.set(set).restart();
                 }
             }
+            Scenario::Restore => {
+                self.backups.restore(&mut self.scheduler);
+                // The reconciliation is interrupted too.
+                for _ in 0..world.draw(0..2_000) {
+                    match world.draw(0..300) {
+                        0 => self.fail_over(world.any_set()),
+                        1..10 => self.tick(world.any_set()),
+                        _ => self.step(),
+                    }
+                }
+            }
             Scenario::LostSet => {
                 world.trace(|| format!("set {} is lost", first.0));
                 self.scheduler.kill_primary(first);
                 let destroyed = world.set(first).store.gfids();
-                world.set(first).abandon();
+                world.set(first).restore(FakeStore::new());
                 return destroyed;
             }
         }
@@ -241,6 +260,9 @@ impl History {
             });
         }
         self.settle();
+        if self.scenario == Scenario::Restore {
+            return self.backups.check(&world, &self.ledger.borrow());
+        }
         let (mut after, ledger) = (world.walk(), self.ledger.borrow());
         let quarantined = Vec::from_iter(
             after
@@ -351,7 +373,7 @@ impl History {
         let world = Rc::clone(&self.scheduler.world);
         while let Some(set) = world.indexes().find(|it| world.layout().is_draining(*it)) {
             let homes = world.walk().homes;
-            let remote = world.entries(set, Gfid::REMOTE);
+            let remote = world.links(set);
             let has_root = world.layout().home_of(Gfid::ROOT) == set;
             if !remote.is_empty() && !has_root && !homes.values().any(|it| *it == set) {
                 return;
@@ -382,7 +404,7 @@ impl History {
     /// Checks the promises of the scenario.
     fn check(&self) {
         let (world, ledger) = (&self.scheduler.world, self.ledger.borrow());
-        if self.scenario == Scenario::LostSet {
+        if matches!(self.scenario, Scenario::LostSet | Scenario::Restore) {
             return;
         }
         let walk = world.check_settled();

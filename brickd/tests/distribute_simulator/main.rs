@@ -12,6 +12,7 @@ mod directory_moves;
 mod history;
 mod ledger;
 mod model;
+mod restore;
 mod set;
 mod tests;
 mod workload;

@@ -15,6 +15,7 @@ use mortar_proto::data::{self, Change, Op, Request, SessionOpenStep, Time};
 
 use super::{Bug, Message, World, suspend};
 use brickd::brick::{HealSource, Store};
+use brickd::distribute::core::generation::{self, Generation};
 use brickd::distribute::core::recovery::Schedule;
 use brickd::distribute::core::{
     LocalSet, invalidation, location, migration, operation, other_sets,
@@ -42,6 +43,8 @@ pub(super) struct SimSet {
     pub sessions: Mutex<SessionTable>,
     pub memory: RefCell<Rc<PrimaryMemory>>,
     clock_skew_ms: u64,
+    /// The registry's generation of this set.
+    pub generation: Cell<u64>,
 }
 
 /// The state that is lost with a primary.
@@ -52,6 +55,7 @@ pub(super) struct PrimaryMemory {
     pub recovery: Schedule,
     writes: WriteTracker,
     pub migrations: Migrations,
+    generation: Generation,
     /// The sessions of this primary's requests that have timed out, with the set that they went to.
     abandoned: RefCell<Vec<(SetIndex, u64)>>,
 }
@@ -68,6 +72,7 @@ impl SimSet {
             sessions: Mutex::new(sessions),
             memory: RefCell::default(),
             clock_skew_ms,
+            generation: Cell::new(0),
         }
     }
 
@@ -90,9 +95,9 @@ impl SimSet {
         self.fail_over();
     }
 
-    /// Replaces the set with an empty one, as when the administrator abandons it.
-    pub fn abandon(&self) {
-        self.durable.replace(FakeStore::new());
+    /// Replaces the bricks of the set. They are empty if the administrator abandons it.
+    pub fn restore(&self, backup: FakeStore) {
+        self.durable.replace(backup);
         self.restart();
     }
 }
@@ -257,6 +262,7 @@ impl Primary {
         let layout = self.world.layout();
         let layout = Some(&*layout);
         migration::load_table(self)?;
+        generation::admit(self, operation.op)?;
         if !plan::is_read(operation.op) {
             return Ok(operation::execute(self, layout, operation).await?.result);
         }
@@ -389,6 +395,18 @@ impl LocalSet for Primary {
         true
     }
 
+    fn is_standalone(&self) -> bool {
+        false
+    }
+
+    fn generation(&self) -> &Generation {
+        let highest = self.world.sets.iter().map(|it| it.generation.get()).max();
+        self.memory
+            .generation
+            .adopt(self.state().generation.get(), highest.unwrap());
+        &self.memory.generation
+    }
+
     fn migrations(&self) -> &Migrations {
         &self.memory.migrations
     }
@@ -510,6 +528,14 @@ impl LocalSet for Primary {
         }
         suspend().await;
         !self.world.one_in(5)
+    }
+
+    async fn raise_generation(&self, generation: u64) -> bool {
+        suspend().await;
+        if self.world.bug != Some(Bug::NoGeneration) {
+            self.state().generation.update(|it| it.max(generation));
+        }
+        true
     }
 
     async fn sleep(&self, duration: Duration) {

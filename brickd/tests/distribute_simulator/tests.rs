@@ -75,6 +75,11 @@ fn a_lost_set_costs_no_file_of_another_set() {
 }
 
 #[test]
+fn a_restored_set_yields_what_has_migrated_since_its_backup() {
+    run_seeds(Scenario::Restore);
+}
+
+#[test]
 fn racing_and_killed_callers_lose_no_file() {
     run_seeds(Scenario::Contention);
 }
@@ -89,7 +94,7 @@ fn every_planted_bug_is_detected() {
     // Only release 0.2.0 wrote forwarding records.
     let kinds = IntentKind::ALL
         .into_iter()
-        .filter(|it| *it != IntentKind::Forward);
+        .filter(|it| !matches!(it, IntentKind::Forward | IntentKind::Generation));
     let unrecovered = kinds.map(|kind| (Bug::NoRecovery(kind), Scenario::PowerLoss));
     let others = [
         (Bug::UnsyncedIntent, Scenario::PowerLoss),
@@ -113,6 +118,8 @@ fn every_planted_bug_is_detected() {
         (Bug::QuarantineCollides, Scenario::LostSet),
         (Bug::CutoverWaitsForRenames, Scenario::Failovers),
         (Bug::ListingNotRepeated, Scenario::Failovers),
+        (Bug::NoGeneration, Scenario::Restore),
+        (Bug::NoRecovery(IntentKind::Generation), Scenario::Restore),
         (Bug::AliasIsEntry, Scenario::Failovers),
     ];
     for (bug, scenario) in others.into_iter().chain(unrecovered) {

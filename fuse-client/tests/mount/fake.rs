@@ -200,6 +200,7 @@ impl FakeReplicaSet {
             history: vec![],
             given_up: false,
             sole_sync: None,
+            generation: 0,
         };
         let volume = Volume {
             name: "v01".into(),

@@ -23,6 +23,15 @@ const LISTED_MAX: usize = 20;
 const INTERNAL_XATTR: &str = "trusted.mortar";
 const INTERNAL_DIR: &str = ".mortar";
 
+/// Lists the links in a brick's `.mortar-set-N` directory `dir`, and in its groups.
+pub fn links_in(dir: impl AsRef<Path>) -> std::vec::IntoIter<std::fs::DirEntry> {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let (mut links, groups): (Vec<_>, Vec<_>) =
+        entries(dir.as_ref()).partition(|it| it.file_name().as_encoded_bytes().contains(&b'~'));
+    links.extend(groups.iter().flat_map(|group| entries(&group.path())));
+    links.into_iter()
+}
+
 /// Asserts that two bricks become identical outside `.mortar`: names, types, content, symlink
 /// targets, mode, owner, size, mtime, hard links, xattrs (including ACLs) and gfids.
 ///

@@ -12,6 +12,8 @@ mod lost_set;
 mod operation_cost;
 mod placement;
 mod quarantine;
+mod removed_set;
+mod restored_set;
 mod salvage;
 mod set_down;
 mod workload_cost;

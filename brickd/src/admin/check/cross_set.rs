@@ -3,6 +3,7 @@
 //! directory.
 
 use mortar_common::Gfid;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::control::{
@@ -169,8 +170,11 @@ impl<'a> CrossSetCheck<'a> {
             });
             if has_content {
                 let (set, away) = (name.home.0, String::from_utf8_lossy(&name.away));
+                let group = LinkDir::of(&name.away)
+                    .group_name()
+                    .map_or(String::new(), |it| it + "/");
                 report.add([CheckFinding {
-                    path: format!("/{REMOTE_DIR}{set}/{away}"),
+                    path: format!("/{REMOTE_DIR}{set}/{group}{away}"),
                     gfid: name.object.to_string(),
                     what: format!(
                         "no directory entry refers to this object: copy it from the brick, or \

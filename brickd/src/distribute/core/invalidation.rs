@@ -202,7 +202,9 @@ pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
         return Ok(());
     }
     let is_linked = !notice.name.is_empty() && {
-        let linked = set.store().lookup(Gfid::REMOTE, &notice.name);
+        let linked = set
+            .store()
+            .lookup(Gfid::link_dir_of(&notice.name), &notice.name);
         linked.is_ok_and(|linked| linked.gfid == Some(gfid))
     };
     // A file that has lost its only name gets its ctime from the deferred unlink.

@@ -44,7 +44,7 @@ pub fn attach_homes(
     }
 }
 
-/// Returns whether a directory entry leads to the link `name` of `object` in [`Gfid::REMOTE`], or
+/// Returns whether a directory entry leads to the link `name` of `object` under [`Gfid::REMOTE`], or
 /// `None` if a set that may have it does not reply.
 pub(super) async fn pointer_resolves_here(
     set: &impl LocalSet,

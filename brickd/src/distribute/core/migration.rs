@@ -1,7 +1,7 @@
 //! Live migration of a batch of objects to another replica set, even while applications use them.
 //!
 //! Each object of a batch is first *detached*: all its names become pointers, so that its links are
-//! in [`Gfid::REMOTE`]. A directory takes its small files and its pointers along, and its other
+//! under [`Gfid::REMOTE`]. A directory takes its small files and its pointers along, and its other
 //! entries are detached too. Both sets then keep a [`Record`], and each step is durable before the next:
 //!
 //! | step | source | target |
@@ -45,10 +45,12 @@ use tracing::info;
 use self::copy::Copier;
 pub use self::copy::PIECE_BYTES;
 pub use self::messages::receive;
+pub(super) use self::messages::send;
 pub use self::record::list_records;
 pub use self::record::load_table;
+pub(super) use self::record::unlink_step;
 use super::recovery::IntentKind;
-use super::{LocalSet, key_of, order_planned, sync_bricks};
+use super::{LocalSet, generation, key_of, order_planned, sync_bricks};
 use crate::brick::BrickError;
 use crate::replica::NotServed;
 use crate::replica::keys::Keys;
@@ -114,6 +116,9 @@ pub enum SkipReason {
     /// The target set cannot accept any object at present.
     #[error("a replica set that the migration needs is full or unavailable: {0}")]
     TargetUnavailable(FsError),
+    /// The registry cannot record the set's generation.
+    #[error("a migration needs a registry quorum: see 'mortar registry status'")]
+    NoQuorum,
     /// The local brick failed.
     #[error(transparent)]
     Brick(BrickError),
@@ -152,7 +157,7 @@ struct Root {
     gfid: Gfid,
     /// Its attributes when it was detached.
     object: Object,
-    /// Its links in [`Gfid::REMOTE`].
+    /// Its links under [`Gfid::REMOTE`].
     links: Vec<Bytes>,
     /// For a directory: the files that it takes along.
     children: Vec<(Bytes, Gfid)>,
@@ -253,6 +258,7 @@ impl<S: LocalSet> Run<'_, S> {
         for root in self.roots.iter().filter(|it| it.is_precopied) {
             copier.precopy(root).await?;
         }
+        generation::raise(set).await?;
         let (_locks, objects) = self.cut_over(&mut copier).await?;
         match source::decide(set, self.record.id).await {
             Ok(Some(record)) if record.phase == Phase::Sent => Ok(objects),

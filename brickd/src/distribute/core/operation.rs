@@ -108,9 +108,15 @@ async fn resolve_and_apply(
     let outlives_lock =
         |(request, _): &(RemoteRequest, RemoteResult)| !matches!(request, RemoteRequest::Stat(..));
     let attempt = layout.map_or(0, |_| set.now().as_nanos() as u64);
+    // The names in `replies` depend on it.
+    let level = layout.map_or(0, |_| set.pool_level());
     loop {
         let others = other_sets(set, layout, operation, &replies);
-        let others = others.map(|it| OtherSets { attempt, ..it });
+        let others = others.map(|it| OtherSets {
+            attempt,
+            level,
+            ..it
+        });
         match set.attempt(operation, others).await? {
             Attempt::NeedsRename(object) => {
                 // The other rename may involve an object that this operation has locked.

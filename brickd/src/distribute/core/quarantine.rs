@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::name::QUARANTINE_DIR;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
@@ -16,7 +17,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Create, DirEntry, Lookup, Rename, RenameMode};
 use tracing::{info, warn};
 
-use super::{LocalSet, getattr_op, list_entries, op, request_one};
+use super::{LocalSet, ensure_link_dir, getattr_op, list_entries, op, request_one};
 use crate::brick::BrickError;
 use crate::replica::primary::plan::{INTERNAL_DIR_MODE, pointer_dir_of};
 
@@ -48,7 +49,7 @@ pub(in crate::distribute) enum Existence {
 
 /// A local object whose directory entry is a pointer in another replica set.
 pub(in crate::distribute) struct PointerTarget {
-    name: Bytes,
+    pub name: Bytes,
     pub object: Gfid,
     pub is_directory: bool,
     pub pointer: Gfid,
@@ -85,7 +86,9 @@ pub async fn scan(
                 check_pointers(set, layout, pointer_targets_in(set, directory)?).await
             {
                 if existence == Existence::Exists
-                    && move_pointer_target(set, &remote, directory, Gfid::REMOTE).await
+                    && ensure_link_dir(set, &remote.name).await.is_ok()
+                    && move_pointer_target(set, &remote, directory, Gfid::link_dir_of(&remote.name))
+                        .await
                 {
                     info!(gfid = %remote.object, "object moved back from \
                             /.mortar-quarantine-SET: its directory entry has reappeared");
@@ -96,9 +99,7 @@ pub async fn scan(
         None => coverage = Coverage::Partial,
     }
     let mut suspects = BTreeSet::new();
-    for (remote, existence) in
-        check_pointers(set, layout, pointer_targets_in(set, Gfid::REMOTE)?).await
-    {
+    for (remote, existence) in check_pointers(set, layout, pointer_targets(set)?).await {
         match existence {
             Existence::Missing if layout.is_draining(set.index()) || has_content(set, &remote) => {
                 suspects.insert(remote.name);
@@ -138,7 +139,7 @@ pub async fn confirm(
     names: &BTreeSet<Bytes>,
     new_gfid: Gfid,
 ) -> Result<Vec<Bytes>, BrickError> {
-    let mut remotes = pointer_targets_in(set, Gfid::REMOTE)?;
+    let mut remotes = pointer_targets(set)?;
     remotes.retain(|remote| names.contains(&remote.name));
     let (mut directory, mut stranded) = (None, Vec::new());
     for (remote, existence) in check_pointers(set, layout, remotes).await {
@@ -154,7 +155,9 @@ pub async fn confirm(
                 let Some(directory) = directory else {
                     break;
                 };
-                if move_pointer_target(set, &remote, Gfid::REMOTE, directory).await {
+                if move_pointer_target(set, &remote, Gfid::link_dir_of(&remote.name), directory)
+                    .await
+                {
                     warn!(%name, %gfid, "object quarantined (moved to \
                             /.mortar-quarantine-SET, like lost+found): its directory entry in \
                             another replica set is missing. It is moved back if the entry \
@@ -201,7 +204,17 @@ async fn can_be_quarantined(
     Some(true)
 }
 
-pub(in crate::distribute) fn pointer_targets_in(
+pub(in crate::distribute) fn pointer_targets(
+    set: &impl LocalSet,
+) -> Result<Vec<PointerTarget>, BrickError> {
+    let mut all = Vec::new();
+    for dir in LinkDir::all() {
+        all.extend(pointer_targets_in(set, dir.gfid())?);
+    }
+    Ok(all)
+}
+
+fn pointer_targets_in(
     set: &impl LocalSet,
     directory: Gfid,
 ) -> Result<Vec<PointerTarget>, BrickError> {

@@ -19,7 +19,7 @@ use tracing::debug;
 pub(super) use self::intent::gfids_named_in;
 use self::intent::{Intent, Notice, Progress};
 pub use self::schedule::{IntentKind, Schedule};
-use super::{LocalSet, fsync_op, migration, order_if};
+use super::{LocalSet, fsync_op, generation, migration, order_if};
 use crate::replica::NotServed;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::primary::plan::INTERNAL_DIR_MODE;
@@ -36,9 +36,13 @@ const NOTICE_BATCH: usize = 64;
 pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
     let is_reclaiming = set.sessions(|sessions| sessions.reclaim()) == Reclaim::Running;
     match kind {
+        IntentKind::Generation if !generation::needs_recovery(set) => return false,
+        IntentKind::Generation => set.recovery().request(kind),
+        // A reconciliation waits for these. All other intents wait for the reconciliation.
+        IntentKind::Migration => {}
+        _ if generation::is_behind(set) => return false,
         // These block other operations, so they do not wait for the grace period after a failover.
-        IntentKind::Rename | IntentKind::Decision | IntentKind::Pointer | IntentKind::Migration => {
-        }
+        IntentKind::Rename | IntentKind::Decision | IntentKind::Pointer => {}
         IntentKind::Forward | IntentKind::UnlinkTarget if is_reclaiming => return false,
         IntentKind::Forward => {}
         IntentKind::UnlinkTarget => {

@@ -125,10 +125,10 @@ fn leads_to(set: &impl LocalSet, alias: Gfid, object: Gfid) -> bool {
     target == handle_path(object).as_bytes()[1..] || is_remote_link(set, &target, object)
 }
 
-/// Returns whether `path` ends with the name of a link of `object` in [`Gfid::REMOTE`].
+/// Returns whether `path` ends with the name of a link of `object` under [`Gfid::REMOTE`].
 fn is_remote_link(set: &impl LocalSet, path: &[u8], object: Gfid) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     set.store()
-        .lookup(Gfid::REMOTE, name)
+        .lookup(Gfid::link_dir_of(name), name)
         .is_ok_and(|it| it.gfid == Some(object))
 }

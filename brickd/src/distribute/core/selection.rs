@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BinaryHeap, HashSet};
 
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Object, ReadDir};
 
@@ -162,17 +163,15 @@ pub fn survey(
     let has_root = set
         .layout()
         .is_some_and(|it| it.home_of(Gfid::ROOT) == set.index());
-    let tops = [has_root.then_some(Gfid::ROOT), Some(Gfid::REMOTE)];
+    let tops = has_root
+        .then_some(Gfid::ROOT)
+        .into_iter()
+        .chain(LinkDir::all().map(LinkDir::gfid));
     let unlinked = |object| Unit {
         object,
         links: Vec::new(),
     };
-    let mut visits: Vec<Visit> = tops
-        .into_iter()
-        .flatten()
-        .map(unlinked)
-        .map(Visit::Enter)
-        .collect();
+    let mut visits: Vec<Visit> = tops.map(unlinked).map(Visit::Enter).collect();
     while let Some(visit) = visits.pop() {
         if !is_wanted() {
             return Ok(None);
@@ -220,7 +219,9 @@ pub fn survey(
 pub async fn is_empty(set: &impl LocalSet) -> Result<bool, BrickError> {
     // This waits for arrivals that were planned before the drain began.
     let mut arrivals = Keys::none();
-    arrivals.add(Key::Object(Gfid::REMOTE), Mode::Remove);
+    for dir in LinkDir::all() {
+        arrivals.add(Key::Object(dir.gfid()), Mode::Remove);
+    }
     arrivals.add(Key::Object(Gfid::MIGRATIONS), Mode::Remove);
     drop(set.lock_keys(arrivals).await);
     let has_root = set
@@ -252,7 +253,7 @@ impl Survey {
             group.total.add(file.amount);
             if is_top {
                 // Otherwise its pointer would take as many inodes as the file.
-                if goal == Goal::Drain || parent == Gfid::REMOTE {
+                if goal == Goal::Drain || parent.is_link_dir() {
                     self.add_single(file);
                 }
             } else if self.grouped + group.files.len() + small.len() >= CANDIDATES_MAX {
@@ -263,7 +264,7 @@ impl Survey {
                 group.files.push(file);
             }
         })?;
-        if parent == Gfid::REMOTE {
+        if parent.is_link_dir() {
             return Ok(());
         }
         let mut own = set

@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 use crate::brick::BrickError;
 use crate::distribute::core::LocalSet;
 use crate::distribute::core::quarantine::{
-    Coverage, Existence, PointerTarget, pointer_targets_in, query_existence, request_one_op,
+    Coverage, Existence, PointerTarget, pointer_targets, query_existence, request_one_op,
 };
 use crate::distribute::{Distributor, run};
 use crate::replica::primary::plan::is_internal;
@@ -96,7 +96,7 @@ impl Distributor {
         })?;
         let mut coverage = Coverage::Complete;
         if layout.has_migrated() {
-            let remotes = pointer_targets_in(self, Gfid::REMOTE)?.into_iter();
+            let remotes = pointer_targets(self)?.into_iter();
             for file in remotes.filter(|it| !is_immobile(it.is_directory) && is_suspect(it.object))
             {
                 match self.pointer_relies_on_layout(&file) {

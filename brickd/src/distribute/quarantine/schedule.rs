@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::distribute::core::quarantine::Coverage;
 
-/// Default interval between full scans.
-const SCAN_EVERY_MS: u64 = 600_000;
+/// Maximum pause between two scans. Scans follow events only, so an undisturbed set is never scanned.
+const PAUSE_MAX_MS: u64 = 600_000;
 /// How long a pointer must be missing before its object is quarantined. A shorter gap may be a
 /// create or rename in flight.
 const CONFIRM_AFTER_MS: u64 = 20_000;
@@ -66,8 +66,12 @@ impl Schedule {
             return suspects.map(|(_, names)| QuarantinePass::Confirm(names));
         }
         if now_ms >= self.scan_ms.max(self.earliest_scan_ms) {
-            self.scan_ms = now_ms + SCAN_EVERY_MS;
+            self.scan_ms = u64::MAX;
             return Some(QuarantinePass::Scan);
+        }
+        if quarantined > 0 {
+            // A pointer may reappear late, when a stalled operation completes.
+            self.scan_ms = self.scan_ms.min(now_ms + PAUSE_MAX_MS);
         }
         (quarantined > 0 && now_ms >= self.count_ms).then_some(QuarantinePass::Count)
     }
@@ -85,7 +89,7 @@ impl Schedule {
         self.earliest_scan_ms = now_ms
             + RETRY_MS
                 .max((now_ms - began_ms) * PAUSE_FACTOR)
-                .min(SCAN_EVERY_MS);
+                .min(PAUSE_MAX_MS);
         if coverage == Coverage::Partial {
             // No long pause: the scan spent its time waiting for an unresponsive set.
             (self.scan_ms, self.earliest_scan_ms) = (0, now_ms + RETRY_MS);
@@ -139,7 +143,6 @@ mod tests {
         );
         assert_eq!(schedule.next_pass(70_000, 0), Some(QuarantinePass::Scan));
         schedule.scan_finished((70_000, 70_001), names(&[]), Coverage::Complete);
-        assert_eq!(schedule.next_pass(600_000, 0), None);
-        assert_eq!(schedule.next_pass(670_000, 0), Some(QuarantinePass::Scan));
+        assert_eq!(schedule.next_pass(1 << 40, 0), None);
     }
 }

@@ -95,7 +95,9 @@ impl Workers<'_> {
         this.set_rebalance_detail(&format!("migrating files to replica set {}", to.0));
         match this.migrate_batch(units, to, verifier) {
             Ok(migrated) => self.record(units, migrated),
-            Err(reason @ SkipReason::TargetUnavailable(FsError::SetDown)) => {
+            Err(
+                reason @ (SkipReason::TargetUnavailable(FsError::SetDown) | SkipReason::NoQuorum),
+            ) => {
                 return Err(this.report_rebalance_blocked(&reason.to_string()));
             }
             Err(reason @ (SkipReason::TargetUnavailable(_) | SkipReason::Brick(_))) => {

@@ -26,8 +26,8 @@ pub fn of(view: &View, volume: &Volume) -> View {
 
 /// Returns whether two definitions describe the same volume configuration, so that the copy stored
 /// on a brick need not be rewritten. Ignores frequently changing fields: the registry version, and
-/// each replica set's epoch, epoch history and last flushed change. Also ignores the pool's feature
-/// level (op-version).
+/// each replica set's epoch, epoch history, generation and last flushed change. Also ignores the
+/// pool's feature level (op-version).
 pub fn is_same(one: &View, other: &View) -> bool {
     let lasting = |view: &View| {
         let mut view = View {
@@ -37,6 +37,7 @@ pub fn is_same(one: &View, other: &View) -> bool {
         };
         for set in view.volumes.values_mut().flat_map(|it| &mut it.sets) {
             (set.epoch, set.history, set.sole_sync) = (None, Vec::new(), None);
+            set.generation = 0;
         }
         view
     };

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use mortar_common::placement::{FORMER_LAYOUTS_MAX, MISPLACED_MAX};
 use mortar_proto::registry::{
-    AddMisplaced, AddSets, FenceLayout, FormerLayout, RebalanceStatus, SetRebalance, SetSoleSync,
-    View, Volume,
+    AddMisplaced, AddSets, FenceLayout, FormerLayout, RaiseGeneration, RebalanceStatus,
+    SetRebalance, SetSoleSync, View, Volume,
 };
 
 use super::replace::common_limits;
@@ -112,6 +112,14 @@ pub(super) fn set_sole_sync(view: &mut View, command: &SetSoleSync) -> Result<()
          expected epoch",
     )?
     .sole_sync = command.sync;
+    Ok(())
+}
+
+pub(super) fn raise_generation(view: &mut View, command: &RaiseGeneration) -> Result<(), String> {
+    let sets = &mut volume_mut(view, &command.volume)?.sets;
+    for set in sets.iter_mut().filter(|it| it.index == command.set) {
+        set.generation = set.generation.max(command.generation);
+    }
     Ok(())
 }
 

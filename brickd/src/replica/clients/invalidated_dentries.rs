@@ -67,7 +67,7 @@ impl InvalidatedDentries {
                 && *after != Some(*file)
                 // For a remote object, the set that holds the directory entry has already reported
                 // the removal and its session.
-                && *parent != Gfid::REMOTE
+                && !parent.is_link_dir()
             {
                 self.invalidated(*file, SessionId(change.session), now_ms);
             }

@@ -13,7 +13,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::cluster::{Cluster, VOLUME, links_in, wait_until};
 use tests::outage::StopWhenDropped;
 
 const SETS: usize = 3;
@@ -53,7 +53,7 @@ fn top_level_entries_are_spread_and_survive_a_host_failure() {
     for set in 1..SETS {
         let brick = cluster.brick("gfs01");
         let brick = format!("{}-{set}/.mortar-set-{set}", brick.display());
-        let there = fs::read_dir(&brick).map_or(0, Iterator::count);
+        let there = links_in(&brick).count();
         assert!(there > 3, "{there} objects in {brick}");
     }
     cluster.host("gfs01").kill_brickd();
@@ -106,7 +106,7 @@ fn remote_file_is_freed_when_its_last_link_is_removed() {
             (1..SETS).all(|set| {
                 let brick = cluster.brick("gfs01");
                 let remote_dir = format!("{}-{set}/.mortar-set-{set}", brick.display());
-                let entries = fs::read_dir(remote_dir).into_iter().flatten().flatten();
+                let entries = links_in(remote_dir);
                 let big = entries.filter(|it| it.metadata().is_ok_and(|it| it.size() == 1 << 20));
                 big.count() == 0
             })

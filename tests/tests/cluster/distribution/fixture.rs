@@ -2,8 +2,9 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use tests::cluster::{Cluster, Mount};
+use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
 pub const SOURCE: &str = "gfs03,gfs01,gfs02:/v01";
 /// The host of each set.
@@ -30,6 +31,23 @@ pub fn create_dir_in_set(cluster: &Cluster, mount: &Mount, set: usize, name: &st
         fs::remove_dir(mount.join(&tried)).unwrap();
     }
     panic!("no directory is placed in set {set}");
+}
+
+/// Starts to remove the set of `brick`, waits until it is empty, and runs `remove-brick` with `then`.
+pub fn drain(cluster: &Cluster, brick: &str, then: &str) {
+    let remove = |what| {
+        cluster
+            .mortar(
+                "gfs03",
+                &format!("volume remove-brick {VOLUME} {brick} {what}"),
+            )
+            .ok()
+    };
+    remove("start");
+    wait_until(Duration::from_secs(120), "the set is empty", || {
+        remove("status").contains("run 'commit'")
+    });
+    remove(then);
 }
 
 pub fn write_synced(path: &Path, text: &str) {

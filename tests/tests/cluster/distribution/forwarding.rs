@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, VOLUME};
+use tests::cluster::{Cluster, VOLUME, links_in};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The host of each set.
@@ -39,7 +39,7 @@ fn volume_check_follows_the_forwarding_record_of_a_migrated_file() {
     let remote = source.brick("disk-1/brick/.mortar-set-1");
     let began = Instant::now();
     // Poll without sleeping: the pointer is updated a fraction of a second after the migration.
-    while fs::read_dir(&remote).unwrap().count() == FILES {
+    while links_in(&remote).count() == FILES {
         assert!(began.elapsed() < TIMEOUT, "no file migrates");
         std::thread::yield_now();
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
-use tests::cluster::{CLI_TIMEOUT, Cluster, Host, Mount, VOLUME, run, wait_until};
+use tests::cluster::{CLI_TIMEOUT, Cluster, Host, Mount, VOLUME, links_in, run, wait_until};
 
 use super::fixture::{HOSTS, SOURCE};
 use super::salvage::salvage;
@@ -68,7 +68,7 @@ impl Grown {
     fn has_left(&self, name: &str) -> bool {
         let copies = self.hosts()[1].brick("disk-1/brick/.mortar-set-1");
         let is_copy = |it: PathBuf| it.to_string_lossy().contains(&format!("/{name}~"));
-        entries(&copies).any(is_copy)
+        links_in(copies).map(|it| it.path()).any(is_copy)
     }
 
     fn wait_for_a_migration(&self) {

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::cluster::{Cluster, RunningCommand, run, signal_process, wait_until};
+use tests::cluster::{Cluster, RunningCommand, links_in, run, signal_process, wait_until};
 
 use super::fixture::{SOURCE, cluster, contents, create_dir_in_set, write_synced};
 
@@ -106,10 +106,7 @@ fn a_request_delayed_by_a_partition_does_not_bring_back_a_name() {
     // A removed pointer identifies a duplicate until its deferred unlink, and those start late.
     fs::remove_file(to.join("first")).unwrap();
     wait_until(TIMEOUT, "deferred unlinks are running", || {
-        fs::read_dir(source.brick("brick/.mortar-set-0"))
-            .unwrap()
-            .count()
-            == 0
+        links_in(source.brick("brick/.mortar-set-0")).count() == 0
     });
     source.drop_between(cluster.host("gfs02"));
     std::thread::scope(|scope| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr, statvfs};
 use rustix::io::Errno;
-use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
+use tests::cluster::{Cluster, Mount, VOLUME, links_in, wait_until};
 
 const SETS: usize = 3;
 const POLICY_XATTR: &str = "user.mortar.placement";
@@ -65,8 +65,7 @@ fn count_remote(cluster: &Cluster, name: &str) -> usize {
         } else {
             format!("{brick}-{set}")
         };
-        let kept = fs::read_dir(format!("{brick}/.mortar-set-{set}"));
-        kept.into_iter().flatten().flatten()
+        links_in(format!("{brick}/.mortar-set-{set}"))
     });
     let is_it = |entry: &fs::DirEntry| {
         let entry = entry.file_name().into_string().unwrap();

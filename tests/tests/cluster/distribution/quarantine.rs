@@ -161,22 +161,6 @@ fn restoring_a_mid_migration_backup_does_not_free_the_migrated_file() {
     source.stop_brickd();
     in_disk("rm -r brick; mv old brick");
     source.start_brickd();
-    // The report requires the pointer to be gone, so the restored set has aborted the migration by
-    // then.
-    wait_until(TIMEOUT, "the newer version is reported", || {
-        assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
-        let output = cluster
-            .mortar("gfs03", "volume check v01")
-            .combined_output();
-        output.contains("no directory entry refers to this object")
-    });
-    source.stop_brickd();
-    source.start_brickd();
-    wait_until(TIMEOUT, "doctor reports the quarantined file", || {
-        cluster
-            .mortar("gfs03", "doctor")
-            .combined_output()
-            .contains("replica set 1 has quarantined")
-    });
-    assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
+    let mount = cluster.mount("client", SOURCE, "");
+    assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), "newer");
 }

@@ -118,10 +118,7 @@ impl<'a, S: LocalSet> Run<'a, S> {
         copier.send(Action::Seal(true)).await?;
         // A power loss must not return an entry to a directory that is about to be removed.
         let directories = self.roots.iter().filter(|it| is_dir(&it.object));
-        for directory in directories
-            .map(|it| it.gfid)
-            .chain([Gfid::REMOTE, self.record.id])
-        {
+        for directory in directories.map(|it| it.gfid).chain([self.record.id]) {
             make_durable(set, directory).await?;
         }
         let commit = record::phase_step(self.record, Phase::Committed);
@@ -161,7 +158,7 @@ impl<'a, S: LocalSet> Run<'a, S> {
         let object = store.object(root.gfid)?;
         let is_linked = |name| {
             store
-                .lookup(Gfid::REMOTE, name)
+                .lookup(Gfid::link_dir_of(name), name)
                 .is_ok_and(|it| it.gfid == object.gfid)
         };
         let has_grown =
@@ -208,7 +205,9 @@ impl<'a, S: LocalSet> Run<'a, S> {
                     orphan: true,
                     shown_in: None,
                 }),
-                false => unseen_rename(&root.object, (Gfid::REMOTE, &name), (id, &name)),
+                false => {
+                    unseen_rename(&root.object, (Gfid::link_dir_of(&name), &name), (id, &name))
+                }
             };
             let keys = crate::replica::keys::keys_of(&step, SessionId(0));
             // An unlinked file is freed when the last session that has it open ends.

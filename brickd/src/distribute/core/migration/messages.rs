@@ -3,22 +3,23 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Migrate, Redirects, result};
+use prost::Message;
 
 use super::super::operation::execute_internal;
+use super::super::reconcile::holdings;
 use super::super::recovery::{IntentKind, gfids_named_in};
-use super::super::{LocalSet, inspect, key_of, make_durable, op, sync_bricks};
+use super::super::{LocalSet, generation, inspect, key_of, make_durable, op, sync_bricks};
 use super::{SkipReason, record, target};
 use crate::replica::keys::Keys;
 use crate::replica::primary::plan::error_reply;
 
 /// Sends one message of the migration `id` to the set `to`, and returns the data of its reply.
-pub(super) async fn send(
+pub async fn send(
     set: &impl LocalSet,
     (to, id): (SetIndex, Gfid),
     (action, payload): (Action, &[u8]),
@@ -62,6 +63,7 @@ pub async fn receive(set: &impl LocalSet, message: &Migrate, payload: Bytes) -> 
             error_reply(FsError::Again)
         }
         Err(SkipReason::Transient(error)) => error_reply(error),
+        Err(SkipReason::NoQuorum) => error_reply(FsError::Again),
         Err(SkipReason::Unreferenced) => error_reply(FsError::NotFound),
         Err(SkipReason::Damaged | SkipReason::Brick(_)) => error_reply(FsError::Io),
     }
@@ -80,10 +82,16 @@ async fn execute(
     let lock = async || set.lock_objects(key_of(id)).await;
     match message.action.as_ref().ok_or(FsError::Invalid)? {
         Action::ListBusy(_) => return list_busy(set, id).await,
+        Action::Locate(asked) => {
+            return Ok(holdings::describe(set, &asked.gfids)?
+                .encode_to_vec()
+                .into());
+        }
         Action::Query(_) => {
             let found = record::find(set, id).await?;
-            let unsent = found.filter(|it| it.phase.is_outgoing() && it.phase != Phase::Sent);
-            unsent.ok_or(SkipReason::Unreferenced)?;
+            found
+                .filter(|it| it.phase.is_outgoing())
+                .ok_or(SkipReason::Unreferenced)?;
         }
         Action::Redirect(redirects) => redirect(set, id, redirects).await?,
         Action::Begin(begin) => target::begin(set, (id, lock().await), begin).await?,
@@ -137,10 +145,13 @@ async fn redirect(set: &impl LocalSet, id: Gfid, redirects: &Redirects) -> Resul
             set.recovery().request(IntentKind::Pointer);
         }
     }
-    if record::find(set, id)
-        .await?
-        .is_some_and(|it| !it.phase.is_outgoing())
-    {
+    let record = record::find(set, id).await?;
+    if has_pointers || record.is_some() {
+        set.generation().outdate();
+        // Recovery repeats a failure.
+        let _ = generation::raise(set).await;
+    }
+    if record.is_some_and(|it| !it.phase.is_outgoing()) {
         let _lock = set.lock_objects(key_of(id)).await;
         target::finish(set, id).await?;
     }

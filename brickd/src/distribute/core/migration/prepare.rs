@@ -97,7 +97,7 @@ impl<S: LocalSet> Run<'_, S> {
         Ok(object)
     }
 
-    /// Returns the name in [`Gfid::REMOTE`] of the link of `object` that was `name` in `parent`.
+    /// Returns the name under [`Gfid::REMOTE`] of the link of `object` that was `name` in `parent`.
     async fn remote_link(
         &self,
         object: Gfid,
@@ -105,7 +105,7 @@ impl<S: LocalSet> Run<'_, S> {
         name: &Bytes,
     ) -> Result<Bytes, SkipReason> {
         let (set, store) = (self.set, self.set.store());
-        if parent == Gfid::REMOTE {
+        if parent.is_link_dir() {
             // The link may have no pointer yet, or be the stale copy in a restored brick.
             return match pointer_resolves_here(set, object, name, REMOTE_TIMEOUT).await {
                 Some(true) => Ok(name.clone()),

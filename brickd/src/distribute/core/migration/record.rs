@@ -74,10 +74,15 @@ pub(super) fn member(object: &Object) -> Member {
     }
 }
 
+/// Returns the number that the migration `id` puts into the names of its links.
+pub(super) fn name_tag(id: Gfid) -> u16 {
+    (id.lo >> 32) as u16
+}
+
 /// Returns the name that the `link` of `object` gets in the target set of the migration `id`.
 pub(super) fn name_in_target(id: Gfid, object: Gfid, link: &Bytes) -> Bytes {
     match pointer::pointer_to(object, link) {
-        Some(_) => pointer::next_remote_name(link, (id.lo >> 32) as u16).into(),
+        Some(_) => pointer::next_remote_name(link, name_tag(id)).into(),
         None => link.clone(),
     }
 }
@@ -94,7 +99,6 @@ pub(super) async fn create(set: &impl LocalSet, record: Record) -> Result<(), Sk
         if !record.phase.is_outgoing() && set.migrations().is_draining() {
             return Err(mortar_common::FsError::SetDown.into());
         }
-        context.ensure_remote_dir()?;
         context.ensure_pointers_subdir(MIGRATIONS_DIR, Gfid::MIGRATIONS)?;
         Ok(vec![step.clone()])
     });
@@ -137,7 +141,11 @@ pub(super) async fn release_links(set: &impl LocalSet, record: Record) -> Result
         let gfid = object.gfid.unwrap_or_default();
         let step = match name == pointer::orphan_link_name(gfid) {
             true => unlink_step(record.id, &name, gfid, true),
-            false => unseen_rename(&object, (record.id, &name), (Gfid::REMOTE, &name)),
+            false => unseen_rename(
+                &object,
+                (record.id, &name),
+                (Gfid::link_dir_of(&name), &name),
+            ),
         };
         order_entry(set, record.id, &name, gfid, step).await?;
     }
@@ -227,7 +235,7 @@ async fn remove_link(
     order_entry(set, parent, name, gfid, step).await
 }
 
-pub(super) fn unlink_step(parent: Gfid, name: &Bytes, gfid: Gfid, orphan: bool) -> Step {
+pub fn unlink_step(parent: Gfid, name: &Bytes, gfid: Gfid, orphan: bool) -> Step {
     Step::Unlink(UnlinkStep {
         parent: Some(parent),
         name: name.clone(),

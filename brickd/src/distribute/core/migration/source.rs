@@ -11,7 +11,7 @@ use mortar_proto::data::{GfidList, Redirects, Repoint};
 use tracing::warn;
 
 use super::super::recovery::IntentKind;
-use super::super::{LocalSet, key_of, list_objects, make_durable};
+use super::super::{LocalSet, generation, key_of, list_objects, make_durable};
 use super::{REMOTE_TIMEOUT, SkipReason, messages, record};
 
 /// Timeout of the activation. Requests for the frozen objects wait for it before they are retried.
@@ -35,6 +35,10 @@ pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReas
     match messages::send(set, (record.peer, id), discard, REMOTE_TIMEOUT).await {
         // ESTALE: the target set has been removed.
         Ok(_) | Err(SkipReason::Transient(FsError::Stale)) => record::remove(set, record).await,
+        // The copies are active, so this set was restored from a backup.
+        Err(SkipReason::Transient(FsError::Busy)) if generation::is_behind(set) => {
+            record::remove(set, record).await
+        }
         Err(reason) => Err(reason),
     }
 }
@@ -100,16 +104,26 @@ async fn redirect_pointers(set: &impl LocalSet, record: Record) -> Result<(), Sk
             away: record::name_in_target(record.id, gfid, &name),
         }));
     }
+    broadcast_redirects(set, record.id, &pointers, record.peer).await
+}
+
+/// Sends `pointers` to every set, as part of the migration `id` to the set `target`.
+pub(super) async fn broadcast_redirects(
+    set: &impl LocalSet,
+    id: Gfid,
+    pointers: &[Repoint],
+    target: SetIndex,
+) -> Result<(), SkipReason> {
     let parts = pointers.chunks(REDIRECTS_MAX);
     let mut sets: Vec<SetIndex> = set.layout().ok_or(FsError::Again)?.sets().collect();
     // The target collapses its pointers afterwards.
-    sets.sort_by_key(|it| *it == record.peer);
+    sets.sort_by_key(|it| *it == target);
     let mut outcome = Ok(());
     for part in parts.chain(pointers.is_empty().then_some(&[][..])) {
         for to in &sets {
             let pointers = part.to_vec();
             let redirect = (Action::Redirect(Redirects { pointers }), &[][..]);
-            let sent = messages::send(set, (*to, record.id), redirect, REMOTE_TIMEOUT).await;
+            let sent = messages::send(set, (*to, id), redirect, REMOTE_TIMEOUT).await;
             outcome = outcome.and(sent.map(drop));
         }
     }

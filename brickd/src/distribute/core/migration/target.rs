@@ -3,20 +3,22 @@
 use bytes::Bytes;
 use mortar_common::migration::{Phase, Record};
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, name};
+use mortar_common::{FsError, Gfid, name, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::staged_item::Item;
-use mortar_proto::data::{BeginMigration, CreateStep, LinkStep, Request, StagedItems};
+use mortar_proto::data::{BeginMigration, CreateStep, LinkStep, Repoint, Request, StagedItems};
 use tracing::debug;
 
+use super::super::quarantine::pointer_targets;
+use super::super::reconcile::holdings;
 use super::super::recovery::IntentKind;
 use super::super::{
-    LocalSet, getattr_op, key_of, list_entries, list_objects, make_durable, op, order_planned,
-    other_sets, request_one, root_aliases, sync_bricks,
+    LocalSet, generation, key_of, list_entries, list_objects, make_durable, op, order_planned,
+    other_sets, root_aliases, sync_bricks,
 };
-use super::{REMOTE_TIMEOUT, SkipReason, messages, record};
+use super::{REMOTE_TIMEOUT, SkipReason, messages, record, source};
 use crate::replica::keys::Keys;
 use crate::replica::primary::plan::{
     Context, Member, OtherSets, PlanError, is_internal, pointer_dir_of,
@@ -104,7 +106,7 @@ pub(super) async fn stage<S: LocalSet>(
                 continue;
             }
             Item::Link(step) => {
-                order_planned(set, Some(id), Keys::none(), |_| link(set, id, &step)).await?;
+                order_planned(set, Some(id), Keys::none(), |it| link(set, id, &step, it)).await?;
                 continue;
             }
             Item::Unlink(step) => {
@@ -165,6 +167,10 @@ fn create(
         return Err(FsError::Again.into());
     }
     context.check_space(OBJECT_BYTES, 2)?;
+    if parent == record.id {
+        // The activation must not need space.
+        context.ensure_link_dir(&step.name)?;
+    }
     if step.shown_in.is_none() {
         let file_type = step.mode & libc::S_IFMT;
         set.migrations()
@@ -177,11 +183,17 @@ fn create(
     })])
 }
 
-fn link(set: &impl LocalSet, id: Gfid, step: &LinkStep) -> Result<Vec<Step>, PlanError> {
+fn link(
+    set: &impl LocalSet,
+    id: Gfid,
+    step: &LinkStep,
+    context: &Context<'_>,
+) -> Result<Vec<Step>, PlanError> {
     name::check_entry_name(&step.name)?;
     if set.store().lookup(id, &step.name).is_ok() {
         return Err(FsError::Exists.into());
     }
+    context.ensure_link_dir(&step.name)?;
     Ok(vec![Step::Link(LinkStep {
         gfid: Some(copy_of(set, id, step.gfid)?),
         parent: Some(id),
@@ -322,22 +334,58 @@ pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<bool, SkipRe
         debug!(%record, "a sealed migration has lost its source, and another set serves its objects");
         return Ok(false);
     }
-    let _lock = set.lock_objects(key_of(id)).await;
-    match record::find(set, id).await? == Some(record) {
-        true => finish(set, id).await.map(|()| true),
-        false => Ok(false),
+    let lock = set.lock_objects(key_of(id)).await;
+    if record::find(set, id).await? != Some(record) {
+        return Ok(false);
     }
+    if record.phase == Phase::Staging {
+        return finish(set, id).await.map(|()| true);
+    }
+    serve(set, record).await?;
+    if record.moves_root {
+        // Unless the registry has recorded the migration, the root has stayed with the source.
+        record::remove_root_pointers(set).await?;
+    }
+    drop(lock);
+    redirect_for_lost_source(set, id).await?;
+    let _lock = set.lock_objects(key_of(id)).await;
+    finish(set, id).await.map(|()| true)
 }
 
+/// Redirects the pointers to the objects of the migration `id`, which its source may have left undone.
+async fn redirect_for_lost_source(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReason> {
+    // Its copies may be superseded. The reconciliation redirects the pointers to the others.
+    if generation::is_behind(set) {
+        return Ok(());
+    }
+    let mut links = pointer_targets(set)?;
+    links.retain(|it| pointer::is_from_attempt(&it.name, record::name_tag(id)));
+    let home = SetIndex::to_home(Some(set.index()));
+    let pointers = Vec::from_iter(links.into_iter().map(|it| Repoint {
+        pointer: Some(it.pointer),
+        home,
+        away: it.name,
+    }));
+    set.generation().outdate();
+    // With its own id, the message would end the migration before all sets have replied.
+    source::broadcast_redirects(set, Gfid::MIGRATIONS, &pointers, set.index()).await
+}
+
+/// Returns whether activating `record` would create duplicates that no reconciliation removes.
 async fn is_served_elsewhere(set: &impl LocalSet, record: Record) -> Result<bool, SkipReason> {
+    if generation::is_behind(set) {
+        return Ok(false);
+    }
     let layout = set.layout().ok_or(FsError::Again)?;
-    for (_, object) in list_objects(set, record.id)? {
-        for other in layout.sets().filter(|it| *it != set.index()) {
-            let get = getattr_op(object.gfid.unwrap_or_default());
-            let found = request_one(set, other, get, REMOTE_TIMEOUT).await;
-            if found.is_none_or(|it| it.errno != libc::ESTALE) {
-                return Ok(true);
-            }
+    let roots = Vec::from_iter(
+        list_objects(set, record.id)?
+            .iter()
+            .filter_map(|(_, it)| it.gfid),
+    );
+    for other in layout.sets().filter(|it| *it != set.index()) {
+        let found = holdings::query(set, other, &roots).await?;
+        if !found.is_behind && !found.held.is_empty() {
+            return Ok(true);
         }
     }
     Ok(false)

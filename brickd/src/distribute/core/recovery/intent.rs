@@ -9,6 +9,7 @@
 //! | migration | a directory in [`Gfid::MIGRATIONS`] | finishing or aborting the migration |
 //! | forward | a pointer in [`Gfid::FORWARDING`] | redirecting the file's directory entry |
 //! | unlink target | a deleted pointer, kept as an orphan | unlinking its target |
+//! | generation | an xattr of [`Gfid::POINTERS`] | reconciling the set, or raising the generation |
 
 use bytes::Bytes;
 use mortar_common::migration::Record;
@@ -23,8 +24,8 @@ use tracing::{debug, warn};
 use super::super::invalidation::load_pointer;
 use super::super::operation::complete_rename;
 use super::super::{
-    LocalSet, getattr_op, has_migrated, inspect, key_of, list_entries, make_durable, migration, op,
-    order_if, order_planned, request_one,
+    LocalSet, generation, getattr_op, has_migrated, inspect, key_of, list_entries, make_durable,
+    migration, op, order_if, order_planned, reconcile, request_one,
 };
 use super::{IntentKind, REMOTE_TIMEOUT};
 use crate::brick::BrickError;
@@ -57,6 +58,8 @@ pub enum Intent {
     Forward(Gfid),
     /// The pointer with this gfid is deleted, but its target is not unlinked yet.
     UnlinkTarget(Gfid),
+    /// The set's generation is behind the registry's, or older than a migration.
+    Generation,
 }
 
 /// The state of an intent after the local part of its recovery.
@@ -103,6 +106,7 @@ impl Intent {
             }
             IntentKind::Migration => migration::list_records(set)
                 .map(|all| all.into_iter().map(Intent::Migration).collect()),
+            IntentKind::Generation => Ok(vec![Intent::Generation]),
             IntentKind::Pointer => needless_pointers(set),
             IntentKind::UnlinkTarget => {
                 let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
@@ -153,6 +157,13 @@ impl Intent {
                 Ok(false) => return Ok(Progress::Postponed),
                 Err(reason) => return Err(NotServed::not_ready(reason.to_string())),
             },
+            Intent::Generation => {
+                let settled = match generation::is_behind(set) {
+                    true => reconcile::run(set).await,
+                    false => generation::raise(set).await,
+                };
+                settled.map_err(|reason| NotServed::not_ready(reason.to_string()))?;
+            }
             Intent::Forward(file) => return advance_forward(set, *file).await,
             Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id).await,
         }
@@ -165,7 +176,7 @@ impl Notice {
     pub(super) fn op(&self) -> Op {
         op(match &self.change {
             RemoteChange::Unlink(_, pointer) => OpKind::Unlink(Unlink {
-                parent: Some(Gfid::REMOTE),
+                parent: Some(Gfid::link_dir_of(&pointer.remote_name)),
                 name: Bytes::copy_from_slice(&pointer.remote_name),
                 gfid: Some(pointer.object),
             }),
@@ -178,7 +189,7 @@ impl Notice {
     /// kind durable, or `None` if `result` shows that there is nothing to sync.
     pub(super) fn object_to_sync(&self, result: &data::Result) -> Option<Gfid> {
         match (&self.change, result.errno) {
-            (RemoteChange::Unlink(..), 0) => Some(Gfid::REMOTE),
+            (RemoteChange::Unlink(_, pointer), 0) => Some(Gfid::link_dir_of(&pointer.remote_name)),
             (RemoteChange::Redirect(redirect), 0) => redirect.repoint.pointer,
             (RemoteChange::EndRename(_), libc::ESTALE) => Some(Gfid::RENAME_INTENTS),
             (

@@ -19,17 +19,20 @@ pub enum IntentKind {
     Forward,
     /// A deleted pointer whose target is still linked in its home set.
     UnlinkTarget,
+    /// A generation on the bricks that is behind the registry's, or older than a migration.
+    Generation,
 }
 
 impl IntentKind {
     /// All kinds.
-    pub const ALL: [IntentKind; 6] = [
+    pub const ALL: [IntentKind; 7] = [
         IntentKind::Rename,
         IntentKind::Decision,
         IntentKind::Pointer,
         IntentKind::Migration,
         IntentKind::Forward,
         IntentKind::UnlinkTarget,
+        IntentKind::Generation,
     ];
 }
 

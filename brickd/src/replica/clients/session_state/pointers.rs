@@ -61,11 +61,12 @@ impl Pointers {
         let Some(step) = &change.step else { return };
         for effect in step_info(step).effects() {
             if let Effect::Name {
-                parent: Gfid::REMOTE,
+                parent,
                 name,
                 before: Some(object),
                 ..
             } = effect
+                && parent.is_link_dir()
                 && let Some(pending) = self.pending_unlinks.get_mut(object)
             {
                 let was_pending = pending.remove(*name).is_some();
@@ -81,11 +82,12 @@ impl Pointers {
                 }
             }
             if let Effect::Name {
-                parent: Gfid::REMOTE,
+                parent,
                 name,
                 after: Some(object),
                 ..
             } = effect
+                && parent.is_link_dir()
                 && let Some((pointer, set)) = pointer::pointer_to(*object, name)
             {
                 self.unsynced.push_back(UnsyncedPointer {
@@ -177,7 +179,12 @@ mod tests {
         let object = |lo| Gfid { hi: 9, lo };
         let mut make = |secs, lo: u64| {
             let object = object(lo);
-            let name = pointer::build_remote_name(b"name", object.pointer(lo), 3);
+            let name = pointer::build_remote_name(
+                b"name",
+                object.pointer(lo),
+                3,
+                mortar_common::link_dir::LinkDir::Top,
+            );
             let step = CreateStep {
                 parent: Some(Gfid::REMOTE),
                 name: name.into(),

@@ -79,7 +79,12 @@ impl Context<'_> {
         self.check_no_pending_rename(gfid)?;
         self.clear_hidden_pointer(parent, name)?;
         let pointer_id = gfid.pointer(nonce.max(1));
-        let away = Bytes::from(pointer::build_remote_name(name, pointer_id, entry_set.0));
+        let away = Bytes::from(pointer::build_remote_name(
+            name,
+            pointer_id,
+            entry_set.0,
+            self.link_dir_for(parent),
+        ));
         if self.store.object(pointer_id).is_ok() {
             // An interrupted attempt has left it for a deferred unlink.
             return Err(FsError::Again.into());
@@ -92,7 +97,11 @@ impl Context<'_> {
         };
         let steps = vec![
             Step::Create(self.pointer_step((parent, name), pointer_id, &pointer)?),
-            unseen_rename(object, (parent, name), (self.ensure_remote_dir()?, &away)),
+            unseen_rename(
+                object,
+                (parent, name),
+                (self.ensure_link_dir(&away)?, &away),
+            ),
         ];
         let entry = PointerEntry {
             pointer_id,
@@ -125,7 +134,7 @@ impl Context<'_> {
         }
         self.check_not_migrating(gfid)?;
         self.check_no_pending_rename(gfid)?;
-        let found = lookup(self.store, Gfid::REMOTE, &away)?;
+        let found = lookup(self.store, Gfid::link_dir_of(&away), &away)?;
         let Some(object) = found.filter(|it| it.gfid == Some(gfid) && at.is_last_link) else {
             return Ok(Vec::new());
         };
@@ -145,7 +154,7 @@ impl Context<'_> {
             ..UnlinkStep::default()
         };
         Ok(vec![
-            unseen_rename(&object, (Gfid::REMOTE, &away), (parent, name)),
+            unseen_rename(&object, (Gfid::link_dir_of(&away), &away), (parent, name)),
             Step::Unlink(unlink),
         ])
     }

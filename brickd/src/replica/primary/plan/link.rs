@@ -5,7 +5,7 @@ use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Link, LinkStep};
 
-use super::context::{METADATA_BYTES, is_dir};
+use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES, is_dir};
 use super::remote::{Dentry, pointer_dir_of};
 use super::remote_request::{RemoteObject, RemoteRequest};
 use super::{Context, PlanError, Planned};
@@ -14,8 +14,11 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     let gfid = context.gfid_or_previous(op.gfid)?;
     let parent = op.parent.or(context.previous).ok_or(FsError::Invalid)?;
     context.check_new_name(parent, &op.name)?;
-    if parent == Gfid::REMOTE {
-        context.ensure_remote_dir()?;
+    if parent.is_link_dir() {
+        if context.store.object(parent).is_err() {
+            context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
+            context.ensure_link_dir(&op.name)?;
+        }
     } else {
         // Its recovery would take a new link under the old name for the old link.
         context.check_no_pending_rename(gfid)?;
@@ -28,7 +31,7 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     match context.dentry(parent, &op.name)? {
         Dentry::Absent => {}
         // A retried request from another replica set.
-        Dentry::Local(existing, _) if parent == Gfid::REMOTE && existing == gfid => {
+        Dentry::Local(existing, _) if parent.is_link_dir() && existing == gfid => {
             return Ok(Planned::nothing(vec![gfid, parent]));
         }
         Dentry::Local(..) => return Err(FsError::Exists.into()),
@@ -73,7 +76,7 @@ fn link_remote(
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
     context.check_space(METADATA_BYTES, 1)?;
-    let (pointer_id, remote_name) = context.new_pointer_ids(object, &op.name);
+    let (pointer_id, remote_name) = context.new_pointer_ids(object, parent, &op.name);
     let home = SetIndex::from_home(op.home).or(context.pointer_home(object));
     let linked = context.remote_reply(RemoteRequest::Link {
         target: RemoteObject { object, home },

@@ -286,10 +286,10 @@ impl Context<'_> {
         let expected_here =
             |object: Option<Gfid>, home| object.filter(|it| self.has_home_here(*it, home));
         let object = match op.op.as_ref()? {
-            OpKind::Link(link) if link.parent == Some(Gfid::REMOTE) => link.gfid,
+            OpKind::Link(link) if link.parent.is_some_and(Gfid::is_link_dir) => link.gfid,
             OpKind::Arrive(arrive) => expected_here(arrive.gfid, arrive.home),
-            OpKind::Unlink(unlink) if unlink.parent == Some(Gfid::REMOTE) => unlink.gfid,
-            OpKind::Rmdir(rmdir) if rmdir.parent == Some(Gfid::REMOTE) => rmdir.gfid,
+            OpKind::Unlink(unlink) if unlink.parent.is_some_and(Gfid::is_link_dir) => unlink.gfid,
+            OpKind::Rmdir(rmdir) if rmdir.parent.is_some_and(Gfid::is_link_dir) => rmdir.gfid,
             op => mortar_client::routing_target(op),
         }?;
         let migrations = self.others?.migrations;

@@ -1,7 +1,7 @@
 //! Plans creating an object whose directory entry is in another replica set.
 
-use mortar_common::FsError;
 use mortar_common::name::QUARANTINE_DIR;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, MakeAway};
 
@@ -24,11 +24,15 @@ pub(super) fn create_pointer_target(
         // The client has an older layout. It retries the create in another set.
         return Err(FsError::SetDown.into());
     }
-    let away = context.ensure_remote_dir()?;
+    let away = Gfid::link_dir_of(&step.name);
     match lookup(context.store, away, &step.name)? {
         Some(there) if there.gfid == Some(gfid) => return Ok(Planned::nothing(vec![gfid])),
         Some(_) => return Err(FsError::Exists.into()),
         None => {}
+    }
+    if !op.relocated && context.store.object(gfid).is_ok() {
+        // An earlier transmission chose another link name. The client retries with a new gfid.
+        return Err(FsError::SetDown.into());
     }
     context.check_new_gfid(gfid, away, &step.name)?;
     if op.relocated && context.store.object(gfid).is_ok() {
@@ -40,7 +44,7 @@ pub(super) fn create_pointer_target(
     }
     context.check_space(METADATA_BYTES, DIRECTORY_OBJECTS)?;
     let created = CreateStep {
-        parent: Some(away),
+        parent: Some(context.ensure_link_dir(&step.name)?),
         open: false,
         opened_by: op.session,
         ..step.clone()

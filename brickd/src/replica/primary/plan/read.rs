@@ -164,7 +164,8 @@ fn read_dir(op: &ReadDir, context: &Context<'_>) -> Result<Answered, PlanError> 
         ..*op
     };
     let mut listed = context.store.read_dir(&page).map_err(missing_as_stale)?;
-    if context.others.is_some() {
+    // Only another set can list an internal directory.
+    if context.others.is_some() && !is_internal(gfid) {
         listed = merge_pointers(listed, &page, gfid, context)?;
         let is_shown = |entry: &DirEntry| !entry.gfid.is_some_and(is_internal);
         listed.entries.retain(is_shown);

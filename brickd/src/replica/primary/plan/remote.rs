@@ -2,7 +2,7 @@
 //!
 //! All entries of a directory are stored in the directory's home set. The entry for a remote object
 //! is a *pointer*: a symlink in the directory's *pointer directory* ([`Gfid::POINTERS`],
-//! `.mortar-pointers/GFID/` on the brick). The object also has a link in [`Gfid::REMOTE`] of its home
+//! `.mortar-pointers/GFID/` on the brick). The object also has a link under [`Gfid::REMOTE`] of its home
 //! set (`.mortar-set-N/` on the brick), where administrators can read it with `ls` and `cp`. Both
 //! are ordinary objects to heal, the heal log and `volume check`. Clients see neither directory.
 //!
@@ -31,6 +31,7 @@
 //!   restore the entry and the rename intent.
 
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
@@ -38,10 +39,10 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, UnlinkStep};
 
-use mortar_proto::wire::LEVEL_OPEN_FILES;
+use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_OPEN_FILES};
 
 use super::context::{S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup};
-use super::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
+use super::remote_request::{RemoteRequest, RemoteResult};
 use super::{Context, Migrations, PlanError, Planned};
 use crate::brick::store::Store;
 use crate::replica::primary::order::Origin;
@@ -188,7 +189,7 @@ pub fn pointer_dir_of(directory: Gfid) -> Gfid {
 /// Returns whether `gfid` belongs to the bookkeeping for cross-set entries, which clients never
 /// see: a symlink that points to another replica set, or an internal directory.
 pub fn is_internal(gfid: Gfid) -> bool {
-    matches!(gfid, Gfid::REMOTE | Gfid::POINTERS) || gfid.is_pointer()
+    gfid == Gfid::POINTERS || gfid.is_link_dir() || gfid.is_pointer()
 }
 
 /// Returns whether `op` is forbidden to clients and may come only from a replica set's primary,
@@ -332,30 +333,10 @@ impl Context<'_> {
     ) -> Result<(), PlanError> {
         match self.remote_reply(RemoteRequest::stat(&at.pointer)) {
             Err(PlanError::Refused(FsError::Stale)) => {
-                self.check_not_drained(at)?;
                 Err(Prerequisite::Local(vec![at.unlink_step(name)]).into())
             }
             other => other.map(drop),
         }
-    }
-
-    /// Fails with EIO if `at` leads to a removed replica set, and another set has its object. A set
-    /// that was restored from a backup has such pointers. They are not dangling.
-    pub(super) fn check_not_drained(&self, at: &PointerEntry) -> Result<(), PlanError> {
-        let target = RemoteObject::of(&at.pointer);
-        let layout = self.others.map(|it| it.layout);
-        let layout = layout.filter(|it| it.is_retired(target.home_set(it)));
-        for home in layout.into_iter().flat_map(Layout::sets).map(Some) {
-            match self.remote_reply(RemoteRequest::Stat(
-                RemoteObject { home, ..target },
-                Bytes::new(),
-            )) {
-                Err(PlanError::Refused(FsError::Stale)) => {}
-                Err(other) => return Err(other),
-                Ok(_) => return Err(FsError::Io.into()),
-            }
-        }
-        Ok(())
     }
 
     /// Returns the gfid of the internal directory for those entries of `directory` that point to
@@ -377,25 +358,45 @@ impl Context<'_> {
     /// # Errors
     /// That `Prerequisite`, or any error from the brick.
     pub fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
-        let pointers = Bytes::from_static(POINTERS_DIR.as_bytes());
-        self.ensure_internal_dir(Gfid::ROOT, pointers, Gfid::POINTERS)?;
+        self.ensure_pointers_root()?;
         self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
     }
 
-    /// Returns the gfid of the internal directory that holds local objects whose directory entries
-    /// are in other replica sets. If it is missing, returns a `Prerequisite` error, which makes the
-    /// caller create it and plan again.
+    /// Checks that [`Gfid::POINTERS`] exists.
     ///
     /// # Errors
-    /// That `Prerequisite`, or any error from the brick.
-    pub fn ensure_remote_dir(&self) -> Result<Gfid, PlanError> {
-        let this = self.others.as_ref().map_or(0, |others| others.this);
-        self.ensure_internal_dir(
-            Gfid::ROOT,
-            format!("{REMOTE_DIR}{this}").into(),
-            Gfid::REMOTE,
-        )?;
-        Ok(Gfid::REMOTE)
+    /// A `Prerequisite` that creates it, or any error from the brick.
+    pub fn ensure_pointers_root(&self) -> Result<(), PlanError> {
+        let name = Bytes::from_static(POINTERS_DIR.as_bytes());
+        self.ensure_internal_dir(Gfid::ROOT, name, Gfid::POINTERS)
+    }
+
+    /// Returns the gfid of the directory for the link that has the name `link`.
+    ///
+    /// # Errors
+    /// A `Prerequisite` that creates the directory, or any error from the brick.
+    pub fn ensure_link_dir(&self, link: &[u8]) -> Result<Gfid, PlanError> {
+        let dir = LinkDir::of(link);
+        if self.store.object(dir.gfid()).is_err() {
+            let this = self.others.as_ref().map_or(0, |others| others.this);
+            self.ensure_internal_dir(
+                Gfid::ROOT,
+                format!("{REMOTE_DIR}{this}").into(),
+                Gfid::REMOTE,
+            )?;
+            if let Some(group) = dir.group_name() {
+                self.ensure_internal_dir(Gfid::REMOTE, group.into(), dir.gfid())?;
+            }
+        }
+        Ok(dir.gfid())
+    }
+
+    /// Returns the directory for a new link whose pointer is an entry of `parent`.
+    pub(super) fn link_dir_for(&self, parent: Gfid) -> LinkDir {
+        match self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS) {
+            true => LinkDir::for_entry_of(parent),
+            false => LinkDir::Top,
+        }
     }
 
     fn ensure_internal_dir(&self, parent: Gfid, name: Bytes, gfid: Gfid) -> Result<(), PlanError> {
@@ -427,7 +428,7 @@ impl Context<'_> {
     /// Generates the identifiers for a new entry `name` that points to `object` in another replica
     /// set. Returns the entry's own gfid and the object's internal name in that set. A
     /// retransmitted request gets the same identifiers.
-    pub(super) fn new_pointer_ids(&self, object: Gfid, name: &[u8]) -> (Gfid, Bytes) {
+    pub(super) fn new_pointer_ids(&self, object: Gfid, parent: Gfid, name: &[u8]) -> (Gfid, Bytes) {
         let (request, this) = match &self.others {
             Some(others) => (others.origin.stable_hash(), others.this),
             None => (0, 0),
@@ -436,7 +437,7 @@ impl Context<'_> {
         let pointer_id = object.pointer(request.max(1));
         (
             pointer_id,
-            pointer::build_remote_name(name, pointer_id, this).into(),
+            pointer::build_remote_name(name, pointer_id, this, self.link_dir_for(parent)).into(),
         )
     }
 
@@ -463,7 +464,11 @@ impl Context<'_> {
         Ok(Planned::disk(Step::Create(step), vec![parent]))
     }
 
-    pub(super) fn pointer_step(
+    /// Returns the step that creates a pointer, without changing its directory's times.
+    ///
+    /// # Errors
+    /// A `Prerequisite` if the pointer directory is missing.
+    pub fn pointer_step(
         &self,
         (parent, name): (Gfid, &Bytes),
         pointer_id: Gfid,
@@ -493,7 +498,7 @@ impl Context<'_> {
         let (parent, name) = (step.parent.ok_or(FsError::Invalid)?, step.name.clone());
         let (gfid, mode) = (step.gfid.ok_or(FsError::Invalid)?, step.mode);
         let session = if step.open { remote_session } else { 0 };
-        let (pointer_id, away) = self.new_pointer_ids(gfid, &name);
+        let (pointer_id, away) = self.new_pointer_ids(gfid, parent, &name);
         let step = CreateStep {
             parent: None,
             name: away.clone(),

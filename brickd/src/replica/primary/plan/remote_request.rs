@@ -100,19 +100,18 @@ impl RemoteRequest {
 
     /// Returns the wire operations that implement this request, including any fsync.
     pub fn ops(&self) -> Vec<Op> {
-        let fsync = OpKind::Fsync(Fsync {
-            gfid: Some(Gfid::REMOTE),
-            data_only: false,
-        });
+        let fsync = |link: &[u8]| {
+            OpKind::Fsync(Fsync {
+                gfid: Some(Gfid::link_dir_of(link)),
+                data_only: false,
+            })
+        };
         let ops = match self {
             RemoteRequest::Create(create) => {
-                let is_dir = create
-                    .step
-                    .as_ref()
-                    .is_some_and(|step| is_dir_mode(step.mode));
+                let directory = create.step.as_ref().filter(|step| is_dir_mode(step.mode));
                 let mut ops = vec![OpKind::MakeAway((**create).clone())];
                 // Files synced under the new directory must be reachable after a crash.
-                ops.extend(is_dir.then_some(fsync));
+                ops.extend(directory.map(|step| fsync(&step.name)));
                 ops
             }
             RemoteRequest::Stat(target, _) => vec![OpKind::Getattr(GetAttr {
@@ -126,13 +125,13 @@ impl RemoteRequest {
             } => {
                 let link = Link {
                     gfid: Some(target.object),
-                    parent: Some(Gfid::REMOTE),
+                    parent: Some(Gfid::link_dir_of(away)),
                     name: away.clone(),
                     unnamed: *unnamed,
                     home: SetIndex::to_home(target.home),
                     by_name: false,
                 };
-                vec![OpKind::Link(link), fsync]
+                vec![OpKind::Link(link), fsync(away)]
             }
             // The decision is durable before its reply.
             RemoteRequest::Rename(_, arrive) if arrive.intent.is_some() => {
@@ -147,19 +146,19 @@ impl RemoteRequest {
             }
             RemoteRequest::RemoveDirectory(pointer) => {
                 let rmdir = RmDir {
-                    parent: Some(Gfid::REMOTE),
+                    parent: Some(Gfid::link_dir_of(&pointer.remote_name)),
                     name: Bytes::copy_from_slice(&pointer.remote_name),
                     gfid: Some(pointer.object),
                 };
-                vec![OpKind::Rmdir(rmdir), fsync]
+                vec![OpKind::Rmdir(rmdir), fsync(&pointer.remote_name)]
             }
             RemoteRequest::Unlink(pointer) => {
                 let unlink = Unlink {
-                    parent: Some(Gfid::REMOTE),
+                    parent: Some(Gfid::link_dir_of(&pointer.remote_name)),
                     name: Bytes::copy_from_slice(&pointer.remote_name),
                     gfid: Some(pointer.object),
                 };
-                vec![OpKind::Unlink(unlink), fsync]
+                vec![OpKind::Unlink(unlink), fsync(&pointer.remote_name)]
             }
         };
         ops.into_iter().map(|op| Op { op: Some(op) }).collect()

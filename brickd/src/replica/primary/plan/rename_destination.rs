@@ -2,7 +2,7 @@
 //! [`super::rename_source`] for the protocol.
 //!
 //! The new entry is prepared as a pointer in [`Gfid::STAGED_POINTERS`]. If the renamed object is stored
-//! in this set, its link in [`Gfid::REMOTE`] is used instead. The set then records its decision, and
+//! in this set, its link under [`Gfid::REMOTE`] is used instead. The set then records its decision, and
 //! commits by moving the prepared link to the new name.
 
 use bytes::Bytes;
@@ -64,7 +64,7 @@ impl Arrival<'_> {
     fn decide(&self, decision: Decision) -> Result<Plan, PlanError> {
         let (context, recorded) = (self.context, decision.verdict(self.context)?);
         let prepared_in = if self.is_local {
-            Gfid::REMOTE
+            Gfid::link_dir_of(&self.op.away)
         } else {
             Gfid::STAGED_POINTERS
         };
@@ -151,7 +151,11 @@ impl Arrival<'_> {
         if !self.is_local {
             return Ok(false);
         }
-        let link = lookup(self.context.store, Gfid::REMOTE, &self.op.away)?;
+        let link = lookup(
+            self.context.store,
+            Gfid::link_dir_of(&self.op.away),
+            &self.op.away,
+        )?;
         // A cutover holds the link until it sees the rename intent and aborts.
         match self.context.check_not_migrating(self.object) {
             Err(frozen @ PlanError::Frozen(_)) => Err(frozen),
@@ -191,7 +195,7 @@ impl Arrival<'_> {
             return Err(Prerequisite::Local(vec![removal]).into());
         }
         let rename = Rename {
-            from_parent: Some(Gfid::REMOTE),
+            from_parent: Some(Gfid::link_dir_of(&op.away)),
             from_name: op.away.clone(),
             gfid: Some(object),
             to_parent: op.parent,

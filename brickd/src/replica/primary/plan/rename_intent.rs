@@ -2,7 +2,9 @@
 //! after the renamed object.
 
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid};
+use mortar_common::link_dir::LinkDir;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, Rename, RenameMode, UnlinkStep};
 
@@ -108,6 +110,14 @@ impl RenameIntent {
     /// Returns the gfid of the pointer that the destination set creates, unless it reuses the old one.
     pub fn new_pointer(&self) -> Gfid {
         self.object().pointer(self.nonce())
+    }
+
+    /// Returns the name of the link to which that pointer, in the set `destination`, leads.
+    pub fn new_link(&self, destination: SetIndex) -> Bytes {
+        let parent = self.attempt.and(self.rename.to_parent);
+        let dir = parent.map_or(LinkDir::Top, LinkDir::for_entry_of);
+        pointer::build_remote_name(&self.rename.to_name, self.new_pointer(), destination.0, dir)
+            .into()
     }
 
     /// Returns the gfid of the symlink in which this rename intent is stored on the brick.

@@ -17,7 +17,7 @@
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, Pointer, pointer};
+use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Arrive, EndMove, Rename, RenameMode, RenameStep, Result as Answered};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
@@ -86,6 +86,9 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
     };
     context.check_space(METADATA_BYTES, 1)?;
     context.ensure_intent_dir()?;
+    if let (Dentry::Local(..), Some(to)) = (&dentry, context.destination_set(op)) {
+        context.ensure_link_dir(&intent.new_link(to))?;
+    }
     Err(Prerequisite::Local(vec![Step::Create(intent.create_step())]).into())
 }
 
@@ -212,7 +215,7 @@ fn destination_request(
     let others = context.others.as_ref().ok_or(FsError::Stale)?;
     let (layout, is_exchange) = (others.layout, op.how() == RenameMode::RenameExchange);
     let SetIndex(to_set) = SetIndex::from_home(op.to_home).unwrap_or(layout.home_of(to_parent));
-    let new = intent.new_pointer();
+    let new = (intent.new_pointer(), intent.new_link(SetIndex(to_set)));
     let target_home = |at: &PointerEntry| RemoteObject::of(&at.pointer).home_set(layout);
     let (file_type, (pointer, remote_name)) = match dentry {
         // If the destination is the object's home set, it renames the object from its current name
@@ -221,14 +224,8 @@ fn destination_request(
             let remote_name = Bytes::copy_from_slice(&at.pointer.remote_name);
             (at.pointer.file_type, (at.pointer_id, remote_name))
         }
-        Dentry::Remote(at) => (
-            at.pointer.file_type,
-            with_remote_name(new, &op.to_name, to_set),
-        ),
-        Dentry::Local(_, found) => (
-            found.mode & libc::S_IFMT,
-            with_remote_name(new, &op.to_name, to_set),
-        ),
+        Dentry::Remote(at) => (at.pointer.file_type, new),
+        Dentry::Local(_, found) => (found.mode & libc::S_IFMT, new),
         Dentry::Absent => return Err(FsError::NotFound.into()),
     };
     let home = match dentry {
@@ -256,13 +253,6 @@ fn destination_request(
         lock_owner: op.lock_owner,
     };
     Ok((SetIndex(to_set), arrive))
-}
-
-fn with_remote_name(pointer: Gfid, name: &[u8], set: u32) -> (Gfid, Bytes) {
-    (
-        pointer,
-        pointer::build_remote_name(name, pointer, set).into(),
-    )
 }
 
 /// Plans removing the old entry of a rename, once another replica set has created the new entry. If
@@ -301,7 +291,7 @@ fn remove_source_entry(
             let mut step = rename(
                 old_entry,
                 object,
-                (context.ensure_remote_dir()?, remote_name),
+                (context.ensure_link_dir(&remote_name)?, remote_name),
             );
             step.moves_directory = true;
             whiteout.inspect(|it| it.add_to(&mut step));

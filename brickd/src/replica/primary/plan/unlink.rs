@@ -67,7 +67,7 @@ pub(super) fn unlink_local(
         name: name.clone(),
         gfid: Some(gfid),
         orphan,
-        keeps_ctime: !is_last && parent == Gfid::REMOTE && is_announced(gfid, name, context),
+        keeps_ctime: !is_last && parent.is_link_dir() && is_announced(gfid, name, context),
         ..Default::default()
     };
     let mut planned = Planned::disk(Step::Unlink(step), vec![gfid, parent]);
@@ -90,7 +90,7 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     context.directory(parent)?;
     let dentry = context.dentry(parent, &op.name)?;
     check_removable(parent, op.gfid, &dentry, context)?;
-    if let (Gfid::REMOTE, Dentry::Absent, Some(gfid)) = (parent, &dentry, op.gfid)
+    if let (true, Dentry::Absent, Some(gfid)) = (parent.is_link_dir(), &dentry, op.gfid)
         && context.rename_intent(gfid)?.is_some()
     {
         // A pending cross-set rename is about to give the directory this name.
@@ -197,9 +197,7 @@ fn rmdir_pointer(
 /// counts as success.
 pub(super) fn rmdir_remote(at: &PointerEntry, context: &Context<'_>) -> Result<(), PlanError> {
     match context.remote_reply(RemoteRequest::RemoveDirectory(at.pointer.clone())) {
-        Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => {
-            context.check_not_drained(at)
-        }
+        Err(PlanError::Refused(FsError::NotFound | FsError::Stale)) => Ok(()),
         other => other.map(drop),
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::cluster::{Cluster, VOLUME, links_in, wait_until};
 use tests::outage::StopWhenDropped;
 
 use super::writer::{TIMEOUT, Writer, brick_dir, populate};
@@ -55,7 +55,7 @@ fn assert_intact(created: &[PathBuf], written_at: &Path, seen_at: &Path) {
 /// another set.
 fn count_remote_objects(brick: &str, set: usize) -> usize {
     let remote_dir = brick_dir(brick).join(format!(".mortar-set-{set}"));
-    fs::read_dir(&remote_dir).map_or(0, Iterator::count)
+    links_in(remote_dir).count()
 }
 
 #[test(busy, long)]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, VOLUME, wait_until};
+use tests::cluster::{Cluster, VOLUME, links_in, wait_until};
 use tests::locks::range;
 use tests::mapping::{Access, Mapping};
 use tests::outage::StopWhenDropped;
@@ -297,7 +297,7 @@ fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) 
     // With all descriptors closed, the deleted files must be freed.
     let files = || {
         let remote_dir = brick_dir(&new[0]).join(".mortar-set-1");
-        fs::read_dir(remote_dir).map_or(0, Iterator::count)
+        links_in(remote_dir).count()
     };
     wait_until(TIMEOUT, "removed files are freed", || files() == 0);
     cluster.assert_volume_check_clean(VOLUME);

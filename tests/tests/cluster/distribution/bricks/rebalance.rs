@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{XattrFlags, setxattr};
-use tests::cluster::{Cluster, FileSystem, Host, PowerCutSymptom, VOLUME, cut_power, wait_until};
+use tests::cluster::{
+    Cluster, FileSystem, Host, PowerCutSymptom, VOLUME, cut_power, links_in, wait_until,
+};
 use tests::outage::StopWhenDropped;
 use tests::pattern;
 use tests::simulator::Random;
@@ -62,8 +64,7 @@ fn change_files(root: &Path, stop: &AtomicBool) -> Vec<u64> {
 
 /// Counts the files that have fully migrated to `brick`, a brick of the new set.
 fn count_migrated(brick: &str) -> usize {
-    let remote_dir = fs::read_dir(brick_dir(brick).join(".mortar-set-1"));
-    let files = remote_dir.into_iter().flatten().flatten();
+    let files = links_in(brick_dir(brick).join(".mortar-set-1"));
     let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.len() >= FILE_BYTES as u64);
     files.filter(whole).count()
 }
@@ -255,8 +256,7 @@ fn files_also_migrate_from_a_full_set_without_the_root_directory() {
     mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
     mortar(&format!("rebalance {VOLUME} start")).ok();
     let arrived = |set: usize| {
-        let remote_dir = fs::read_dir(brick_dir(&bricks[set]).join(format!(".mortar-set-{set}")));
-        let files = remote_dir.into_iter().flatten().flatten();
+        let files = links_in(brick_dir(&bricks[set]).join(format!(".mortar-set-{set}")));
         let whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
         files.filter(whole).count()
     };
@@ -309,8 +309,7 @@ fn remote_files_migrate_to_a_third_set() {
         .collect();
     // Count the remote files in a set: those whose directory entry is in another set.
     let remote_files_in = |set: usize| {
-        let remote_dir = fs::read_dir(brick_dir(&bricks[set]).join(format!(".mortar-set-{set}")));
-        let files = remote_dir.into_iter().flatten().flatten();
+        let files = links_in(brick_dir(&bricks[set]).join(format!(".mortar-set-{set}")));
         let is_whole = |it: &fs::DirEntry| it.metadata().is_ok_and(|it| it.is_file());
         files.filter(is_whole).count()
     };
@@ -407,5 +406,5 @@ fn synced_files_survive_power_cuts_during_migration() {
 
 /// Counts the remote objects on `brick`, a brick of the new set.
 fn count_remote_objects(brick: &str) -> usize {
-    fs::read_dir(brick_dir(brick).join(".mortar-set-1")).map_or(0, Iterator::count)
+    links_in(brick_dir(brick).join(".mortar-set-1")).count()
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicUsize;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use tests::cluster::{Mount, run};
+use tests::cluster::{Mount, links_in, run};
 
 use super::*;
 
@@ -241,7 +241,7 @@ fn ctime_of_a_remote_file_changes_with_its_names_and_not_later() {
         wait_until(TIMEOUT, "the deferred unlink completes", || {
             let brick = volume.cluster.brick("gfs02");
             let dirs = (1..SETS).map(|set| format!("{}-{set}/.mortar-set-{set}", brick.display()));
-            dirs.flat_map(fs::read_dir).flatten().count() as u64 == links
+            dirs.flat_map(links_in).count() as u64 == links
         });
         assert_eq!(stat(&volume.other), after, "change {number}");
     }

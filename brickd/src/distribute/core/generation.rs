@@ -1,0 +1,178 @@
+//! Detects that a replica set was restored from a backup that predates a migration.
+//!
+//! A set that takes part in migrations raises its *generation*: durably on its bricks, and then in the
+//! registry. If the bricks have a lower one than the registry, the set is *behind*. It may hold objects
+//! that another set owns, so it serves nothing until [`super::reconcile`] has run. No other set is asked,
+//! so an ordinary failover depends on none.
+//!
+//! A new generation is higher than that of every set. Of two backups, the later has the higher one.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Op, SetXattrStep};
+
+use super::migration::SkipReason;
+use super::{LocalSet, key_of, make_durable, order_planned};
+use crate::brick::BrickError;
+use crate::replica::NotServed;
+use crate::replica::keys::Keys;
+
+/// The xattr of [`Gfid::POINTERS`] that holds the generation, in decimal.
+const XATTR: &[u8] = b"trusted.mortar-generation";
+/// The interval between two generations of a set, for each set of the volume. It bounds the load on the
+/// registry.
+const INTERVAL_PER_SET: Duration = Duration::from_millis(500);
+const INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// What a primary knows of its set's generation.
+#[derive(Default)]
+pub struct Generation(Mutex<State>);
+
+#[derive(Clone, Copy, Default)]
+struct State {
+    /// The registry's generation of this set, and the highest of any set.
+    registered: u64,
+    highest: u64,
+    /// An epoch, and a generation that the brick had in it.
+    seen: (u64, u64),
+    /// The last attempt to raise the generation, and whether it succeeded.
+    attempt: Option<(Duration, bool)>,
+    /// Whether a migration has ended since then.
+    is_outdated: bool,
+}
+
+impl Generation {
+    /// Adopts the registry's generation of this set, and the `highest` of any set.
+    pub fn adopt(&self, registered: u64, highest: u64) {
+        let mut state = self.lock();
+        (state.registered, state.highest) = (registered, highest);
+    }
+
+    /// Returns the registry's generation of this set.
+    pub(super) fn registered(&self) -> u64 {
+        self.lock().registered
+    }
+
+    /// Records that a migration has changed this set. Recovery then raises the generation.
+    pub(super) fn outdate(&self) {
+        self.lock().is_outdated = true;
+    }
+
+    /// Returns whether a migration has changed this set since its generation was raised.
+    pub fn is_outdated(&self) -> bool {
+        self.lock().is_outdated
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether the local brick lacks the registry's generation, or cannot be read.
+pub fn is_behind(set: &impl LocalSet) -> bool {
+    let (state, epoch) = (*set.generation().lock(), set.epoch());
+    if state.registered == 0 || state.seen.0 == epoch && state.seen.1 >= state.registered {
+        return false;
+    }
+    let found = stored(set).unwrap_or(0);
+    set.generation().lock().seen = (epoch, found);
+    found < state.registered
+}
+
+/// Lets `op` pass unless the set is behind. Such a set only settles migrations that have begun.
+///
+/// # Errors
+/// The status that makes the sender retry.
+pub fn admit(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
+    let is_exempt = match &op.op {
+        Some(OpKind::Migrate(message)) => {
+            !matches!(message.action, Some(Action::Begin(_) | Action::ListBusy(_)))
+        }
+        other => matches!(
+            other,
+            Some(OpKind::SessionOpen(_) | OpKind::SessionClose(_))
+        ),
+    };
+    if is_exempt || !is_behind(set) {
+        return Ok(());
+    }
+    Err(NotServed::not_ready(
+        "the replica set was restored from a backup that predates a migration, and is being \
+         reconciled with the other replica sets, all of which must be up",
+    )
+    .without_effect())
+}
+
+/// Returns whether recovery must reconcile the set, or raise its generation.
+pub(super) fn needs_recovery(set: &impl LocalSet) -> bool {
+    is_behind(set)
+        || set.generation().is_outdated() && recent_outcome(set).is_none() && !set.is_standalone()
+}
+
+/// Returns whether the attempt of the current interval has succeeded, if there was one.
+fn recent_outcome(set: &impl LocalSet) -> Option<bool> {
+    let sets = set.layout().map_or(1, |it| it.sets().count() as u32);
+    let (at, has_succeeded) = set.generation().lock().attempt?;
+    (set.now() < at + (INTERVAL_PER_SET * sets).min(INTERVAL_MAX)).then_some(has_succeeded)
+}
+
+/// Raises the generation, at most once per interval. Afterwards, any backup that is older than that
+/// interval is behind.
+pub(super) async fn raise(set: &impl LocalSet) -> Result<(), SkipReason> {
+    let _lock = set.lock_objects(key_of(Gfid::POINTERS)).await;
+    let epoch = set.epoch();
+    if is_behind(set) || set.is_standalone() {
+        return Err(SkipReason::NoQuorum);
+    }
+    if let Some(has_succeeded) = recent_outcome(set) {
+        return has_succeeded.then_some(()).ok_or(SkipReason::NoQuorum);
+    }
+    let next = stored(set)?.max(set.generation().lock().highest) + 1;
+    let was_outdated = std::mem::take(&mut set.generation().lock().is_outdated);
+    let outcome = match store(set, next, epoch).await {
+        Ok(()) if !set.raise_generation(next).await => Err(SkipReason::NoQuorum),
+        other => other,
+    };
+    let mut state = set.generation().lock();
+    state.attempt = Some((set.now(), outcome.is_ok()));
+    state.is_outdated |= was_outdated && outcome.is_err();
+    outcome
+}
+
+/// Reads the generation from the local brick.
+pub(super) fn stored(set: &impl LocalSet) -> Result<u64, BrickError> {
+    match set.store().get_xattr(Gfid::POINTERS, XATTR) {
+        Ok(text) => Ok(String::from_utf8_lossy(&text).parse().unwrap_or(0)),
+        Err(BrickError::Refused { .. }) => Ok(0),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Durably stores `generation` on the bricks, unless `epoch` has ended.
+pub(super) async fn store(
+    set: &impl LocalSet,
+    generation: u64,
+    epoch: u64,
+) -> Result<(), SkipReason> {
+    let step = Step::Setxattr(SetXattrStep {
+        gfid: Some(Gfid::POINTERS),
+        name: Bytes::from_static(XATTR),
+        value: generation.to_string().into(),
+        new_mode: None,
+    });
+    let ordered = order_planned(set, None, Keys::none(), |context| {
+        if set.epoch() != epoch {
+            return Err(FsError::Again.into());
+        }
+        context.ensure_pointers_root()?;
+        Ok(vec![step.clone()])
+    });
+    ordered.await?;
+    Ok(make_durable(set, Gfid::POINTERS).await?)
+}

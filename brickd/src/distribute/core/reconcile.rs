@@ -1,0 +1,146 @@
+//! Brings a restored replica set in line with the migrations that its backup lacks.
+//!
+//! The sets that are not behind are the *authorities*. A local object that one of them owns has
+//! migrated, and is *superseded*. If several sets are behind, the highest generation goes first.
+//!
+//! | found on the brick | result |
+//! |---|---|
+//! | a name of an object that an authority owns | it leads to the owner, or is removed if the object was renamed |
+//! | a superseded file | it is freed, or quarantined under a new gfid if it has changed since |
+//! | a superseded directory | it is emptied and removed; entries that no pointer claims are quarantined |
+//! | an object that an authority has a pointer to | it gets that pointer's link |
+//! | a pointer that closes a directory cycle | it is removed, so its directory is quarantined |
+//!
+//! No object changes its owner meanwhile, because every cutover needs a reply from this set. Every step
+//! can be repeated, and the generation is stored last.
+
+pub(super) mod holdings;
+mod inventory;
+mod objects;
+mod old_versions;
+mod pointers;
+
+use std::collections::BTreeMap;
+
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::Object;
+use mortar_proto::data::change::Step;
+use tracing::warn;
+
+use self::inventory::{Inventory, gfid_of};
+use super::migration::{SkipReason, list_records};
+use super::{LocalSet, generation, order_planned, sync_bricks};
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::{Context, PlanError};
+
+/// One attempt to reconcile the local set.
+struct Reconciler<'a, S> {
+    set: &'a S,
+    layout: &'a Layout,
+    epoch: u64,
+    authorities: Vec<SetIndex>,
+    inventory: Inventory,
+    /// The number of superseded objects, and of those among them that have changed.
+    superseded: u64,
+    changed: u64,
+}
+
+/// Reconciles a set that is behind. Fails if it must be repeated.
+pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
+    let (epoch, target) = (set.epoch(), set.generation().registered());
+    let layout = set
+        .layout()
+        .filter(|_| set.is_current() && generation::is_behind(set))
+        .ok_or(FsError::Again)?;
+    // An abandoned set must not wait for another that is lost too.
+    if !set.store().is_empty_dir(Gfid::ROOT)? {
+        let authorities = authorities(set, &layout).await?;
+        let mut reconciler = Reconciler {
+            set,
+            layout: &layout,
+            epoch,
+            inventory: Inventory::take(set, &layout, &authorities).await?,
+            authorities,
+            superseded: 0,
+            changed: 0,
+        };
+        reconciler.forget_renames().await?;
+        reconciler.repair_pointers().await?;
+        reconciler.repair_objects().await?;
+        reconciler.break_cycles().await?;
+        reconciler.keep_old_versions().await?;
+        reconciler
+            .order_planned(|it| it.ensure_pointers_root().map(|()| Vec::new()))
+            .await?;
+        sync_bricks(set).await?;
+        warn!(
+            set = set.index().0,
+            migrated = reconciler.superseded,
+            changed = reconciler.changed,
+            "reconciled a replica set that was restored from a backup: objects that have migrated \
+             since keep their current version, and the old versions of changed files are quarantined"
+        );
+    }
+    generation::store(set, target, epoch).await
+}
+
+/// Returns the sets that are not behind. Fails with EAGAIN until it is this set's turn, and the
+/// migrations that could change an owner are settled.
+async fn authorities(set: &impl LocalSet, layout: &Layout) -> Result<Vec<SetIndex>, SkipReason> {
+    let (this, mut authorities) = (set.index(), Vec::new());
+    let rank = (generation::stored(set)?, this);
+    let mut must_wait = !list_records(set)?.is_empty();
+    for other in layout.sets().filter(|it| *it != this) {
+        let state = holdings::query(set, other, &[]).await?;
+        must_wait |= state.is_handing_over || state.migrates_with.contains(&this.0);
+        match state.is_behind {
+            true => must_wait |= (state.generation, other) > rank,
+            false => authorities.push(other),
+        }
+    }
+    match must_wait {
+        true => Err(FsError::Again.into()),
+        false => Ok(authorities),
+    }
+}
+
+impl<S: LocalSet> Reconciler<'_, S> {
+    /// Returns the current attributes of those of `gfids` that an authority owns.
+    async fn owned_elsewhere(
+        &self,
+        gfids: impl IntoIterator<Item = Gfid>,
+    ) -> Result<BTreeMap<Gfid, Object>, SkipReason> {
+        let gfids = Vec::from_iter(gfids.into_iter().filter(|it| !it.is_in_every_set()));
+        let mut owned = BTreeMap::new();
+        for other in self.authorities.iter().filter(|_| !gfids.is_empty()) {
+            let found = holdings::query(self.set, *other, &gfids).await?;
+            if found.is_behind {
+                return Err(FsError::Again.into());
+            }
+            owned.extend(
+                found
+                    .held
+                    .iter()
+                    .filter_map(|it| Some((gfid_of(it), it.object?))),
+            );
+        }
+        Ok(owned)
+    }
+
+    /// Orders the steps that `plan` returns, unless another primary may have served meanwhile.
+    async fn order_planned(
+        &self,
+        plan: impl Fn(&Context<'_>) -> Result<Vec<Step>, PlanError>,
+    ) -> Result<(), SkipReason> {
+        let in_epoch = |context: &Context<'_>| match self.set.epoch() == self.epoch {
+            true => plan(context),
+            false => Err(FsError::Again.into()),
+        };
+        Ok(order_planned(self.set, None, Keys::none(), in_epoch).await?)
+    }
+
+    async fn order(&self, step: Step) -> Result<(), SkipReason> {
+        self.order_planned(|_| Ok(vec![step.clone()])).await
+    }
+}

@@ -1,0 +1,105 @@
+//! The query that tells which objects a replica set owns. A set answers it even while it is behind.
+
+use std::time::Duration;
+
+use mortar_common::migration::Phase;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::{GfidList, Holding, Holdings};
+use prost::Message;
+
+use super::super::migration::{self, SkipReason, list_records};
+use super::super::{LocalSet, generation, is_dir};
+use crate::brick::BrickError;
+use crate::replica::primary::plan::{is_internal, read_pointer};
+
+/// Timeout of a request to another replica set.
+pub(super) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of objects in one request.
+const QUERY_BATCH: usize = 512;
+/// Maximum number of ancestors followed within one set.
+const DEPTH_MAX: usize = 1 << 16;
+
+/// Asks the set `other` for its state, and for those of `gfids` that it owns.
+pub async fn query(
+    set: &impl LocalSet,
+    other: SetIndex,
+    gfids: &[Gfid],
+) -> Result<Holdings, SkipReason> {
+    let mut all = Holdings::default();
+    for part in gfids
+        .chunks(QUERY_BATCH)
+        .chain(gfids.is_empty().then_some(gfids))
+    {
+        let locate = (
+            Action::Locate(GfidList {
+                gfids: part.to_vec(),
+            }),
+            &[][..],
+        );
+        let reply = migration::send(set, (other, Gfid::MIGRATIONS), locate, REMOTE_TIMEOUT).await?;
+        all.merge(reply).map_err(|_| FsError::Io)?;
+    }
+    Ok(all)
+}
+
+/// Answers a [`query`]. Fails with EAGAIN while the owner of an object is being decided.
+pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipReason> {
+    let mut holdings = Holdings {
+        generation: generation::stored(set)?,
+        is_behind: generation::is_behind(set),
+        ..Holdings::default()
+    };
+    for record in list_records(set)? {
+        holdings.migrates_with.push(record.peer.0);
+        holdings.is_handing_over |=
+            matches!(record.phase, Phase::Committed | Phase::Sent | Phase::Active);
+    }
+    for gfid in gfids {
+        match set.migrations().record_of(*gfid).map(|it| it.phase) {
+            Some(Phase::Staging | Phase::Sealed | Phase::Sent) => continue,
+            Some(Phase::Committed | Phase::Active) => return Err(FsError::Again.into()),
+            Some(Phase::Copying) | None if *gfid == Gfid::ROOT && !has_root(set) => continue,
+            Some(Phase::Copying) | None => {}
+        }
+        match holding(set, *gfid) {
+            Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {}
+            other => holdings.held.push(other?),
+        }
+    }
+    Ok(holdings)
+}
+
+fn holding(set: &impl LocalSet, gfid: Gfid) -> Result<Holding, SkipReason> {
+    let object = set.store().object(gfid)?;
+    let mut holding = Holding {
+        object: Some(object),
+        ..Holding::default()
+    };
+    if is_dir(&object) {
+        holding.top = Some(top_of(set, gfid)?);
+    } else if gfid.is_pointer()
+        && let Some(pointer) = read_pointer(set.store(), gfid)?
+    {
+        holding.pointer = pointer.to_text().into();
+    }
+    Ok(holding)
+}
+
+pub(super) fn has_root(set: &impl LocalSet) -> bool {
+    set.layout()
+        .is_none_or(|it| it.home_of(Gfid::ROOT) == set.index())
+}
+
+/// Returns the highest ancestor of `directory` that is reached without a pointer.
+pub(super) fn top_of(set: &impl LocalSet, mut directory: Gfid) -> Result<Gfid, BrickError> {
+    for _ in 0..DEPTH_MAX {
+        let parent = set.store().parent_of_dir(directory)?;
+        if parent == directory || is_internal(parent) {
+            break;
+        }
+        directory = parent;
+    }
+    Ok(directory)
+}

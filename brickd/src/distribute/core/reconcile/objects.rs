@@ -1,0 +1,229 @@
+//! Walks the objects of a restored set: removes the superseded ones, and links the claimed ones.
+
+use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
+use mortar_common::placement::{SetIndex, name_hash};
+use mortar_common::{Gfid, pointer};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::migrate::Action;
+use mortar_proto::data::{LinkStep, Object, Redirects, Repoint, RmDirStep};
+
+use super::super::migration::{self, SkipReason, unlink_step};
+use super::super::{LocalSet, ensure_link_dir, is_dir, list_entries, make_durable};
+use super::Reconciler;
+use super::holdings::{REMOTE_TIMEOUT, has_root};
+use super::inventory::Claim;
+use crate::replica::primary::plan::{is_internal, unseen_rename};
+
+/// Whether the entries of a local directory are names in the volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Live,
+    Superseded,
+    /// The directory is a [`LinkDir`].
+    Links,
+}
+
+struct Entry {
+    parent: Gfid,
+    standing: Standing,
+    name: Bytes,
+    gfid: Gfid,
+}
+
+enum Visit {
+    Enter(Gfid, Standing),
+    /// A superseded object, with its current attributes. A directory is empty by then.
+    Remove(Entry, Box<Object>),
+}
+
+impl<S: LocalSet> Reconciler<'_, S> {
+    pub(super) async fn repair_objects(&mut self) -> Result<(), SkipReason> {
+        let root = match has_root(self.set) {
+            true => Standing::Live,
+            false => Standing::Superseded,
+        };
+        let mut visits = vec![Visit::Enter(Gfid::ROOT, root)];
+        // These are listed first, because the walk adds to them.
+        for dir in LinkDir::all() {
+            self.enter(dir.gfid(), Standing::Links, &mut visits).await?;
+        }
+        while let Some(visit) = visits.pop() {
+            match visit {
+                Visit::Enter(parent, standing) => self.enter(parent, standing, &mut visits).await?,
+                Visit::Remove(entry, current) => self.remove_superseded(&entry, &current).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn enter(
+        &mut self,
+        parent: Gfid,
+        standing: Standing,
+        visits: &mut Vec<Visit>,
+    ) -> Result<(), SkipReason> {
+        let mut listed = list_entries(self.set, parent, parent)?;
+        listed.retain(|it| {
+            it.gfid
+                .is_some_and(|it| !is_internal(it) && !it.is_in_every_set())
+        });
+        let owned = self
+            .owned_elsewhere(listed.iter().filter_map(|it| it.gfid))
+            .await?;
+        for found in listed {
+            let gfid = found.gfid.unwrap_or_default();
+            let entry = Entry {
+                parent,
+                standing,
+                name: found.name,
+                gfid,
+            };
+            let own_standing = if let Some(current) = owned.get(&gfid) {
+                visits.push(Visit::Remove(entry, Box::new(*current)));
+                Standing::Superseded
+            } else {
+                self.link_claims(&entry).await?;
+                Standing::Live
+            };
+            if found.r#type << 12 == libc::S_IFDIR {
+                visits.push(Visit::Enter(gfid, own_standing));
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_superseded(
+        &mut self,
+        entry: &Entry,
+        current: &Object,
+    ) -> Result<(), SkipReason> {
+        let (
+            Entry {
+                parent, name, gfid, ..
+            },
+            old,
+        ) = (entry, self.set.store().object(entry.gfid)?);
+        if entry.standing == Standing::Live {
+            self.adopt_link(*parent, name, *gfid).await?;
+        }
+        self.superseded += u64::from(is_dir(&old) || old.nlink <= 1);
+        if is_dir(&old) {
+            // Unlike an rmdir, a rename can leave the parent's times unchanged.
+            let away = self.unreferenced_name(entry);
+            self.rename_to_link(&old, entry, &away).await?;
+            return self
+                .order(Step::Rmdir(RmDirStep {
+                    parent: Some(Gfid::link_dir_of(&away)),
+                    name: away,
+                    gfid: old.gfid,
+                }))
+                .await;
+        }
+        let has_data = old.mode & libc::S_IFMT == libc::S_IFREG && old.size > 0;
+        if has_data && old.nlink <= 1 && (old.size, old.mtime) != (current.size, current.mtime) {
+            self.changed += 1;
+            return self.set_aside(&old, (*parent, name)).await;
+        }
+        self.order(unlink_step(*parent, name, *gfid, false)).await
+    }
+
+    /// Gives the object of `entry`, which stays in this set, the links that pointers claim. `entry`
+    /// becomes one of them if it cannot stay beside them.
+    async fn link_claims(&mut self, entry: &Entry) -> Result<(), SkipReason> {
+        let Entry {
+            parent,
+            standing,
+            name,
+            gfid,
+        } = entry;
+        let claims = self.inventory.claims.get(gfid).map_or(&[][..], |it| it);
+        if *standing != Standing::Superseded && claims.is_empty() {
+            return Ok(());
+        }
+        let (store, object) = (self.set.store(), self.set.store().object(*gfid)?);
+        let is_missing = |claim: &&Claim| {
+            store
+                .lookup(Gfid::link_dir_of(&claim.link), &claim.link)
+                .is_err()
+        };
+        if is_dir(&object) {
+            let link = claims
+                .first()
+                .map_or_else(|| self.unreferenced_name(entry), |it| it.link.clone());
+            if store.lookup(Gfid::link_dir_of(&link), &link).is_err() {
+                self.rename_to_link(&object, entry, &link).await?;
+            }
+        } else {
+            for claim in claims.iter().filter(is_missing) {
+                ensure_link_dir(self.set, &claim.link).await?;
+                let link = LinkStep {
+                    gfid: Some(*gfid),
+                    parent: Some(Gfid::link_dir_of(&claim.link)),
+                    name: claim.link.clone(),
+                    ..LinkStep::default()
+                };
+                self.order(Step::Link(link)).await?;
+            }
+            let id = pointer::pointer_to(*gfid, name).map(|(id, _)| id);
+            let is_replaced = claims
+                .iter()
+                .any(|it| Some(it.pointer_id) == id && it.link != name);
+            match standing {
+                Standing::Superseded if store.object(*gfid)?.nlink <= 1 => {
+                    let away = self.unreferenced_name(entry);
+                    self.rename_to_link(&object, entry, &away).await?;
+                }
+                Standing::Links if !is_replaced => {}
+                Standing::Superseded | Standing::Links => {
+                    self.order(unlink_step(*parent, name, *gfid, false)).await?
+                }
+                Standing::Live => {}
+            }
+        }
+        for claim in claims {
+            self.redirect(claim).await?;
+        }
+        Ok(())
+    }
+
+    async fn rename_to_link(
+        &self,
+        object: &Object,
+        entry: &Entry,
+        link: &Bytes,
+    ) -> Result<(), SkipReason> {
+        let from = (entry.parent, &entry.name);
+        self.order_planned(|it| {
+            Ok(vec![unseen_rename(
+                object,
+                from,
+                (it.ensure_link_dir(link)?, link),
+            )])
+        })
+        .await
+    }
+
+    /// Redirects a pointer whose object had migrated to a set that has lost it.
+    async fn redirect(&self, claim: &Claim) -> Result<(), SkipReason> {
+        let Some(to) = claim.to_redirect else {
+            return Ok(());
+        };
+        make_durable(self.set, Gfid::link_dir_of(&claim.link)).await?;
+        let pointers = vec![Repoint {
+            pointer: Some(claim.pointer_id),
+            home: SetIndex::to_home(Some(self.set.index())),
+            away: claim.link.clone(),
+        }];
+        let message = (Action::Redirect(Redirects { pointers }), &[][..]);
+        migration::send(self.set, (to, Gfid::SUPERSEDED), message, REMOTE_TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Returns a name under [`Gfid::REMOTE`] that no pointer leads to. The quarantine collects such links.
+    fn unreferenced_name(&self, entry: &Entry) -> Bytes {
+        let id = entry.gfid.pointer(name_hash(entry.parent, &entry.name));
+        pointer::build_remote_name(&entry.name, id, self.set.index().0, LinkDir::Top).into()
+    }
+}

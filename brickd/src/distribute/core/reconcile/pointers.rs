@@ -1,0 +1,186 @@
+//! Repairs the pointers of a restored set. Removing one never unlinks its target.
+
+use bytes::Bytes;
+use mortar_common::{Gfid, Pointer, pointer};
+use mortar_proto::data::SetXattrStep;
+use mortar_proto::data::change::Step;
+
+use super::super::migration::{SkipReason, unlink_step};
+use super::super::recovery::gfids_named_in;
+use super::super::{LocalSet, list_entries};
+use super::Reconciler;
+use super::holdings::{has_root, top_of};
+use crate::replica::primary::plan::{RemoteObject, pointer_dir_of, read_pointer};
+
+struct LocalPointer {
+    name: Bytes,
+    id: Gfid,
+    pointer: Pointer,
+}
+
+impl<S: LocalSet> Reconciler<'_, S> {
+    /// Forgets the renames that were in progress at the backup. Repeating one could unlink a link that a
+    /// current name needs.
+    pub(super) async fn forget_renames(&self) -> Result<(), SkipReason> {
+        for directory in [Gfid::RENAME_INTENTS, Gfid::STAGED_POINTERS] {
+            for entry in list_entries(self.set, directory, directory)? {
+                self.order(unlink_step(
+                    directory,
+                    &entry.name,
+                    entry.gfid.unwrap_or_default(),
+                    false,
+                ))
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn repair_pointers(&mut self) -> Result<(), SkipReason> {
+        let mut directories = Vec::from_iter(gfids_named_in(self.set, Gfid::POINTERS)?);
+        let owned = self.owned_elsewhere(directories.clone()).await?;
+        let is_superseded =
+            |it: &mut Gfid| owned.contains_key(it) || *it == Gfid::ROOT && !has_root(self.set);
+        for directory in Vec::from_iter(directories.extract_if(.., is_superseded)) {
+            for entry in list_entries(self.set, pointer_dir_of(directory), directory)? {
+                self.remove_pointer(directory, &entry.name, entry.gfid.unwrap_or_default())
+                    .await?;
+            }
+            self.order_planned(|it| Ok(Vec::from_iter(it.pointer_dir_removal(directory)?)))
+                .await?;
+        }
+        for directory in directories {
+            let mut unmatched = Vec::new();
+            for local in self.pointers_of(directory)? {
+                if !self.follow_link(&local).await? {
+                    unmatched.push(local);
+                }
+            }
+            let owned = self
+                .owned_elsewhere(unmatched.iter().map(|it| it.pointer.object))
+                .await?;
+            for LocalPointer { name, id, pointer } in unmatched {
+                let object = pointer.object;
+                let is_renamed = self.inventory.moved_pointers.contains(&id)
+                    || pointer.file_type == libc::S_IFDIR
+                        && self.inventory.claims.contains_key(&object);
+                if is_renamed || owned.contains_key(&object) {
+                    self.remove_pointer(directory, &name, id).await?;
+                    if self.set.store().lookup(directory, &name).is_err() {
+                        self.adopt_link(directory, &name, object).await?;
+                    }
+                } else if self.set.store().lookup(directory, &name).is_err() {
+                    self.inventory.add_claim(
+                        self.set,
+                        self.layout,
+                        (self.set.index(), id),
+                        pointer,
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes `local` lead to its link, and returns whether an authority has that link.
+    async fn follow_link(&self, local: &LocalPointer) -> Result<bool, SkipReason> {
+        let mut links = self
+            .inventory
+            .links
+            .get(&local.pointer.object)
+            .into_iter()
+            .flatten();
+        let Some(link) = links.find(|it| it.pointer_id == local.id) else {
+            return Ok(false);
+        };
+        let home_of = |it| RemoteObject::of(it).home_set(self.layout);
+        let (home, name) = (home_of(&link.pointer), &link.pointer.remote_name);
+        if (home, name) != (home_of(&local.pointer), &local.pointer.remote_name) {
+            let redirect = SetXattrStep {
+                gfid: Some(local.id),
+                name: Bytes::from_static(pointer::HOME_XATTR),
+                value: Pointer::home_xattr_value(home, name).into(),
+                new_mode: None,
+            };
+            self.order(Step::Setxattr(redirect)).await?;
+        }
+        Ok(true)
+    }
+
+    /// Creates the pointer `name` for a link of `object` that has lost its pointer. Without such a link,
+    /// all current names of the object are in other sets.
+    pub(super) async fn adopt_link(
+        &self,
+        directory: Gfid,
+        name: &Bytes,
+        object: Gfid,
+    ) -> Result<(), SkipReason> {
+        let store = self.set.store();
+        if let Ok(hidden) = store.lookup(pointer_dir_of(directory), name) {
+            self.remove_pointer(directory, name, hidden.gfid.unwrap_or_default())
+                .await?;
+        }
+        // Such a link may belong to the rename, which removes it if it is refused.
+        if self.inventory.renamed.contains(&object) {
+            return Ok(());
+        }
+        let mut links = self.inventory.links.get(&object).into_iter().flatten();
+        let Some(link) = links.find(|it| store.object(it.pointer_id).is_err()) else {
+            return Ok(());
+        };
+        self.order_planned(|it| {
+            Ok(vec![Step::Create(it.pointer_step(
+                (directory, name),
+                link.pointer_id,
+                &link.pointer,
+            )?)])
+        })
+        .await
+    }
+
+    /// Removes each pointer that makes a directory its own ancestor. Old and current entries can
+    /// combine to such a cycle, which nothing would reach.
+    pub(super) async fn break_cycles(&mut self) -> Result<(), SkipReason> {
+        let mut parents = std::mem::take(&mut self.inventory.parents);
+        for directory in gfids_named_in(self.set, Gfid::POINTERS)? {
+            if self.set.store().object(directory).is_err() {
+                continue;
+            }
+            let top = top_of(self.set, directory)?;
+            for local in self.pointers_of(directory)? {
+                let target = local.pointer.object;
+                if local.pointer.file_type != libc::S_IFDIR {
+                    continue;
+                }
+                let ancestors = std::iter::successors(Some(top), |it| parents.get(it).copied());
+                if ancestors.take(parents.len() + 1).any(|it| it == target) {
+                    self.remove_pointer(directory, &local.name, local.id)
+                        .await?;
+                } else {
+                    parents.entry(target).or_insert(top);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn pointers_of(&self, directory: Gfid) -> Result<Vec<LocalPointer>, SkipReason> {
+        let mut pointers = Vec::new();
+        for entry in list_entries(self.set, pointer_dir_of(directory), directory)? {
+            let (name, id) = (entry.name, entry.gfid.unwrap_or_default());
+            let pointer = read_pointer(self.set.store(), id)?;
+            pointers.extend(pointer.map(|pointer| LocalPointer { name, id, pointer }));
+        }
+        Ok(pointers)
+    }
+
+    async fn remove_pointer(
+        &self,
+        directory: Gfid,
+        name: &Bytes,
+        id: Gfid,
+    ) -> Result<(), SkipReason> {
+        self.order(unlink_step(pointer_dir_of(directory), name, id, false))
+            .await
+    }
+}

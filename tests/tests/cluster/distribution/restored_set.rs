@@ -1,0 +1,87 @@
+//! A replica set is restored from a backup that predates migrations.
+
+use std::fs;
+use std::time::Duration;
+
+use tests::cluster::{CLI_TIMEOUT, Cluster, VOLUME, run, wait_until};
+
+use super::fixture::{SOURCE, cluster, contents, create_dir_in_set, drain, write_synced};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn with_brick_stopped(cluster: &Cluster, host: &str, script: &str) {
+    let host = cluster.host(host);
+    host.stop_brickd();
+    run(host.script(&host.brick(""), script), CLI_TIMEOUT).ok();
+    host.start_brickd();
+}
+
+#[test(long)]
+fn migrated_files_keep_their_current_version_and_old_ones_are_quarantined() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let (tree, large) = (
+        create_dir_in_set(&cluster, &mount, 0, "tree"),
+        "0123456".repeat(1_500_000),
+    );
+    for (name, text) in [("changed", &*large), ("same", "same")] {
+        write_synced(&tree.join(name), text);
+    }
+    with_brick_stopped(&cluster, "gfs01", "cp -a brick old");
+    cluster.wait_in_sync(VOLUME);
+    drain(&cluster, &cluster.host("gfs01").brick_spec("brick"), "stop");
+    write_synced(&tree.join("changed"), "new");
+    mount.unmount();
+
+    cluster.host("gfs02").stop_brickd();
+    with_brick_stopped(&cluster, "gfs01", "rm -r brick; mv old brick");
+    wait_until(TIMEOUT, "the waiting set is reported", || {
+        let output = cluster
+            .mortar("gfs03", "volume status --check")
+            .combined_output();
+        output.contains("replica set 0 was restored from a backup")
+    });
+    cluster.host("gfs02").start_brickd();
+    let mount = cluster.mount("client", SOURCE, "");
+    assert_eq!(contents(&mount.join("tree")), ["new", "same"]);
+    wait_until(TIMEOUT, "the old version is quarantined", || {
+        contents(&mount.join(".mortar-quarantine-0")) == [&*large]
+    });
+    drain(
+        &cluster,
+        &cluster.host("gfs02").brick_spec("brick"),
+        "commit",
+    );
+    assert_eq!(contents(&mount.join("tree")), ["new", "same"]);
+}
+
+#[test]
+fn restored_pointers_follow_objects_that_migrated_between_other_sets() {
+    let peers = ["gfs01", "gfs02", "gfs03"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let bricks = peers.map(|host| cluster.host(host).small_disk(600, "noatime"));
+    cluster.bootstrap_with_bricks(&peers, &bricks, 1);
+    let mount = cluster.mount("client", SOURCE, "");
+    let names = Vec::from_iter((10..50).map(|number| number.to_string()));
+    for name in &names {
+        fs::create_dir(mount.join(name)).unwrap();
+        write_synced(&mount.join(name).join("file"), name);
+    }
+    // The ballast makes the drain choose the third set.
+    with_brick_stopped(
+        &cluster,
+        "gfs01",
+        "cd disk; cp -a brick old; fallocate -l 100M ballast",
+    );
+    cluster.wait_in_sync(VOLUME);
+    drain(&cluster, &bricks[1], "stop");
+    mount.unmount();
+
+    with_brick_stopped(&cluster, "gfs01", "cd disk; rm -r brick; mv old brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::create_dir(mount.join("all")).unwrap();
+    for name in &names {
+        fs::rename(mount.join(name), mount.join("all").join(name)).unwrap();
+    }
+    assert_eq!(contents(&mount.join("all")), names);
+}

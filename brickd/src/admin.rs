@@ -18,6 +18,7 @@ mod force_start;
 mod heal;
 pub mod health;
 mod lost_set;
+mod move_targets;
 pub mod overview;
 pub mod peer_rpc;
 pub mod peers;

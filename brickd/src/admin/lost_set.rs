@@ -11,9 +11,9 @@ use mortar_proto::registry::{Brick, BrickStatus, Volume};
 
 use super::bricks;
 use super::health::brick_name;
+use super::move_targets::choose_move_targets;
 use super::provisioning::Provisioning;
 use super::replace::OutgoingBrick;
-use super::shrink::choose_move_targets;
 use super::volumes::POLL_INTERVAL;
 use super::{AdminService, Refusal};
 

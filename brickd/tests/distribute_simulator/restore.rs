@@ -38,13 +38,15 @@ impl Backups {
         let world = scheduler.world.clone();
         let (before, mut restored) = (world.walk(), Vec::new());
         for (set, (store, generation)) in std::mem::take(&mut self.snapshots) {
-            let is_behind = generation < world.set(set).generation.get()
-                || world.bug == Some(Bug::NoGeneration);
+            let is_behind = generation < world.set(set).generation.get();
             if is_behind && (restored.is_empty() || world.one_in(4)) {
                 world.trace(|| format!("{set:?} is restored"));
                 scheduler.kill_primary(set);
                 restored.extend(world.set(set).store.gfids());
                 world.set(set).restore(store);
+                if world.bug == Some(Bug::NoGeneration) {
+                    world.set(set).generation.set(generation);
+                }
             }
         }
         for node in before

@@ -532,9 +532,7 @@ impl LocalSet for Primary {
 
     async fn raise_generation(&self, generation: u64) -> bool {
         suspend().await;
-        if self.world.bug != Some(Bug::NoGeneration) {
-            self.state().generation.update(|it| it.max(generation));
-        }
+        self.state().generation.update(|it| it.max(generation));
         true
     }
 

@@ -111,8 +111,15 @@ pub fn admit(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
 
 /// Returns whether recovery must reconcile the set, or raise its generation.
 pub(super) fn needs_recovery(set: &impl LocalSet) -> bool {
+    // A registry that was restored from a backup has lost the generation.
+    let is_unregistered = || {
+        set.layout().is_some_and(|it| it.has_migrated())
+            && stored(set).is_ok_and(|it| it > set.generation().registered())
+    };
     is_behind(set)
-        || set.generation().is_outdated() && recent_outcome(set).is_none() && !set.is_standalone()
+        || (set.generation().is_outdated() || is_unregistered())
+            && recent_outcome(set).is_none()
+            && !set.is_standalone()
 }
 
 /// Returns whether the attempt of the current interval has succeeded, if there was one.

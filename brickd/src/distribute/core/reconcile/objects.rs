@@ -121,7 +121,10 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 .await;
         }
         let has_data = old.mode & libc::S_IFMT == libc::S_IFREG && old.size > 0;
-        if has_data && old.nlink <= 1 && (old.size, old.mtime) != (current.size, current.mtime) {
+        // An unlinked file ends with its last close.
+        let is_redundant =
+            current.nlink > 0 && (old.size, old.mtime) == (current.size, current.mtime);
+        if has_data && old.nlink <= 1 && !is_redundant {
             self.changed += 1;
             return self.set_aside(&old, (*parent, name)).await;
         }

@@ -13,6 +13,7 @@ mod ballast;
 mod check;
 mod checksums;
 mod definition;
+mod descriptor_budget;
 mod dirty_spans;
 mod disk_format;
 mod durable;

@@ -11,17 +11,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use mortar_common::Gfid;
 use mortar_proto::data::Time;
 
+use super::descriptor_budget::DescriptorBudget;
 use super::disk_format::{ObjectXattr, WriteBackFields, clamp_time};
 use super::write_behind::SequentialWrites;
 
 /// Maximum cached inodes per brick (about 300 bytes each).
 pub(super) const CACHED_INODES_MAX: usize = 65_536;
-/// Maximum cached descriptors per brick; lower if RLIMIT_NOFILE is low.
-pub(super) const CACHED_DESCRIPTORS_MAX: usize = 4_096;
-/// Lower bound of the descriptor cache size, regardless of RLIMIT_NOFILE.
-const CACHED_DESCRIPTORS_MIN: usize = 64;
-/// A brick caches at most RLIMIT_NOFILE divided by this many descriptors.
-const DESCRIPTORS_SHARE: u64 = 8;
 /// Maximum dirty inodes that one eviction pass returns for write-back.
 const EVICT_DIRTY_MAX: usize = 32;
 const SHARDS: usize = 64;
@@ -258,8 +253,7 @@ impl Shard {
 pub(super) struct InodeCache {
     shards: Vec<Mutex<Shard>>,
     /// Total number of cached descriptors in all shards.
-    descriptors: AtomicUsize,
-    descriptors_max: usize,
+    descriptors: DescriptorBudget,
     sweep_from: AtomicUsize,
 }
 
@@ -273,14 +267,9 @@ pub(super) enum InsertOutcome {
 
 impl InodeCache {
     pub fn new() -> Self {
-        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        let share = limit.map_or(CACHED_DESCRIPTORS_MAX, |limit| {
-            (limit / DESCRIPTORS_SHARE) as usize
-        });
         InodeCache {
             shards: (0..SHARDS).map(|_| Mutex::new(Shard::default())).collect(),
-            descriptors: AtomicUsize::new(0),
-            descriptors_max: share.clamp(CACHED_DESCRIPTORS_MIN, CACHED_DESCRIPTORS_MAX),
+            descriptors: DescriptorBudget::of_this_process(),
             sweep_from: AtomicUsize::new(0),
         }
     }
@@ -345,7 +334,7 @@ impl InodeCache {
         }
         let has_descriptor = inode.descriptor().is_some();
         if has_descriptor && shard.open.insert(inode.gfid) {
-            self.descriptors.fetch_add(1, Ordering::Relaxed);
+            self.descriptors.acquire();
         }
         let inode = Arc::new(inode);
         shard.objects.insert(inode.gfid, Arc::clone(&inode));
@@ -387,7 +376,7 @@ impl InodeCache {
             // dropped.
             let is_there = there.is_some_and(|there| std::ptr::eq(&raw const **there, inode));
             if is_there && shard.open.insert(inode.gfid) {
-                self.descriptors.fetch_add(1, Ordering::Relaxed);
+                self.descriptors.acquire();
             }
         }
         self.close_idle_descriptors();
@@ -396,17 +385,17 @@ impl InodeCache {
 
     /// Closes descriptors that have not been used recently, if the cache holds more than its limit.
     pub fn close_idle_descriptors(&self) {
-        if self.descriptors.load(Ordering::Relaxed) <= self.descriptors_max {
+        if self.descriptors.count() <= self.descriptors.max() {
             return;
         }
-        let enough = self.descriptors_max * 3 / 4;
+        let enough = self.descriptors.max() * 3 / 4;
         let from = self.sweep_from.fetch_add(7, Ordering::Relaxed);
         for step in 0..2 * SHARDS {
             // The descriptors are closed after the shard lock is released.
             let spare = lock(&self.shards[(from + step) % SHARDS]).take_idle_descriptors();
-            self.descriptors.fetch_sub(spare.len(), Ordering::Relaxed);
+            self.descriptors.release(spare.len());
             drop(spare);
-            if self.descriptors.load(Ordering::Relaxed) <= enough {
+            if self.descriptors.count() <= enough {
                 return;
             }
         }
@@ -468,7 +457,7 @@ impl InodeCache {
 
     fn take(&self, shard: &mut Shard, gfid: Gfid) -> Option<Arc<CachedInode>> {
         if shard.open.remove(&gfid) {
-            self.descriptors.fetch_sub(1, Ordering::Relaxed);
+            self.descriptors.release(1);
         }
         shard.objects.remove(&gfid)
     }
@@ -535,7 +524,8 @@ mod tests {
     #[test]
     fn descriptors_are_bounded_and_those_in_use_stay_open() {
         let mut table = InodeCache::new();
-        table.descriptors_max = CACHED_DESCRIPTORS_MIN;
+        static TOTAL: AtomicUsize = AtomicUsize::new(0);
+        table.descriptors = DescriptorBudget::new(0, &TOTAL);
         let mut to_write = Vec::new();
         let open = || OwnedFd::from(std::fs::File::open("/dev/null").unwrap());
         let mut used = None;
@@ -543,7 +533,7 @@ mod tests {
             let inode = table.insert_new(hot(lo, Dirty::Clean), &mut to_write);
             let descriptor = table.cache_descriptor(&inode, open());
             used.get_or_insert(descriptor);
-            assert!(table.descriptors.load(Ordering::Relaxed) <= CACHED_DESCRIPTORS_MIN);
+            assert!(table.descriptors.count() <= table.descriptors.max());
         }
         assert!(rustix::fs::fstat(used.unwrap()).is_ok());
         let open = table.shards.iter().map(|shard| {
@@ -554,10 +544,7 @@ mod tests {
                 .filter(|inode| inode.descriptor().is_some())
                 .count()
         });
-        assert_eq!(
-            open.sum::<usize>(),
-            table.descriptors.load(Ordering::Relaxed)
-        );
+        assert_eq!(open.sum::<usize>(), table.descriptors.count());
     }
 
     #[test]

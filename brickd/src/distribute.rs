@@ -96,6 +96,10 @@ impl Distributor {
         let is_distributed = layout.is_some();
         let this = SetIndex(self.replica.setting().set);
         self.migrations.adopt_layout(layout.as_ref(), this);
+        if version != self.layout.version() {
+            // The end of a drain may have brought a quarantine directory.
+            self.request_quarantine_scan();
+        }
         self.layout.set(layout, version);
         if is_distributed {
             self.timer.call_once(|| self.start_timer());
@@ -135,6 +139,7 @@ impl Distributor {
             let takeover = Some(replica.takeover_ms());
             if std::mem::replace(&mut seen_takeover, takeover) != takeover {
                 this.recovery.on_takeover();
+                generation::on_takeover(&*this);
                 this.in_background("permissions", |this| {
                     run(recovery::restrict_internal_dirs(this));
                 });

@@ -63,14 +63,20 @@ pub fn sets_without_primary(status: &VolumeStatusReply) -> Vec<String> {
 /// Returns a (problem, suggested fix) pair for each replica set that awaits its reconciliation, or has
 /// quarantined objects.
 pub fn restore_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
-    let behind = status.bricks.iter().filter(|brick| brick.is_behind).map(|brick| {
-        let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
-        (
-            format!("replica set {set} was restored from a backup that predates a migration, so its files \
-                 are unavailable until it is reconciled with the other sets"),
-            "wait. If another replica set is down, bring it back or abandon it".to_owned(),
-        )
-    });
+    let behind = status
+        .bricks
+        .iter()
+        .filter(|brick| brick.is_behind)
+        .map(|brick| {
+            let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
+            (
+                format!(
+                    "replica set {set} was restored from a backup, so its files \
+                 are unavailable until it is reconciled with the other sets"
+                ),
+                "wait. If another replica set is down, bring it back or abandon it".to_owned(),
+            )
+        });
     behind.chain(quarantine_problems(status)).collect()
 }
 
@@ -85,7 +91,8 @@ fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
                  directory entries"
             ),
             format!(
-                "as root, move them out of /{QUARANTINE_DIR}{set} on the mount, or remove them. \
+                "as root, move them out of /{QUARANTINE_DIR}{set} on the mount (or that of a \
+                 drained set), or remove them. \
                  Any that do not appear there are on the brick in {name}/{REMOTE_DIR}{set}; the \
                  brickd log lists them"
             ),

@@ -18,6 +18,7 @@ use crate::distribute::core::quarantine::{self, Coverage};
 use crate::distribute::core::{LocalSet, list_entries};
 use crate::distribute::{Distributor, lock, run};
 use crate::replica::now_ms;
+use crate::replica::primary::plan::pointer_dir_of;
 use schedule::{QuarantinePass, Schedule};
 
 /// The primary's in-memory state for the quarantine of its replica set.
@@ -27,9 +28,11 @@ pub struct Quarantine {
     is_busy: AtomicBool,
     /// The layout version for which the brick was last searched for misplaced objects.
     searched_version: AtomicU64,
-    directory: Mutex<Option<Gfid>>,
-    /// Number of entries in the quarantine directory.
+    directories: Mutex<Vec<Gfid>>,
+    /// Number of entries in the quarantine directories.
     visible_count: AtomicU64,
+    /// Number of objects that the last pass failed to move there.
+    postponed_count: AtomicU64,
     /// Names of the objects that have no pointer but must stay in [`Gfid::REMOTE`].
     stranded: Mutex<BTreeSet<Bytes>>,
 }
@@ -55,7 +58,9 @@ impl Distributor {
     /// objects that could not be moved there.
     pub fn quarantined_count(&self) -> u64 {
         let stranded = lock(&self.quarantine.stranded).len() as u64;
-        self.quarantine.visible_count.load(Ordering::Relaxed) + stranded
+        self.quarantine.visible_count.load(Ordering::Relaxed)
+            + self.quarantine.postponed_count.load(Ordering::Relaxed)
+            + stranded
     }
 
     /// Spawns the background task that quarantines local objects whose directory entry in another
@@ -124,13 +129,16 @@ impl Distributor {
         if scanned == Coverage::Partial {
             coverage = scanned;
         }
-        self.locate_quarantine_dir();
+        self.locate_quarantine_dirs()?;
         if coverage == Coverage::Complete {
             lock(&self.quarantine.stranded).retain(|name| suspects.contains(name));
         }
         // Stranded objects have been reported already.
         let stranded = lock(&self.quarantine.stranded);
         suspects.retain(|name| !stranded.contains(name));
+        self.quarantine
+            .postponed_count
+            .fetch_min(suspects.len() as u64, Ordering::Relaxed);
         Ok((suspects, coverage))
     }
 
@@ -143,22 +151,27 @@ impl Distributor {
             return Ok(());
         };
         let new_gfid = GfidGenerator::default().generate_in(layout, slot);
-        let stranded = run(quarantine::confirm(self, layout, names, new_gfid))?;
-        lock(&self.quarantine.stranded).extend(stranded);
-        self.locate_quarantine_dir();
+        let left = run(quarantine::confirm(self, layout, names, new_gfid))?;
+        lock(&self.quarantine.stranded).extend(left.stranded);
+        self.quarantine
+            .postponed_count
+            .store(left.postponed, Ordering::Relaxed);
+        self.locate_quarantine_dirs()?;
         Ok(())
     }
 
-    fn locate_quarantine_dir(&self) {
-        if let Some(found) = run(quarantine::find_quarantine_dir(self)) {
-            *lock(&self.quarantine.directory) = found.ok();
-        }
+    fn locate_quarantine_dirs(&self) -> Result<(), BrickError> {
+        let found = quarantine::quarantine_dirs(self)?;
+        *lock(&self.quarantine.directories) = found;
+        Ok(())
     }
 
     fn count_quarantined(&self) -> Result<(), BrickError> {
-        let directory = *lock(&self.quarantine.directory);
-        let entries = directory.map(|it| list_entries(self, it, it)).transpose()?;
-        let count = entries.map_or(0, |entries| entries.len() as u64);
+        let (directories, mut count) = (lock(&self.quarantine.directories).clone(), 0);
+        for directory in directories {
+            count += list_entries(self, directory, directory)?.len() as u64;
+            count += list_entries(self, pointer_dir_of(directory), directory)?.len() as u64;
+        }
         self.quarantine
             .visible_count
             .store(count, Ordering::Relaxed);

@@ -97,8 +97,8 @@ impl Distributor {
     ) -> Result<Executed, NotServed> {
         if self.layout.get().is_some_and(|it| it.has_migrated()) {
             migration::load_table(self)?;
-            generation::admit(self, operation.op)?;
         }
+        generation::admit(self, operation.op)?;
         if !plan::is_read(operation.op) {
             let layout = self.layout.for_change(operation.op)?;
             return run(operation::execute(self, layout.as_deref(), operation));

@@ -17,6 +17,7 @@ use super::restore::Backups;
 use super::set::CLIENT_SESSIONS;
 use super::workload::{move_directories, race, verify};
 use super::{Bug, Owner, Scheduler, World};
+use brickd::distribute::core::generation;
 use brickd::distribute::core::migration::{Batch, SMALL_FILE_BYTES, migrate};
 use brickd::distribute::core::recovery::{IntentKind, begin_if_due, recover};
 use brickd::distribute::core::selection::{self, Amount, Demand, Goal, Target};
@@ -42,10 +43,18 @@ pub(super) enum Scenario {
     LostSet,
     /// The same, but sets are restored from backups. Every object must have one owner.
     Restore,
+    /// Nothing migrates. The sets settle, and then one is restored, whether or not it will be behind.
+    RestoreAfterRenames,
     /// All clients use the same names, and callers are killed. No file may lose its last name.
     Contention,
     /// The same, but they only move directories. None may be cut off from the root.
     DirectoryMoves,
+}
+
+impl Scenario {
+    fn restores(self) -> bool {
+        matches!(self, Scenario::Restore | Scenario::RestoreAfterRenames)
+    }
 }
 
 pub(super) struct History {
@@ -127,6 +136,7 @@ impl History {
                 world.draw(500..8_000)
             }
             Scenario::Restore => world.draw(4_000..16_000),
+            Scenario::RestoreAfterRenames => world.draw(1_000..6_000),
         };
         world.has_timeouts.set(true);
         while self.scheduler.is_running(Owner::Client) && world.clock_ms.get() < end_ms {
@@ -134,12 +144,14 @@ impl History {
             match world.draw(0..1_000) {
                 0 => self.fail_over(set),
                 1 => world.set(set).sync(),
-                2..15 => self.spawn_migration(set),
+                2..15 if self.scenario != Scenario::RestoreAfterRenames => {
+                    self.spawn_migration(set)
+                }
                 15..30 => self.tick(set),
                 30 if self.scenario == Scenario::Drain => self.advance_drain(set),
                 31 if world.one_in(8) => world.add_set(),
                 32 => self.spawn_alias_update(set),
-                33 if self.scenario == Scenario::Restore => self.backups.take(&world, set),
+                33 if self.scenario.restores() => self.backups.take(&world, set),
                 _ => self.step(),
             }
         }
@@ -164,8 +176,17 @@ impl History {
                     world.set(set).restart();
                 }
             }
+            Scenario::RestoreAfterRenames => {
+                self.settle();
+                // The last generation is raised when its interval has passed.
+                world.clock_ms.update(|it| it + 30_000);
+                self.settle();
+                self.backups
+                    .restore(&mut self.scheduler, |set, _| set == first);
+            }
             Scenario::Restore => {
-                self.backups.restore(&mut self.scheduler);
+                let is_behind = |set, generation| generation < world.set(set).generation.get();
+                self.backups.restore(&mut self.scheduler, is_behind);
                 // The reconciliation is interrupted too.
                 for _ in 0..world.draw(0..2_000) {
                     match world.draw(0..300) {
@@ -198,6 +219,7 @@ impl History {
         self.scheduler.kill_primary(set);
         world.set(set).fail_over();
         let primary = self.scheduler.primary(set);
+        generation::on_takeover(&primary);
         primary.sessions(|sessions| sessions.set_reclaim(Reclaim::Running));
         self.ledger.borrow_mut().totals.failovers += 1;
     }
@@ -260,7 +282,7 @@ impl History {
             });
         }
         self.settle();
-        if self.scenario == Scenario::Restore {
+        if self.scenario.restores() {
             return self.backups.check(&world, &self.ledger.borrow());
         }
         let (mut after, ledger) = (world.walk(), self.ledger.borrow());
@@ -404,7 +426,7 @@ impl History {
     /// Checks the promises of the scenario.
     fn check(&self) {
         let (world, ledger) = (&self.scheduler.world, self.ledger.borrow());
-        if matches!(self.scenario, Scenario::LostSet | Scenario::Restore) {
+        if self.scenario == Scenario::LostSet || self.scenario.restores() {
             return;
         }
         let walk = world.check_settled();

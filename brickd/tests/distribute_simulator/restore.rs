@@ -33,13 +33,16 @@ impl Backups {
         }
     }
 
-    /// Restores one or more of the sets whose generation has been raised since their snapshot.
-    pub fn restore(&mut self, scheduler: &mut Scheduler) {
+    /// Restores one or more of the sets that `is_eligible` accepts, given their snapshot's generation.
+    pub fn restore(
+        &mut self,
+        scheduler: &mut Scheduler,
+        is_eligible: impl Fn(SetIndex, u64) -> bool,
+    ) {
         let world = scheduler.world.clone();
         let (before, mut restored) = (world.walk(), Vec::new());
         for (set, (store, generation)) in std::mem::take(&mut self.snapshots) {
-            let is_behind = generation < world.set(set).generation.get();
-            if is_behind && (restored.is_empty() || world.one_in(4)) {
+            if is_eligible(set, generation) && (restored.is_empty() || world.one_in(4)) {
                 world.trace(|| format!("{set:?} is restored"));
                 scheduler.kill_primary(set);
                 restored.extend(world.set(set).store.gfids());

@@ -41,12 +41,10 @@ fn run_seeds(scenario: Scenario) {
         thread.name().unwrap_or_default()
     );
     println!("{seeds} histories: {sum:?}");
-    assert!(
-        sum.actions > 10 * seeds
-            && sum.migrations > seeds
-            && 2 * sum.migrated_directories > seeds
-            && sum.failovers > seeds
-    );
+    assert!(sum.actions > 10 * seeds && sum.failovers > seeds);
+    if scenario != Scenario::RestoreAfterRenames {
+        assert!(sum.migrations > seeds && 2 * sum.migrated_directories > seeds);
+    }
 }
 
 #[test]
@@ -77,6 +75,11 @@ fn a_lost_set_costs_no_file_of_another_set() {
 #[test]
 fn a_restored_set_yields_what_has_migrated_since_its_backup() {
     run_seeds(Scenario::Restore);
+}
+
+#[test]
+fn link_counts_include_the_names_of_a_restored_set() {
+    run_seeds(Scenario::RestoreAfterRenames);
 }
 
 #[test]
@@ -119,6 +122,7 @@ fn every_planted_bug_is_detected() {
         (Bug::CutoverWaitsForRenames, Scenario::Failovers),
         (Bug::ListingNotRepeated, Scenario::Failovers),
         (Bug::NoGeneration, Scenario::Restore),
+        (Bug::NoGeneration, Scenario::RestoreAfterRenames),
         (Bug::NoRecovery(IntentKind::Generation), Scenario::Restore),
         (Bug::AliasIsEntry, Scenario::Failovers),
     ];

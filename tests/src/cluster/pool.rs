@@ -473,7 +473,11 @@ impl Host {
         Ok(self.volume_status(volume)?.bricks)
     }
 
-    fn volume_status(&self, volume: &str) -> Result<VolumeStatusReply, String> {
+    /// Returns this host's view of `volume`.
+    ///
+    /// # Errors
+    /// The reason why brickd did not answer.
+    pub fn volume_status(&self, volume: &str) -> Result<VolumeStatusReply, String> {
         let request = VolumeName {
             volume: volume.to_owned(),
         };

@@ -208,8 +208,7 @@ impl<'a> CrossSetCheck<'a> {
         Ok(())
     }
 
-    /// Reports dangling pointers. A pointer is a directory entry in one replica set for an object
-    /// stored in another; it dangles if the object does not exist. Each entry is re-read before it
+    /// Reports the pointers whose target or link does not exist. Each entry is re-read before it
     /// is reported, because a concurrent migration may have updated it.
     async fn report_dangling_pointers(
         &self,
@@ -225,21 +224,50 @@ impl<'a> CrossSetCheck<'a> {
                 let mut visible = page.pointers.iter().filter(|it| !it.is_unseen);
                 Ok::<_, Refusal>(visible.any(|it| PointerKey::of_pointer(it, self.layout) == *name))
             };
-            if !is_visible().await? || self.target_exists(name).await? || !is_visible().await? {
+            if !is_visible().await? {
                 continue;
             }
-            report.add([CheckFinding {
-                path: self.path(member, id).await?,
-                gfid: name.object.to_string(),
-                what: format!(
-                    "dangling directory entry: it points to replica set {}, which does not have \
-                     the object",
-                    name.home.0
-                ),
-                brick: String::new(),
-            }]);
+            let home = name.home.0;
+            let what = if !self.target_exists(name).await? {
+                format!(
+                    "dangling directory entry: it points to replica set {home}, which does not have the object"
+                )
+            } else if self.may_be_in_transit(name, member).await? {
+                continue;
+            } else {
+                format!(
+                    "the link count in replica set {home} omits this name, so removing another name \
+                     can delete the object: copy it to a new name, and then remove the old names"
+                )
+            };
+            if is_visible().await? {
+                report.add([CheckFinding {
+                    path: self.path(member, id).await?,
+                    gfid: name.object.to_string(),
+                    what,
+                    brick: String::new(),
+                }]);
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether a migration or a rename may explain that a pointer of `entry_set` has no link.
+    async fn may_be_in_transit(
+        &self,
+        name: &PointerKey,
+        entry_set: &SetBrick,
+    ) -> Result<bool, Refusal> {
+        let intents = [Gfid::MIGRATIONS, Gfid::RENAME_INTENTS, Gfid::FORWARDING];
+        for member in [self.member(name.home)?, entry_set] {
+            let page = self
+                .query_objects(member, CheckAsk::CheckExplain, &intents)
+                .await?;
+            if page.objects.iter().any(|it| !it.names.is_empty()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns whether the target of a pointer exists. The pointer `name` is a directory entry for

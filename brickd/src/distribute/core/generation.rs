@@ -1,9 +1,10 @@
-//! Detects that a replica set was restored from a backup that predates a migration.
+//! Detects that a replica set was restored from a backup that predates a *handover*: a migration, a
+//! rename between sets, or a change to the hard links of a remote file.
 //!
-//! A set that takes part in migrations raises its *generation*: durably on its bricks, and then in the
+//! A set that takes part in handovers raises its *generation*: durably on its bricks, and then in the
 //! registry. If the bricks have a lower one than the registry, the set is *behind*. It may hold objects
-//! that another set owns, so it serves nothing until [`super::reconcile`] has run. No other set is asked,
-//! so an ordinary failover depends on none.
+//! that another set owns, or names that no link count includes. So it serves nothing until
+//! [`super::reconcile`] has run. No other set is asked, so an ordinary failover depends on none.
 //!
 //! A new generation is higher than that of every set. Of two backups, the later has the higher one.
 
@@ -16,6 +17,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Op, SetXattrStep};
+use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::migration::SkipReason;
 use super::{LocalSet, key_of, make_durable, order_planned};
@@ -43,7 +45,7 @@ struct State {
     seen: (u64, u64),
     /// The last attempt to raise the generation, and whether it succeeded.
     attempt: Option<(Duration, bool)>,
-    /// Whether a migration has ended since then.
+    /// Whether a handover has happened since then.
     is_outdated: bool,
 }
 
@@ -59,18 +61,27 @@ impl Generation {
         self.lock().registered
     }
 
-    /// Records that a migration has changed this set. Recovery then raises the generation.
+    /// Records that a handover has changed this set. Recovery then raises the generation.
     pub(super) fn outdate(&self) {
         self.lock().is_outdated = true;
     }
 
-    /// Returns whether a migration has changed this set since its generation was raised.
-    pub fn is_outdated(&self) -> bool {
+    /// Returns whether a handover has changed this set since its generation was raised.
+    fn is_outdated(&self) -> bool {
         self.lock().is_outdated
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Assumes that the previous primary has left a handover unrecorded, if the set has ever had one.
+pub fn on_takeover(set: &impl LocalSet) {
+    let traces = [Gfid::RENAME_INTENTS, Gfid::STAGED_POINTERS, Gfid::DECISIONS];
+    if stored(set).is_ok_and(|it| it > 0) || traces.iter().any(|it| set.store().object(*it).is_ok())
+    {
+        set.generation().outdate();
     }
 }
 
@@ -103,8 +114,8 @@ pub fn admit(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
         return Ok(());
     }
     Err(NotServed::not_ready(
-        "the replica set was restored from a backup that predates a migration, and is being \
-         reconciled with the other replica sets, all of which must be up",
+        "the replica set was restored from a backup, and is being reconciled with the other \
+         replica sets, all of which must be up",
     )
     .without_effect())
 }
@@ -112,14 +123,12 @@ pub fn admit(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
 /// Returns whether recovery must reconcile the set, or raise its generation.
 pub(super) fn needs_recovery(set: &impl LocalSet) -> bool {
     // A registry that was restored from a backup has lost the generation.
-    let is_unregistered = || {
-        set.layout().is_some_and(|it| it.has_migrated())
-            && stored(set).is_ok_and(|it| it > set.generation().registered())
-    };
+    let is_unregistered = || stored(set).is_ok_and(|it| it > set.generation().registered());
     is_behind(set)
         || (set.generation().is_outdated() || is_unregistered())
             && recent_outcome(set).is_none()
             && !set.is_standalone()
+            && set.pool_level() >= LEVEL_MIGRATIONS
 }
 
 /// Returns whether the attempt of the current interval has succeeded, if there was one.

@@ -159,6 +159,9 @@ async fn resolve_and_apply(
                 return Ok(Executed::unconfirmed(plan::error_reply(error)));
             }
             Attempt::Applied(mut planned, lease) => {
+                if is_handover(operation.op, &replies) {
+                    set.generation().outdate();
+                }
                 if let PlannedReply::Refused(error) = planned.reply {
                     unblock_opposing_rename(set, operation.op, error);
                 }
@@ -172,6 +175,19 @@ async fn resolve_and_apply(
             }
         }
     }
+}
+
+/// Returns whether `op`, which needed `replies`, is part of a rename or link between sets.
+fn is_handover(op: &Op, replies: &[(RemoteRequest, RemoteResult)]) -> bool {
+    let is_sent = replies.iter().any(|(request, _)| match request {
+        RemoteRequest::Link { .. } | RemoteRequest::Rename(..) | RemoteRequest::Unlink(_) => true,
+        RemoteRequest::Create(_) | RemoteRequest::Stat(..) | RemoteRequest::RemoveDirectory(_) => {
+            false
+        }
+    });
+    is_sent
+        || matches!(op.op, Some(OpKind::Arrive(_)))
+        || matches!(&op.op, Some(OpKind::Link(link)) if link.parent.is_some_and(|it| it.is_link_dir()))
 }
 
 /// Returns the object locks that `op` holds while `request` is in flight. A directory does not migrate

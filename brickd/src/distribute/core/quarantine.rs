@@ -17,7 +17,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Create, DirEntry, Lookup, Rename, RenameMode};
 use tracing::{info, warn};
 
-use super::{LocalSet, ensure_link_dir, getattr_op, list_entries, op, request_one};
+use super::{LocalSet, ensure_link_dir, getattr_op, is_dir, list_entries, op, request_one};
 use crate::brick::BrickError;
 use crate::replica::primary::plan::{INTERNAL_DIR_MODE, pointer_dir_of};
 
@@ -36,6 +36,15 @@ pub enum Coverage {
     Complete,
     /// It must be repeated.
     Partial,
+}
+
+/// The objects that have no pointer, but were not quarantined.
+#[derive(Default)]
+pub struct Leftovers {
+    /// The names of those that must stay where they are.
+    pub stranded: Vec<Bytes>,
+    /// The number of those that could not be moved yet, for example on a full disk.
+    pub postponed: u64,
 }
 
 /// Whether an object or pointer exists, according to the replica sets queried.
@@ -80,23 +89,21 @@ pub async fn scan(
     layout: &Layout,
 ) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
     let mut coverage = Coverage::Complete;
-    match find_quarantine_dir(set).await {
-        Some(Ok(directory)) => {
-            for (remote, existence) in
-                check_pointers(set, layout, pointer_targets_in(set, directory)?).await
+    for directory in quarantine_dirs(set)? {
+        for (remote, existence) in
+            check_pointers(set, layout, pointer_targets_in(set, directory)?).await
+        {
+            if existence == Existence::Unknown {
+                coverage = Coverage::Partial;
+            } else if existence == Existence::Exists
+                && ensure_link_dir(set, &remote.name).await.is_ok()
+                && move_pointer_target(set, &remote, directory, Gfid::link_dir_of(&remote.name))
+                    .await
             {
-                if existence == Existence::Exists
-                    && ensure_link_dir(set, &remote.name).await.is_ok()
-                    && move_pointer_target(set, &remote, directory, Gfid::link_dir_of(&remote.name))
-                        .await
-                {
-                    info!(gfid = %remote.object, "object moved back from \
-                            /.mortar-quarantine-SET: its directory entry has reappeared");
-                }
+                info!(gfid = %remote.object, "object moved back from /.mortar-quarantine-SET: its \
+                    directory entry has reappeared");
             }
         }
-        Some(Err(_free_name)) => {}
-        None => coverage = Coverage::Partial,
     }
     let mut suspects = BTreeSet::new();
     for (remote, existence) in check_pointers(set, layout, pointer_targets(set)?).await {
@@ -109,6 +116,34 @@ pub async fn scan(
         }
     }
     Ok((suspects, coverage))
+}
+
+/// Returns the quarantine directories that this set stores. One may have migrated from another set, or
+/// be quarantined itself.
+pub(in crate::distribute) fn quarantine_dirs(set: &impl LocalSet) -> Result<Vec<Gfid>, BrickError> {
+    let link_dirs = [LinkDir::Top, LinkDir::for_entry_of(Gfid::ROOT)];
+    let mut parents = BTreeSet::from(link_dirs.map(LinkDir::gfid));
+    parents.insert(Gfid::ROOT);
+    let mut found = Vec::new();
+    while let Some(parent) = parents.pop_first() {
+        for entry in list_entries(set, parent, parent)? {
+            if let Some(gfid) = entry.gfid
+                && entry.name.starts_with(QUARANTINE_DIR.as_bytes())
+                && is_superuser_dir(set, gfid)
+            {
+                found.push(gfid);
+                parents.insert(gfid);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns whether `gfid` is a local directory that the superuser owns.
+fn is_superuser_dir(set: &impl LocalSet, gfid: Gfid) -> bool {
+    set.store()
+        .object(gfid)
+        .is_ok_and(|it| it.uid == 0 && is_dir(&it))
 }
 
 /// Returns whether the local object that `remote` describes is a non-empty file or directory.
@@ -128,8 +163,8 @@ fn has_content(set: &impl LocalSet, remote: &PointerTarget) -> bool {
     }
 }
 
-/// Quarantines those of the objects `names` that still have no pointer. Returns the ones that must
-/// stay where they are. A new quarantine directory gets `new_gfid`, which must be placed in this set.
+/// Quarantines those of the objects `names` that still have no pointer. A new quarantine directory
+/// gets `new_gfid`, which must be placed in this set.
 ///
 /// # Errors
 /// Any error from the brick.
@@ -138,10 +173,10 @@ pub async fn confirm(
     layout: &Layout,
     names: &BTreeSet<Bytes>,
     new_gfid: Gfid,
-) -> Result<Vec<Bytes>, BrickError> {
+) -> Result<Leftovers, BrickError> {
     let mut remotes = pointer_targets(set)?;
     remotes.retain(|remote| names.contains(&remote.name));
-    let (mut directory, mut stranded) = (None, Vec::new());
+    let (mut directory, mut left) = (None, Leftovers::default());
     for (remote, existence) in check_pointers(set, layout, remotes).await {
         if existence != Existence::Missing {
             continue;
@@ -150,18 +185,18 @@ pub async fn confirm(
         match can_be_quarantined(set, layout, &remote).await {
             Some(true) => {
                 if directory.is_none() {
-                    directory = ensure_quarantine_dir(set, layout, new_gfid).await;
+                    directory = Some(ensure_quarantine_dir(set, layout, new_gfid).await);
                 }
-                let Some(directory) = directory else {
-                    break;
-                };
-                if move_pointer_target(set, &remote, Gfid::link_dir_of(&remote.name), directory)
-                    .await
+                if let Some(Some(directory)) = directory
+                    && move_pointer_target(set, &remote, Gfid::link_dir_of(&remote.name), directory)
+                        .await
                 {
                     warn!(%name, %gfid, "object quarantined (moved to \
                             /.mortar-quarantine-SET, like lost+found): its directory entry in \
                             another replica set is missing. It is moved back if the entry \
                             reappears");
+                } else {
+                    left.postponed += 1;
                 }
             }
             Some(false) => {
@@ -170,12 +205,12 @@ pub async fn confirm(
                         quarantined (moved to /.mortar-quarantine-SET): clients would look for \
                         it in another replica set. Its data is kept on the brick, at the logged \
                         path");
-                stranded.push(remote.name);
+                left.stranded.push(remote.name);
             }
             None => {}
         }
     }
-    Ok(stranded)
+    Ok(left)
 }
 
 /// Returns whether a local object that has lost its directory entry can be moved to the
@@ -291,9 +326,7 @@ pub(in crate::distribute) async fn query_existence(
 /// Returns `Some(Ok(gfid))` if the directory exists, or `Some(Err(name))` with a free name
 /// under which to create it. Returns `None` if the lookup gets no reply or other files occupy
 /// all candidate names.
-pub(in crate::distribute) async fn find_quarantine_dir(
-    set: &impl LocalSet,
-) -> Option<Result<Gfid, Bytes>> {
+async fn find_quarantine_dir(set: &impl LocalSet) -> Option<Result<Gfid, Bytes>> {
     let mut name = format!("{QUARANTINE_DIR}{}", set.index().0);
     for _ in 0..DIRECTORY_NAMES {
         let lookup = Lookup {
@@ -307,11 +340,7 @@ pub(in crate::distribute) async fn find_quarantine_dir(
         )
         .await?;
         let gfid = result.objects.first().and_then(|object| object.gfid);
-        let is_ours = |gfid: &Gfid| {
-            let found = set.store().object(*gfid);
-            found.is_ok_and(|it| it.uid == 0 && it.mode & libc::S_IFMT == libc::S_IFDIR)
-        };
-        let directory = gfid.filter(is_ours);
+        let directory = gfid.filter(|it| is_superuser_dir(set, *it));
         if directory.is_some() || result.errno == libc::ENOENT {
             return Some(directory.ok_or(name.into()));
         }

@@ -1,4 +1,4 @@
-//! Brings a restored replica set in line with the migrations that its backup lacks.
+//! Brings a restored replica set in line with the migrations, renames and links that its backup lacks.
 //!
 //! The sets that are not behind are the *authorities*. A local object that one of them owns has
 //! migrated, and is *superseded*. If several sets are behind, the highest generation goes first.
@@ -19,6 +19,7 @@ mod inventory;
 mod objects;
 mod old_versions;
 mod pointers;
+mod root;
 
 use std::collections::BTreeMap;
 
@@ -55,6 +56,7 @@ pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
         .ok_or(FsError::Again)?;
     // An abandoned set must not wait for another that is lost too.
     if !set.store().is_empty_dir(Gfid::ROOT)? {
+        root::settle(set, &layout).await?;
         let authorities = authorities(set, &layout).await?;
         let mut reconciler = Reconciler {
             set,
@@ -82,6 +84,8 @@ pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
              since keep their current version, and the old versions of changed files are quarantined"
         );
     }
+    // The set now differs from any other backup of that generation.
+    set.generation().outdate();
     generation::store(set, target, epoch).await
 }
 

@@ -1,11 +1,11 @@
-//! A replica set is restored from a backup that predates migrations.
+//! A replica set is restored from a backup that predates migrations or renames.
 
 use std::fs;
 use std::time::Duration;
 
 use tests::cluster::{CLI_TIMEOUT, Cluster, VOLUME, run, wait_until};
 
-use super::fixture::{SOURCE, cluster, contents, create_dir_in_set, drain, write_synced};
+use super::fixture::{HOSTS, SOURCE, cluster, contents, create_dir_in_set, drain, write_synced};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -84,4 +84,116 @@ fn restored_pointers_follow_objects_that_migrated_between_other_sets() {
         fs::rename(mount.join(name), mount.join("all").join(name)).unwrap();
     }
     assert_eq!(contents(&mount.join("all")), names);
+}
+
+/// Returns the registry's generation of `set`.
+fn generation(cluster: &Cluster, set: usize) -> u64 {
+    let status = cluster.host("gfs03").volume_status(VOLUME).unwrap();
+    status.volume.unwrap().sets[set].generation
+}
+
+#[test]
+fn removing_a_name_that_a_restore_brought_back_keeps_the_renamed_file() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let [old, new] =
+        [(0, "old"), (1, "new")].map(|(set, name)| create_dir_in_set(&cluster, &mount, set, name));
+    fs::create_dir(old.join("dir")).unwrap();
+    for name in ["file", "dir/inner"] {
+        write_synced(&old.join(name), name);
+    }
+    with_brick_stopped(&cluster, "gfs01", "cp -a brick old; cp -a brick again");
+    for name in ["file", "dir"] {
+        fs::rename(old.join(name), new.join(name)).unwrap();
+    }
+    wait_until(TIMEOUT, "the renames are registered", || {
+        generation(&cluster, 0) > 0
+    });
+    mount.unmount();
+
+    with_brick_stopped(&cluster, "gfs01", "rm -r brick; mv old brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::remove_dir_all(mount.join("old")).unwrap();
+    assert_eq!(contents(&mount.join("new")), ["dir/inner", "file"]);
+    cluster
+        .mortar("gfs03", &format!("volume check {VOLUME}"))
+        .ok();
+    mount.unmount();
+
+    // This backup claims to be current, so only the check can notice.
+    with_brick_stopped(
+        &cluster,
+        "gfs01",
+        "rm -r brick; mv again brick; \
+         setfattr -n trusted.mortar-generation -v 999 brick/.mortar-pointers",
+    );
+    cluster.wait_in_sync(VOLUME);
+    let report = cluster
+        .mortar("gfs03", &format!("volume check {VOLUME}"))
+        .combined_output();
+    assert_eq!(report.matches("omits this name").count(), 2, "{report}");
+}
+
+#[test(long)]
+fn a_second_restore_returns_quarantined_files_to_their_names() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let [names, data] = [(0, "names"), (1, "data")]
+        .map(|(set, name)| create_dir_in_set(&cluster, &mount, set, name));
+    with_brick_stopped(&cluster, "gfs01", "cp -a brick first");
+    write_synced(&data.join("file"), "kept");
+    fs::rename(data.join("file"), names.join("file")).unwrap();
+    wait_until(TIMEOUT, "the rename is registered", || {
+        generation(&cluster, 0) > 0
+    });
+    mount.unmount();
+
+    with_brick_stopped(&cluster, "gfs01", "mv brick second; mv first brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    wait_until(TIMEOUT, "the file is quarantined", || {
+        contents(&mount.join(".mortar-quarantine-1")) == ["kept"]
+    });
+    mount.unmount();
+
+    with_brick_stopped(&cluster, "gfs01", "rm -r brick; mv second brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    wait_until(TIMEOUT, "the file has its link again", || {
+        cluster
+            .mortar("gfs03", &format!("volume check {VOLUME}"))
+            .status
+            .success()
+    });
+    assert_eq!(contents(&mount.join("names")), ["kept"]);
+}
+
+#[test]
+fn the_root_returns_to_its_former_set_if_all_sets_are_restored() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    for (set, name) in HOSTS.into_iter().enumerate() {
+        write_synced(
+            &create_dir_in_set(&cluster, &mount, set, name).join("file"),
+            name,
+        );
+    }
+    mount.unmount();
+    for host in HOSTS {
+        with_brick_stopped(&cluster, host, "cp -a brick old");
+    }
+    cluster.wait_in_sync(VOLUME);
+    drain(&cluster, &cluster.host("gfs01").brick_spec("brick"), "stop");
+
+    let first = cluster.host("gfs01");
+    first.stop_brickd();
+    with_brick_stopped(&cluster, "gfs02", "rm -r brick; mv old brick");
+    run(
+        first.script(&first.brick(""), "rm -r brick; mv old brick"),
+        CLI_TIMEOUT,
+    )
+    .ok();
+    first.start_brickd();
+    let mount = cluster.mount("client", SOURCE, "");
+    for name in HOSTS {
+        assert_eq!(contents(&mount.join(name)), [name]);
+    }
 }

@@ -10,6 +10,7 @@ use mortar_proto::data::{GfidList, Holding, Holdings};
 use prost::Message;
 
 use super::super::migration::{self, SkipReason, list_records};
+use super::super::quarantine::quarantine_dirs;
 use super::super::{LocalSet, generation, is_dir};
 use crate::brick::BrickError;
 use crate::replica::primary::plan::{is_internal, read_pointer};
@@ -21,7 +22,8 @@ const QUERY_BATCH: usize = 512;
 /// Maximum number of ancestors followed within one set.
 const DEPTH_MAX: usize = 1 << 16;
 
-/// Asks the set `other` for its state, and for those of `gfids` that it owns.
+/// Asks the set `other` for its state, and for those of `gfids` that it owns. [`Gfid::REMOTE`] also
+/// stands for its quarantine directories.
 pub async fn query(
     set: &impl LocalSet,
     other: SetIndex,
@@ -51,12 +53,18 @@ pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipRea
         is_behind: generation::is_behind(set),
         ..Holdings::default()
     };
+    holdings.has_root_entries = holdings.is_behind && super::root::has_entries(set)?;
     for record in list_records(set)? {
         holdings.migrates_with.push(record.peer.0);
         holdings.is_handing_over |=
             matches!(record.phase, Phase::Committed | Phase::Sent | Phase::Active);
     }
-    for gfid in gfids {
+    // Links that have lost their pointer may be in quarantine.
+    let quarantines = match gfids.contains(&Gfid::REMOTE) {
+        true => quarantine_dirs(set)?,
+        false => Vec::new(),
+    };
+    for gfid in gfids.iter().chain(&quarantines) {
         match set.migrations().record_of(*gfid).map(|it| it.phase) {
             Some(Phase::Staging | Phase::Sealed | Phase::Sent) => continue,
             Some(Phase::Committed | Phase::Active) => return Err(FsError::Again.into()),

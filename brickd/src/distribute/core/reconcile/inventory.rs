@@ -8,7 +8,7 @@ use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{DirEntry, Holding, ReadDir, result};
+use mortar_proto::data::{DirEntry, Holding, Lookup, ReadDir, result};
 
 use super::super::migration::SkipReason;
 use super::super::{LocalSet, PAGE_BYTES, op, request_one};
@@ -21,6 +21,25 @@ pub(super) struct ForeignLink {
     pub pointer_id: Gfid,
     /// What its pointer must say.
     pub pointer: Pointer,
+    location: (SetIndex, Gfid),
+}
+
+impl ForeignLink {
+    /// Returns whether the link still exists. Its set may have removed it, and then its pointer, between
+    /// the listing and the search for that pointer.
+    pub async fn exists(&self, set: &impl LocalSet) -> Result<bool, SkipReason> {
+        let (home, directory) = self.location;
+        let lookup = Lookup {
+            parent: Some(directory),
+            name: self.pointer.remote_name.clone().into(),
+        };
+        let reply = request_one(set, home, op(OpKind::Lookup(lookup)), REMOTE_TIMEOUT).await;
+        match reply.map(|it| it.errno) {
+            Some(0) => Ok(true),
+            Some(libc::ENOENT | libc::ESTALE) => Ok(false),
+            Some(_) | None => Err(FsError::Again.into()),
+        }
+    }
 }
 
 /// A pointer to an object that the local brick has.
@@ -57,8 +76,17 @@ impl Inventory {
             let link_dirs = Vec::from_iter(LinkDir::all().map(LinkDir::gfid));
             for dir in holdings::query(set, *other, &link_dirs).await?.held {
                 let mut links = Listing::of(*other, gfid_of(&dir));
-                while let Some(page) = links.next(set).await? {
-                    inventory.add_links(set, *other, page, authorities).await?;
+                while let Some(mut page) = links.next(set).await? {
+                    if !gfid_of(&dir).is_link_dir() {
+                        // The listing of a quarantine directory includes its pointers.
+                        let listed = Vec::from_iter(page.iter().filter_map(|it| it.gfid));
+                        let held = holdings::query(set, *other, &listed).await?.held;
+                        let held = BTreeSet::from_iter(held.iter().map(gfid_of));
+                        page.retain(|it| it.gfid.is_some_and(|it| held.contains(&it)));
+                    }
+                    inventory
+                        .add_links(set, (*other, gfid_of(&dir)), page, authorities)
+                        .await?;
                 }
             }
             let mut intents = Listing::of(*other, Gfid::RENAME_INTENTS);
@@ -80,7 +108,7 @@ impl Inventory {
     async fn add_links(
         &mut self,
         set: &impl LocalSet,
-        home: SetIndex,
+        (home, directory): (SetIndex, Gfid),
         page: Vec<DirEntry>,
         authorities: &[SetIndex],
     ) -> Result<(), SkipReason> {
@@ -108,6 +136,7 @@ impl Inventory {
                 .push(ForeignLink {
                     pointer_id,
                     pointer,
+                    location: (home, directory),
                 });
         }
         Ok(())

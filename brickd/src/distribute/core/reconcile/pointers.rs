@@ -124,18 +124,17 @@ impl<S: LocalSet> Reconciler<'_, S> {
         if self.inventory.renamed.contains(&object) {
             return Ok(());
         }
-        let mut links = self.inventory.links.get(&object).into_iter().flatten();
-        let Some(link) = links.find(|it| store.object(it.pointer_id).is_err()) else {
-            return Ok(());
-        };
-        self.order_planned(|it| {
-            Ok(vec![Step::Create(it.pointer_step(
-                (directory, name),
-                link.pointer_id,
-                &link.pointer,
-            )?)])
-        })
-        .await
+        for link in self.inventory.links.get(&object).into_iter().flatten() {
+            if store.object(link.pointer_id).is_err() && link.exists(self.set).await? {
+                let created = self.order_planned(|it| {
+                    let step =
+                        it.pointer_step((directory, name), link.pointer_id, &link.pointer)?;
+                    Ok(vec![Step::Create(step)])
+                });
+                return created.await;
+            }
+        }
+        Ok(())
     }
 
     /// Removes each pointer that makes a directory its own ancestor. Old and current entries can

@@ -58,7 +58,7 @@ pub enum Intent {
     Forward(Gfid),
     /// The pointer with this gfid is deleted, but its target is not unlinked yet.
     UnlinkTarget(Gfid),
-    /// The set's generation is behind the registry's, or older than a migration.
+    /// The set's generation is behind the registry's, or older than a handover.
     Generation,
 }
 
@@ -228,6 +228,11 @@ impl Notice {
                 // The pointer may have been redirected while the notice was in flight.
                 if load_pointer(set, *pointer_id).is_some_and(|now| now != *sent) {
                     return Ok(Progress::Postponed);
+                }
+                let is_gone = |it: &Object| it.gfid == Some(sent.object) && it.nlink == 0;
+                if !result.objects.iter().any(is_gone) {
+                    // In a backup, this pointer is a name that the link count lacks.
+                    set.generation().outdate();
                 }
                 return free_pointer(set, *pointer_id)
                     .await

@@ -1,0 +1,57 @@
+//! Returns the root directory to its former set, if both sets were restored from before its migration.
+
+use mortar_common::placement::Layout;
+use mortar_common::{FsError, Gfid};
+
+use super::super::migration::{SkipReason, list_records};
+use super::super::{LocalSet, list_entries};
+use super::holdings;
+use crate::brick::BrickError;
+use crate::replica::primary::plan::{is_internal, pointer_dir_of};
+
+/// Returns whether the local root directory, or its stand-in, has entries of users.
+pub(super) fn has_entries(set: &impl LocalSet) -> Result<bool, BrickError> {
+    let local = list_entries(set, Gfid::ROOT, Gfid::ROOT)?;
+    Ok(local.iter().any(|it| !it.gfid.is_some_and(is_internal))
+        || !list_entries(set, pointer_dir_of(Gfid::ROOT), Gfid::ROOT)?.is_empty())
+}
+
+/// Fails with EAGAIN until `layout` names the set that keeps the root.
+///
+/// Only the root's set decides, and only while it serves nothing and its root is empty. So no entry is
+/// given up.
+pub(super) async fn settle(set: &impl LocalSet, layout: &Layout) -> Result<(), SkipReason> {
+    let home = layout.home_of(Gfid::ROOT);
+    let must_wait = match (home == set.index(), has_entries(set)?) {
+        (true, true) | (false, false) => false,
+        (true, false) => !list_records(set)?.is_empty() || hand_back(set, layout).await?,
+        (false, true) => {
+            let state = holdings::query(set, home, &[Gfid::ROOT]).await?;
+            state.held.is_empty() || state.is_behind && !state.has_root_entries
+        }
+    };
+    match must_wait {
+        true => Err(FsError::Again.into()),
+        false => Ok(()),
+    }
+}
+
+/// Assigns the root to the latest backup that has one. Returns whether there is such a backup.
+async fn hand_back(set: &impl LocalSet, layout: &Layout) -> Result<bool, SkipReason> {
+    let mut latest = None;
+    for other in layout.sets().filter(|it| *it != set.index()) {
+        let state = holdings::query(set, other, &[]).await?;
+        if state.has_root_entries {
+            latest = latest.max(Some((
+                state.generation,
+                other,
+                state.migrates_with.is_empty(),
+            )));
+        }
+    }
+    // The recovery of a migration may still remove those entries.
+    if let Some((_, former, true)) = latest {
+        set.move_root(former).await;
+    }
+    Ok(latest.is_some())
+}

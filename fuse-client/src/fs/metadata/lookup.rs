@@ -13,7 +13,7 @@ use crate::fs::{Entry, Fs, FsResult, may_have_been_applied, target_object};
 use mortar_client::router::Router;
 use mortar_client::routing_target;
 use mortar_client::session::open_state::Registration;
-use mortar_client::session::{Call, Idempotency};
+use mortar_client::session::{Call, CallReply, Idempotency};
 
 /// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
 const HOLD_ATTEMPTS_MAX: usize = 16;
@@ -189,19 +189,7 @@ pub(in crate::fs) fn resolve_mount_root(
                 path(depth)
             ),
         };
-        let home = routing_target(&op).unwrap_or(Gfid::ROOT);
-        let ops = vec![Op { op: Some(op) }];
-        let call = Call::new(Caller::default(), ops, Idempotency::Read);
-        let session = router.session_of(home).map_err(describe)?;
-        // Mounting waits only for the root directory's replica set. If another set is down, it
-        // fails, so that the administrator notices.
-        let reply = match home != Gfid::ROOT && router.layout().is_some() {
-            true => session
-                .call_unless_down(&call)
-                .and_then(|reply| reply.ok_or(FsError::SetDown)),
-            false => root_fallback.call(router, &session, call),
-        };
-        let mut reply = reply.map_err(describe)?;
+        let mut reply = query_for_mount(router, root_fallback, &op).map_err(describe)?;
         let result = reply.take(0).map_err(describe)?;
         let object = *target_object(&result).map_err(describe)?;
         if object.mode & libc::S_IFMT != libc::S_IFDIR {
@@ -226,4 +214,37 @@ pub(in crate::fs) fn resolve_mount_root(
         found = query(op::Op::Lookup(lookup), at + 1)?;
     }
     Ok(found)
+}
+
+/// Sends `op` to the replica set of its directory, and follows that directory if it migrates.
+fn query_for_mount(
+    router: &Router,
+    root_fallback: &RootFallback,
+    op: &op::Op,
+) -> FsResult<CallReply> {
+    let directory = routing_target(op).unwrap_or(Gfid::ROOT);
+    for _ in 0..LOOKUP_ATTEMPTS_MAX {
+        let ops = vec![Op {
+            op: Some(op.clone()),
+        }];
+        let call = Call::new(Caller::default(), ops, Idempotency::Read);
+        let session = router.session_of(directory)?;
+        // Mounting waits only for the root directory's replica set. If another set is down, it
+        // fails, so that the administrator notices.
+        let reply = match directory != Gfid::ROOT && router.layout().is_some() {
+            true => session.call_unless_down(&call)?.ok_or(FsError::SetDown)?,
+            false => root_fallback.call(router, &session, call)?,
+        };
+        let Some(refused) = reply.results.first().filter(|it| it.errno == libc::ESTALE) else {
+            return Ok(reply);
+        };
+        if let Some(hint) = refused
+            .objects
+            .first()
+            .filter(|it| it.elsewhere && it.gfid == Some(directory))
+        {
+            router.cache_home(directory, hint.home);
+        }
+    }
+    Err(FsError::Stale)
 }

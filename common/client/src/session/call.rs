@@ -231,6 +231,10 @@ impl Session {
                 (&mut attempts, &mut search),
                 waiting,
             );
+            if outcome.is_err() && !attempts.outcome_unknown {
+                // Nothing can arrive late. Otherwise a set that is down or removed uses up the slots.
+                slot.take().into_iter().for_each(SlotGuard::answered);
+            }
             match outcome {
                 Ok(SendOutcome::Replied(answer)) => {
                     if let Some(slot) = slot {

@@ -4,12 +4,14 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use rustix::fs::{Dir, FlockOperation, flock};
+use rustix::fs::{Dir, FlockOperation, XattrFlags, flock};
 use tests::cluster::{VOLUME, wait_until};
 
 use super::fixture::{SOURCE, cluster, create_dir_in_set, drain, write_synced};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The length of an outage after which a mount considers the set down.
+const OUTAGE: Duration = Duration::from_secs(6);
 
 #[test(long)]
 fn a_lock_holder_that_a_removed_set_had_evicted_is_fenced() {
@@ -62,8 +64,34 @@ fn a_migrated_directory_does_not_look_empty_while_its_new_set_is_down() {
 
     cluster.host("gfs01").kill_brickd();
     let listing = std::thread::spawn(|| directory.flatten().any(|it| it.file_name() == c"file"));
-    // The mount takes this long to consider the set down.
-    std::thread::sleep(Duration::from_secs(4));
+    std::thread::sleep(OUTAGE);
+    assert!(!listing.is_finished());
     cluster.host("gfs01").start_brickd();
     assert!(listing.join().unwrap());
+}
+
+#[test]
+fn requests_to_a_removed_set_do_not_use_up_the_slots_of_its_session() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "io-timeout=10");
+    let top = create_dir_in_set(&cluster, &mount, 1, "moves");
+    rustix::fs::setxattr(
+        &top,
+        "user.mortar.placement",
+        b"together",
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    let files = Vec::from_iter(
+        (0..mortar_proto::SLOTS_PER_SESSION + 8)
+            .map(|it| File::create(top.join(it.to_string())).unwrap()),
+    );
+    drain(
+        &cluster,
+        &cluster.host("gfs02").brick_spec("brick"),
+        "commit",
+    );
+    for file in files {
+        file.sync_all().unwrap();
+    }
 }

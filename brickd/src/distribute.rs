@@ -34,14 +34,16 @@ pub use self::ports::VolumePorts;
 use self::quarantine::Quarantine;
 use self::rebalance::Rebalancer;
 pub use self::rebalance::{Purpose, Rebalance};
-use crate::replica::Replica;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::core::Role;
 use crate::replica::primary::conflict_scheduler::ConflictScheduler;
 use crate::replica::primary::plan::Migrations;
+use crate::replica::{Replica, now_ms};
 
 /// Interval at which a primary starts the background work that is due.
-const TICK: Duration = Duration::from_millis(500);
+const WORK_INTERVAL_MS: u64 = 500;
+/// The same in the first interval after a takeover, when requests may be waiting for recovery.
+const TICK: Duration = Duration::from_millis(100);
 
 /// The distribution layer of one brick. Its state is in memory, and is used only on a primary.
 pub struct Distributor {
@@ -131,7 +133,7 @@ impl Distributor {
     }
 
     fn start_timer(&self) {
-        let (this, mut seen_takeover) = (Weak::clone(&self.this), None);
+        let (this, mut seen_takeover, mut due_ms) = (Weak::clone(&self.this), None, 0);
         self.replica.every("distribute", TICK, move |replica| {
             let Some(this) = this.upgrade().filter(|this| this.is_serving()) else {
                 return;
@@ -144,7 +146,11 @@ impl Distributor {
                     run(recovery::restrict_internal_dirs(this));
                 });
             }
-            this.spawn_due_work();
+            let now_ms = now_ms();
+            if now_ms >= due_ms || now_ms < replica.takeover_ms() + WORK_INTERVAL_MS {
+                due_ms = now_ms + WORK_INTERVAL_MS;
+                this.spawn_due_work();
+            }
         });
     }
 

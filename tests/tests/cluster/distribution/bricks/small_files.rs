@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tests::cluster::{Cluster, FileSystem, PowerCutSymptom, VOLUME, cut_power, wait_until};
 use tests::outage::StopWhenDropped;
@@ -105,13 +105,14 @@ impl Operator<'_> {
         } = std::mem::take(&mut *self.stats.lock().unwrap());
         let (took, command) = (began.elapsed(), task.split(' ').next().unwrap());
         let line = format!(
-            "{command}: {moved} files in {took:.0?}, ideally {ideal}; the longest of {operations} operations took {longest:.0?}"
+            "{command}: {moved} files in {took:.0?}, ideally {ideal}; the longest of {operations} operations took {longest:.1?}"
         );
         self.record(line, moved * 10 <= ideal * 12 && longest < PAUSE_MAX);
     }
 
     fn fail_host(&self, name: &str) {
         let host = self.cluster.host(name);
+        println!("{:.1?}: {name} fails", UNIX_EPOCH.elapsed().unwrap());
         if name == POWER_HOST {
             cut_power(
                 &[host],

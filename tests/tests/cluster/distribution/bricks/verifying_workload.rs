@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tests::scale;
 use tests::simulator::Random;
@@ -85,6 +85,9 @@ impl ExpectedFile {
     }
 }
 
+/// Slower operations are printed, so that they can be matched with the logs.
+const SLOW: Duration = Duration::from_millis(400);
+
 /// Operation count and highest latency of the workers since the last measurement.
 #[derive(Default, Clone, Copy)]
 pub struct WorkerStats {
@@ -106,10 +109,18 @@ pub fn run_worker(
         let at = random.below(files.len());
         let known = &mut files[at];
         let began = Instant::now();
-        modify_randomly(known, roots[0], dirs, &mut random);
-        let took = began.elapsed();
+        let kind = random.below(10);
+        modify(kind, known, roots[0], dirs, &mut random);
+        let modifying = began.elapsed();
         known.assert_matches_in(roots[random.below(2)]);
-        let took = took.max(began.elapsed() - took);
+        let verifying = began.elapsed() - modifying;
+        let took = modifying.max(verifying);
+        if took > SLOW {
+            let (number, now) = (known.number, UNIX_EPOCH.elapsed().unwrap());
+            println!(
+                "{now:.1?}: change {kind} of f{number} took {modifying:.1?}, its check {verifying:.1?}"
+            );
+        }
         let mut pace = pace.lock().unwrap();
         pace.operations += 1;
         pace.longest = pace.longest.max(took);
@@ -117,10 +128,10 @@ pub fn run_worker(
     files
 }
 
-fn modify_randomly(known: &mut ExpectedFile, root: &Path, dirs: usize, random: &mut Random) {
+fn modify(kind: usize, known: &mut ExpectedFile, root: &Path, dirs: usize, random: &mut Random) {
     let path = known.path(root);
     let len = known.blocks.len();
-    match random.below(10) {
+    match kind {
         // Overwrite some blocks in place.
         0..=4 => {
             let file = File::options().write(true).open(path).unwrap();

@@ -16,7 +16,7 @@ mod page;
 mod pointers;
 
 pub use compare::{PageMerger, Row};
-pub use cycles::{NestedPointer, NestingGraph, enclosing_remote_dir};
+pub use cycles::{NestedPointer, NestingGraph, enclosing_remote_dir, split_at_link};
 pub use links::{LinkCounts, LinkSums};
 pub use page::page;
 pub use pointers::{PointerKey, PointerMatcher, PointerSums};

@@ -112,6 +112,19 @@ impl OfflineBrick {
         )?))
     }
 
+    /// Returns the directory and the name of the handle of `gfid`.
+    ///
+    /// # Errors
+    /// Any error from the disk.
+    pub fn handle_of(&self, gfid: Gfid) -> io::Result<(Dir, CString)> {
+        let path = HandleName::of(gfid).c_str().to_string_lossy().into_owned();
+        let (bucket, name) = path.rsplit_once('/').ok_or(io::ErrorKind::NotFound)?;
+        Ok((
+            self.handles()?.open_dir(&CString::new(bucket)?)?,
+            CString::new(name)?,
+        ))
+    }
+
     /// Returns whether `gfid` was deleted while it was open.
     pub fn is_orphan(&self, gfid: Gfid) -> bool {
         let marker = format!("orphan/{gfid}");

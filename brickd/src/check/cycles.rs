@@ -18,12 +18,16 @@ const POINTERS_MAX: usize = 1 << 20;
 /// stored in this set, here `path` or an ancestor. Returns the low 64 bits of the pointer's gfid,
 /// or `None` if `path` is not under such a directory.
 pub fn enclosing_remote_dir(path: &str) -> Option<u64> {
+    let (link, _) = split_at_link(path)?;
+    Some(pointer::pointer_to(Gfid::ROOT, link.as_bytes())?.0.lo)
+}
+
+/// Splits the brick path of a remote object, or of its descendant, into the name of the link and the rest.
+pub fn split_at_link(path: &str) -> Option<(&str, &str)> {
     let names = path.strip_prefix('/')?.strip_prefix(REMOTE_DIR)?.split('/');
-    let (number, _) = names
-        .skip(1)
-        .take(2)
-        .find_map(|it| pointer::pointer_to(Gfid::ROOT, it.as_bytes()))?;
-    Some(number.lo)
+    let is_link = |name: &&str| pointer::pointer_to(Gfid::ROOT, name.as_bytes()).is_some();
+    let link = names.skip(1).take(2).find(is_link)?;
+    Some((link, path.split_once(link)?.1))
 }
 
 /// A pointer to a directory, and the remote directory that contains the pointer.

@@ -7,9 +7,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use mortar_common::Gfid;
 use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
+use mortar_common::{Gfid, Pointer};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 
 use super::Summary;
@@ -252,8 +252,11 @@ impl<'a> Walk<'a> {
                 let pointer = read_pointer(pointers, name)?;
                 match sources.resolve(&pointer) {
                     None if sources.stores(pointer.object) => {
-                        self.problem_here(OTHER_NAME);
-                        return Ok(None);
+                        let to = Target {
+                            dir: level.copy.as_fd(),
+                            name,
+                        };
+                        return self.copy_without_link(&pointer, to);
                     }
                     None => return Err(io::Error::other("it is on none of the bricks")),
                     found => found,
@@ -276,6 +279,23 @@ impl<'a> Walk<'a> {
             name,
         };
         self.copy_object(origin.unwrap_or(Origin { set, dir, name }), to)
+    }
+
+    /// Copies the target of a `pointer` that has no link, as after the restore of one set.
+    fn copy_without_link(
+        &mut self,
+        pointer: &Pointer,
+        to: Target<'_>,
+    ) -> io::Result<Option<Level>> {
+        let (gfid, mut bricks) = (pointer.object, self.sources.by_set.iter());
+        let holder = bricks.find(|(_, it)| it.brick.has_handle(gfid));
+        let Some((&set, source)) = holder.filter(|_| pointer.file_type == libc::S_IFREG) else {
+            self.problem_here(OTHER_NAME);
+            return Ok(None);
+        };
+        self.problem_here("this was renamed, and may also be copied under its other name");
+        let (dir, name) = &source.brick.handle_of(gfid)?;
+        self.copy_object(Origin { set, dir, name }, to)
     }
 
     fn origin_of(&self, link: &'a RemoteLink) -> Origin<'a> {

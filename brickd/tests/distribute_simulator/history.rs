@@ -15,8 +15,9 @@ use super::ledger::{Ledger, Totals};
 use super::model::{Action, Kind, Node, Tree, split};
 use super::restore::Backups;
 use super::set::CLIENT_SESSIONS;
-use super::workload::{move_directories, race, verify};
+use super::workload::{move_directories, race, shuffle_names, verify};
 use super::{Bug, Owner, Scheduler, World};
+use brickd::brick::Store;
 use brickd::distribute::core::generation;
 use brickd::distribute::core::migration::{Batch, SMALL_FILE_BYTES, migrate};
 use brickd::distribute::core::recovery::{IntentKind, begin_if_due, recover};
@@ -44,6 +45,7 @@ pub(super) enum Scenario {
     /// The same, but sets are restored from backups. Every object must have one owner.
     Restore,
     /// Nothing migrates. The sets settle, and then one is restored, whether or not it will be behind.
+    /// Clients rename files beside its reconciliation.
     RestoreAfterRenames,
     /// All clients use the same names, and callers are killed. No file may lose its last name.
     Contention,
@@ -183,6 +185,16 @@ impl History {
                 self.settle();
                 self.backups
                     .restore(&mut self.scheduler, |set, _| set == first);
+                for session in 50..56 {
+                    self.scheduler
+                        .spawn(Owner::Client, shuffle_names(Client::new(&world, session)));
+                }
+                while self.scheduler.is_running(Owner::Client) {
+                    match world.one_in(100) {
+                        true => self.tick(world.any_set()),
+                        false => self.step(),
+                    }
+                }
             }
             Scenario::Restore => {
                 let is_behind = |set, generation| generation < world.set(set).generation.get();
@@ -394,10 +406,21 @@ impl History {
     fn finish_drain(&mut self) {
         let world = Rc::clone(&self.scheduler.world);
         while let Some(set) = world.indexes().find(|it| world.layout().is_draining(*it)) {
-            let homes = world.walk().homes;
-            let remote = world.links(set);
-            let has_root = world.layout().home_of(Gfid::ROOT) == set;
-            if !remote.is_empty() && !has_root && !homes.values().any(|it| *it == set) {
+            let lacks_pointer = |(name, gfid): &(String, Gfid)| {
+                let (id, _) = mortar_common::pointer::pointer_to(*gfid, name.as_bytes()).unwrap();
+                world
+                    .indexes()
+                    .all(|it| world.set(it).store.object(id).is_err())
+            };
+            let links = world.links(set);
+            let stuck = Vec::from_iter(links.iter().filter(|it| lacks_pointer(it)).map(|it| it.1));
+            let has_work = world.layout().home_of(Gfid::ROOT) == set
+                || world
+                    .walk()
+                    .homes
+                    .iter()
+                    .any(|(gfid, home)| *home == set && !stuck.contains(gfid));
+            if !stuck.is_empty() && !has_work {
                 return;
             }
             self.spawn_alias_update(set);

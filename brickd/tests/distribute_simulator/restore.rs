@@ -76,6 +76,15 @@ impl Backups {
             {
                 let object = store.object(gfid).unwrap();
                 assert_eq!(owners.insert(gfid, set), None, "{gfid} is also in {set:?}");
+                let links = if object.mode & libc::S_IFMT == libc::S_IFDIR {
+                    1
+                } else {
+                    object.nlink
+                };
+                assert!(
+                    walk.names_of(gfid) <= links,
+                    "{gfid} has more names than links"
+                );
                 let has_data = object.mode & libc::S_IFMT == libc::S_IFREG && object.size > 0;
                 assert!(
                     !has_data || walk.homes.contains_key(&gfid),

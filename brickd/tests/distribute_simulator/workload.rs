@@ -129,3 +129,31 @@ pub(super) async fn move_directories(mut client: Client, ledger: Rc<RefCell<Ledg
         }
     }
 }
+
+/// Renames and links any files, and gives up on a set that does not serve.
+pub(super) async fn shuffle_names(mut client: Client) {
+    let world = Rc::clone(&client.world);
+    for number in 0..ACTIONS / 3 {
+        let tree = world.walk().tree;
+        let any = |is_dir| {
+            world.pick(
+                tree.0
+                    .iter()
+                    .filter(|it| (it.1.kind == Kind::Directory) == is_dir)
+                    .map(|it| it.0.clone()),
+            )
+        };
+        let (Some(from), Some(directory)) = (any(false), any(true)) else {
+            return;
+        };
+        let to = format!("{directory}/s{}-{number}", client.session);
+        let action = match world.one_in(4) {
+            true => Action::Link(from, to),
+            false => Action::Rename(from, to, RenameMode::RenameNoreplace),
+        };
+        client.killed_at_ms = world.clock_ms.get() + 100;
+        world.trace(|| format!("client {} begins {action:?}", client.session));
+        // Any result is possible, because the other clients use the same files.
+        let _ = client.run(&action, &tree).await;
+    }
+}

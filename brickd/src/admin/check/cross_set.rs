@@ -2,10 +2,10 @@
 //! another replica set) must have a target, and every such object must be reachable from the root
 //! directory.
 
-use mortar_common::Gfid;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
 use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{Gfid, pointer};
 use mortar_proto::control::{
     CheckAsk, CheckCursor, CheckFinding, CheckOrder, CheckPage, CheckRequest, VolumeCheckReply,
 };
@@ -14,11 +14,14 @@ use mortar_proto::registry::Peer;
 use super::{AdminService, BrickScan, Findings, RECHECK_INTERVAL, Refusal};
 use crate::check::{
     NestedPointer, NestingGraph, PointerKey, PointerMatcher, PointerSums, enclosing_remote_dir,
+    split_at_link,
 };
 
 /// Number of passes that match pointers to objects individually. An entry that is unmatched in
 /// every pass and in the final recheck is reported.
 const MATCH_PASSES: usize = 2;
+/// Maximum number of pointers followed to build one path.
+const POINTERS_FOLLOWED_MAX: usize = 64;
 
 /// The state of the cross-set check, which queries one brick per replica set.
 pub(super) struct CrossSetCheck<'a> {
@@ -242,7 +245,7 @@ impl<'a> CrossSetCheck<'a> {
             };
             if is_visible().await? {
                 report.add([CheckFinding {
-                    path: self.path(member, id).await?,
+                    path: self.mount_path(member, id).await?,
                     gfid: name.object.to_string(),
                     what,
                     brick: String::new(),
@@ -340,6 +343,45 @@ impl<'a> CrossSetCheck<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the path of `gfid` in a mount. It begins with a brick path if an ancestor has no pointer.
+    async fn mount_path(&self, member: &SetBrick, gfid: Gfid) -> Result<String, Refusal> {
+        let (mut member, mut path) = (member, self.path(member, gfid).await?);
+        for _ in 0..POINTERS_FOLLOWED_MAX {
+            let Some((link, below)) = split_at_link(&path) else {
+                break;
+            };
+            let Some((holder, above)) = self.pointer_path(member, link).await? else {
+                break;
+            };
+            (member, path) = (holder, format!("{above}{below}"));
+        }
+        Ok(path)
+    }
+
+    /// Returns the set and the path of the pointer to the `link` of `home`.
+    async fn pointer_path(
+        &self,
+        home: &SetBrick,
+        link: &str,
+    ) -> Result<Option<(&SetBrick, String)>, Refusal> {
+        let link_dir = [Gfid::link_dir_of(link.as_bytes())];
+        let page = self
+            .query_objects(home, CheckAsk::CheckExplain, &link_dir)
+            .await?;
+        let entry = page.away.iter().find(|it| it.away == link.as_bytes());
+        let Some((id, _)) = entry.and_then(|it| pointer::pointer_to(it.object?, link.as_bytes()))
+        else {
+            return Ok(None);
+        };
+        for member in &self.sets {
+            let path = self.path(member, id).await?;
+            if !path.is_empty() {
+                return Ok(Some((member, path)));
+            }
+        }
+        Ok(None)
     }
 
     async fn path(&self, member: &SetBrick, gfid: Gfid) -> Result<String, Refusal> {

@@ -20,6 +20,7 @@ use mortar_proto::data::{Op, SetXattrStep};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
 
 use super::migration::SkipReason;
+use super::reconcile::pointer_renames::PointerRenames;
 use super::{LocalSet, key_of, make_durable, order_planned};
 use crate::brick::BrickError;
 use crate::replica::NotServed;
@@ -34,7 +35,10 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// What a primary knows of its set's generation.
 #[derive(Default)]
-pub struct Generation(Mutex<State>);
+pub struct Generation {
+    state: Mutex<State>,
+    pub(super) pointer_renames: PointerRenames,
+}
 
 #[derive(Clone, Copy, Default)]
 struct State {
@@ -72,7 +76,7 @@ impl Generation {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

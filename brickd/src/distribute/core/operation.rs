@@ -159,6 +159,11 @@ async fn resolve_and_apply(
                 return Ok(Executed::unconfirmed(plan::error_reply(error)));
             }
             Attempt::Applied(mut planned, lease) => {
+                if let (Some(layout), Some(OpKind::Rename(_))) = (layout, &operation.op.op) {
+                    set.generation()
+                        .pointer_renames
+                        .count(layout, &planned.remote_objects);
+                }
                 if is_handover(operation.op, &replies) {
                     set.generation().outdate();
                 }

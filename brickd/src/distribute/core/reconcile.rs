@@ -18,6 +18,7 @@ pub(super) mod holdings;
 mod inventory;
 mod objects;
 mod old_versions;
+pub(super) mod pointer_renames;
 mod pointers;
 mod root;
 
@@ -58,6 +59,7 @@ pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
     if !set.store().is_empty_dir(Gfid::ROOT)? {
         root::settle(set, &layout).await?;
         let authorities = authorities(set, &layout).await?;
+        let renames = count_renames(set, &authorities).await?;
         let mut reconciler = Reconciler {
             set,
             layout: &layout,
@@ -76,6 +78,9 @@ pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
             .order_planned(|it| it.ensure_pointers_root().map(|()| Vec::new()))
             .await?;
         sync_bricks(set).await?;
+        if count_renames(set, &reconciler.authorities).await? != renames {
+            return Err(FsError::Again.into());
+        }
         warn!(
             set = set.index().0,
             migrated = reconciler.superseded,
@@ -107,6 +112,22 @@ async fn authorities(set: &impl LocalSet, layout: &Layout) -> Result<Vec<SetInde
         true => Err(FsError::Again.into()),
         false => Ok(authorities),
     }
+}
+
+/// Returns each authority's epoch, and its number of renamed pointers into this set.
+async fn count_renames(
+    set: &impl LocalSet,
+    authorities: &[SetIndex],
+) -> Result<Vec<(u64, Option<u64>)>, SkipReason> {
+    let mut counts = Vec::new();
+    for other in authorities {
+        let state = holdings::query(set, *other, &[]).await?;
+        counts.push((
+            state.epoch,
+            state.pointer_renames.get(&set.index().0).copied(),
+        ));
+    }
+    Ok(counts)
 }
 
 impl<S: LocalSet> Reconciler<'_, S> {

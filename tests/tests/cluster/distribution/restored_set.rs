@@ -132,6 +132,21 @@ fn removing_a_name_that_a_restore_brought_back_keeps_the_renamed_file() {
         .mortar("gfs03", &format!("volume check {VOLUME}"))
         .combined_output();
     assert_eq!(report.matches("omits this name").count(), 2, "{report}");
+    assert!(
+        report.contains("/new/file") && report.contains("/new/dir"),
+        "{report}"
+    );
+
+    cluster
+        .mortar("gfs03", &format!("volume stop {VOLUME}"))
+        .ok();
+    let [first, second] = HOSTS.map(|it| cluster.host(it).brick("brick").display().to_string());
+    let copy = cluster.host("gfs03").brick("copy");
+    cluster.mortar(
+        "gfs03",
+        &format!("salvage {first} {second} {}", copy.display()),
+    );
+    assert_eq!(contents(&copy.join("new")), ["file"]);
 }
 
 #[test(long)]

@@ -51,8 +51,12 @@ pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipRea
     let mut holdings = Holdings {
         generation: generation::stored(set)?,
         is_behind: generation::is_behind(set),
+        epoch: set.epoch(),
         ..Holdings::default()
     };
+    if gfids.is_empty() {
+        holdings.pointer_renames = set.generation().pointer_renames.counts().collect();
+    }
     holdings.has_root_entries = holdings.is_behind && super::root::has_entries(set)?;
     for record in list_records(set)? {
         holdings.migrates_with.push(record.peer.0);

@@ -25,9 +25,29 @@ pub(super) struct ForeignLink {
 }
 
 impl ForeignLink {
-    /// Returns whether the link still exists. Its set may have removed it, and then its pointer, between
-    /// the listing and the search for that pointer.
-    pub async fn exists(&self, set: &impl LocalSet) -> Result<bool, SkipReason> {
+    /// Returns whether a restored set has lost the link's pointer. Two pointers must never share a link:
+    /// removing either would delete the object.
+    pub async fn has_lost_pointer(
+        &self,
+        set: &impl LocalSet,
+        authorities: &[SetIndex],
+    ) -> Result<bool, SkipReason> {
+        // An authority creates a link before its pointer. The quarantine collects one that stays alone.
+        let creator = pointer::pointer_to(self.pointer.object, &self.pointer.remote_name);
+        if creator.is_none_or(|(_, it)| authorities.contains(&SetIndex(it))) {
+            return Ok(false);
+        }
+        // The first search misses a pointer that moves against its order.
+        for other in authorities.iter().rev() {
+            if !holdings::query(set, *other, &[self.pointer_id])
+                .await?
+                .held
+                .is_empty()
+            {
+                return Ok(false);
+            }
+        }
+        // The link may have been removed, and then its pointer, since the listing.
         let (home, directory) = self.location;
         let lookup = Lookup {
             parent: Some(directory),

@@ -125,7 +125,9 @@ impl<S: LocalSet> Reconciler<'_, S> {
             return Ok(());
         }
         for link in self.inventory.links.get(&object).into_iter().flatten() {
-            if store.object(link.pointer_id).is_err() && link.exists(self.set).await? {
+            if store.object(link.pointer_id).is_err()
+                && link.has_lost_pointer(self.set, &self.authorities).await?
+            {
                 let created = self.order_planned(|it| {
                     let step =
                         it.pointer_step((directory, name), link.pointer_id, &link.pointer)?;

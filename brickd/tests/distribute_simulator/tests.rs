@@ -80,6 +80,10 @@ fn a_restored_set_yields_what_has_migrated_since_its_backup() {
 #[test]
 fn link_counts_include_the_names_of_a_restored_set() {
     run_seeds(Scenario::RestoreAfterRenames);
+    // Two rare races: a pointer moves during the inventory, and a link precedes its pointer.
+    for seed in [648, 931] {
+        History::run(seed, Scenario::RestoreAfterRenames, None, false);
+    }
 }
 
 #[test]

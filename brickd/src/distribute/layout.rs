@@ -18,6 +18,8 @@ use crate::replica::NotServed;
 
 /// How long a request waits for a newer layout. The client is then told to retry.
 const LAYOUT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long `add-brick` waits for its fence. A host first syncs the layout to each of its bricks in turn.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const VERSION_MISSING: &str =
     "the brick has not yet received the required version of the volume's layout";
 
@@ -60,7 +62,7 @@ impl CurrentLayout {
 
     /// Returns the layout once it has reached `version`, on which a client's request is based.
     pub fn at_least(&self, version: u64) -> Result<Option<Arc<Layout>>, NotServed> {
-        let state = self.wait_until(|state| state.version >= version);
+        let state = self.wait_until(LAYOUT_TIMEOUT, |state| state.version >= version);
         let state = state.ok_or_else(|| NotServed::not_ready(VERSION_MISSING))?;
         Ok(state.layout.clone())
     }
@@ -77,7 +79,7 @@ impl CurrentLayout {
             return Ok(self.get());
         };
         let is_open = |state: &State| !state.layout.as_ref().is_some_and(|it| it.is_fenced());
-        let mut state = self.wait_until(is_open).ok_or_else(|| {
+        let mut state = self.wait_until(LAYOUT_TIMEOUT, is_open).ok_or_else(|| {
             NotServed::not_ready("creates are paused while the volume's layout is being changed")
         })?;
         let timestamps = state.newest_create_us.into_iter().chain([gfid.clock_us()]);
@@ -87,24 +89,46 @@ impl CurrentLayout {
 
     /// Returns the gfid timestamp of the newest create, once the layout has reached `version`.
     pub fn newest_create_us(&self, version: u64) -> Result<Option<u64>, String> {
-        let state = self.wait_until(|state| state.version >= version);
+        let state = self.wait_until(FENCE_TIMEOUT, |state| state.version >= version);
         Ok(state.ok_or(VERSION_MISSING)?.newest_create_us)
     }
 
     /// Waits for a layout that `is_wanted`, and returns whether it has arrived.
     pub fn wait_for(&self, is_wanted: impl Fn(&Layout) -> bool) -> bool {
-        self.wait_until(|state| state.layout.as_deref().is_some_and(&is_wanted))
-            .is_some()
+        self.wait_until(LAYOUT_TIMEOUT, |state| {
+            state.layout.as_deref().is_some_and(&is_wanted)
+        })
+        .is_some()
     }
 
-    /// Returns the locked state once `is_ready` holds, or `None` after `LAYOUT_TIMEOUT`.
-    fn wait_until(&self, is_ready: impl Fn(&State) -> bool) -> Option<MutexGuard<'_, State>> {
+    /// Returns the locked state once `is_ready` holds, or `None` after `timeout`.
+    fn wait_until(
+        &self,
+        timeout: Duration,
+        is_ready: impl Fn(&State) -> bool,
+    ) -> Option<MutexGuard<'_, State>> {
         let (mut state, mut began) = (lock(&self.state), None);
         while !is_ready(&state) {
             let waited = began.get_or_insert_with(Instant::now).elapsed();
-            let left = LAYOUT_TIMEOUT.checked_sub(waited)?;
+            let left = timeout.checked_sub(waited)?;
             state = self.changed.wait_timeout(state, left);
         }
         Some(state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn add_brick_waits_longer_for_a_layout_than_a_request() {
+        let layout = CurrentLayout::default();
+        std::thread::scope(|scope| {
+            let query = scope.spawn(|| layout.newest_create_us(1));
+            assert!(layout.at_least(1).is_err() && layout.at_least(1).is_err());
+            layout.set(None, 1);
+            assert_eq!(query.join().unwrap(), Ok(None));
+        });
     }
 }

@@ -19,7 +19,7 @@ pub enum IntentKind {
     Forward,
     /// A deleted pointer whose target is still linked in its home set.
     UnlinkTarget,
-    /// A generation on the bricks that is behind the registry's, or older than a migration.
+    /// A generation on the bricks that is behind the registry's, or older than a handover.
     Generation,
 }
 

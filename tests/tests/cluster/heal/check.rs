@@ -229,7 +229,14 @@ fn check_reports_inconsistencies_between_replica_sets() {
     let no_object =
         "dangling directory entry: it points to replica set 1, which does not have the object";
     let unseen = "this entry is not visible on any mount: ";
-    let expected = [(called(&lost), no_object), ("/stray ".to_owned(), unseen)];
+    let expected = [
+        (called(&lost), no_object),
+        ("/stray ".to_owned(), unseen),
+        (
+            called(&stray),
+            "the link count in replica set 1 omits this name",
+        ),
+    ];
     for (path, what) in &expected {
         let is_match = |line: &&String| line.starts_with(path) && line.contains(what);
         let times = found.iter().filter(is_match).count();

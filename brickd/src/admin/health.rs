@@ -71,10 +71,10 @@ pub fn restore_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
             let set = status.volume.as_ref().map_or(0, |it| it.set_of(brick.id));
             (
                 format!(
-                    "replica set {set} was restored from a backup, so its files \
-                 are unavailable until it is reconciled with the other sets"
+                    "replica set {set} was restored from a backup or started from an out-of-sync \
+                     replica, so its files are unavailable until it is reconciled with the other sets"
                 ),
-                "wait. If another replica set is down, bring it back or abandon it".to_owned(),
+                "wait. If another replica set is down, bring it back. Abandon it only if it is lost".to_owned(),
             )
         });
     behind.chain(quarantine_problems(status)).collect()

@@ -266,7 +266,8 @@ impl<'a> CrossSetCheck<'a> {
             let page = self
                 .query_objects(member, CheckAsk::CheckExplain, &intents)
                 .await?;
-            if page.objects.iter().any(|it| !it.names.is_empty()) {
+            let mut records = page.objects.iter().flat_map(|it| &it.names);
+            if records.any(|it| may_concern(&it.name, name.object)) {
                 return Ok(true);
             }
         }
@@ -417,5 +418,32 @@ impl<'a> CrossSetCheck<'a> {
             ..ask
         };
         self.admin.check_page_on(&member.peer, request).await
+    }
+}
+
+/// Returns whether the intent called `record` may involve `object`. Only a migration is not named after
+/// its object.
+fn may_concern(record: &str, object: Gfid) -> bool {
+    record.parse::<Gfid>().ok().is_none_or(|it| it == object)
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_common::migration::{Phase, Record};
+
+    use super::*;
+
+    #[test]
+    fn the_rename_of_another_object_explains_no_missing_link() {
+        let [object, other] = [1, 2].map(|hi| Gfid { hi, lo: 8 });
+        let migration = Record {
+            id: other,
+            phase: Phase::Sent,
+            peer: SetIndex(1),
+            moves_root: false,
+        };
+        assert!(may_concern(&object.to_string(), object));
+        assert!(may_concern(&migration.to_string(), object));
+        assert!(!may_concern(&other.to_string(), object));
     }
 }

@@ -232,7 +232,7 @@ impl Session {
                 waiting,
             );
             if outcome.is_err() && !attempts.outcome_unknown {
-                // Nothing can arrive late. Otherwise a set that is down or removed uses up the slots.
+                // The request is not in flight, so its slot can be reused at once.
                 slot.take().into_iter().for_each(SlotGuard::answered);
             }
             match outcome {

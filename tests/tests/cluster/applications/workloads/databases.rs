@@ -150,7 +150,7 @@ fn check_postgres_consistency(bricks: BrickFault) {
 
 /// Kills all PostgreSQL server processes with SIGKILL under load, then restarts the server and
 /// checks that it ran crash recovery. The postmaster is stopped first, so that it neither starts
-/// nor reaps a process while they are listed.
+/// nor reaps a process while they are listed. It is killed last: its death lets init reap them.
 fn crash_and_recover(cluster: &Cluster, mount: &Mount, prelude: &str) {
     let text = format!(
         "{prelude} pg pgbench -h $sock -n -c 3 -T 60 postgres >/dev/null 2>&1 & \
@@ -158,7 +158,7 @@ fn crash_and_recover(cluster: &Cluster, mount: &Mount, prelude: &str) {
          until [ $(pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history') -gt $before ]; \
          do sleep 0.1; done; \
          main=$(head -n 1 pg/postmaster.pid); kill -STOP $main; \
-         all=\"$main $(ps -o pid= --ppid $main)\"; \
+         all=\"$(ps -o pid= --ppid $main) $main\"; \
          kill -9 $all; wait $bench || true; \
          for pid in $all; do while kill -0 $pid 2>/dev/null; do sleep 0.1; done; done; \
          start; grep -q 'automatic recovery in progress' pg/log"

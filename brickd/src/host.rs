@@ -455,6 +455,7 @@ impl BrickHost {
     /// memory) to `replica`. On a primary with an in-sync backup, also starts a scrub if one is
     /// due.
     fn set_options(&self, volume: &Volume, replica: &Arc<Replica>) {
+        replica.set_write_behind(Options::of(volume).write_behind);
         let options = Options::of(volume);
         replica.enable_heal(options.self_heal);
         self.scrub_if_due(replica, crate::options::scrub_interval(volume));

@@ -180,6 +180,15 @@ const PLACEMENT: Spec = Spec {
          the entries of wide ones; 'file' hashes every file, as GlusterFS does.",
 };
 
+const WRITE_BEHIND: Spec = Spec {
+    key: "performance.write-behind",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "off",
+    description: "Let a client buffer writes to a file that only it uses, for up to 10 ms. Data is then \
+        on every replica after close, fsync or unlock, not after write.",
+};
 const AUTH_ALLOW: Spec = Spec {
     key: "auth.allow",
     kind: Kind::Hosts,
@@ -218,6 +227,7 @@ pub const TABLE: &[Spec] = &[
     PLACEMENT,
     REBAL_THROTTLE,
     REBAL_MIN_FILE_SIZE,
+    WRITE_BEHIND,
     IO_TIMEOUT,
     INODE_LIMIT,
     READDIR_MEMORY,
@@ -250,6 +260,15 @@ pub enum SelfHeal {
     Off,
 }
 
+/// Whether clients may buffer writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteBehind {
+    /// The only user of a file gets a write lease.
+    On,
+    /// Every write is on all in-sync replicas when it returns.
+    Off,
+}
+
 /// The typed option values of a volume. An option that is unset, or whose value from a newer
 /// release cannot be parsed, has its default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -274,6 +293,8 @@ pub struct Options {
     pub rebalance_file_bytes_min: u64,
     /// `client.io-timeout`; `None` waits indefinitely.
     pub io_timeout_ms: Option<u64>,
+    /// `performance.write-behind`.
+    pub write_behind: WriteBehind,
     /// `client.inode-limit`.
     pub inode_limit: u64,
     /// `brick.readdir-memory`.
@@ -316,6 +337,10 @@ impl Options {
             },
             rebalance_file_bytes_min: value(&REBAL_MIN_FILE_SIZE),
             io_timeout_ms: (io_timeout_secs > 0).then_some(io_timeout_secs * 1000),
+            write_behind: match value(&WRITE_BEHIND) {
+                1 => WriteBehind::On,
+                _ => WriteBehind::Off,
+            },
             inode_limit: value(&INODE_LIMIT),
             readdir_memory_bytes: value(&READDIR_MEMORY),
         }

@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub use mortar_client::lease::now_ms;
 use mortar_common::{BrickId, Gfid, Incarnation, Signal, VolumeId};
 use mortar_proto::control::CopyReason;
 use mortar_proto::data::{self, Goodbye, link_message};
@@ -104,6 +105,7 @@ pub struct Replica {
     slot_locks: KeyedMutex<(u64, u32)>,
     invalidated_dentries: InvalidatedDentries,
     callbacks: CallbackChannels,
+    leases: primary::leases::LeaseDriver,
     apply_pool: ApplyPool,
     tail: Tail,
     follower: Follower,
@@ -133,13 +135,6 @@ pub struct Replica {
     usage: Usage,
     write_tracker: WriteTracker,
     stop: Arc<StopFlag>,
-}
-
-/// Returns `CLOCK_BOOTTIME` in milliseconds. This clock is monotonic and keeps running during
-/// suspend.
-pub fn now_ms() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
 }
 
 impl Replica {
@@ -179,6 +174,7 @@ impl Replica {
             slot_locks: KeyedMutex::default(),
             invalidated_dentries: InvalidatedDentries::default(),
             callbacks: CallbackChannels::default(),
+            leases: Default::default(),
             connections: Connections::default(),
             apply_pool: ApplyPool::start(&setting.volume_name),
             tail: Tail::default(),

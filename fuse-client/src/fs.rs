@@ -13,7 +13,7 @@ mod locking;
 mod metadata;
 mod page_cache;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,19 +23,20 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, SplitWork, op};
 
 use crate::cache::{Attrs, DentryCache, Inodes, NodeId, XattrCache};
-use crate::options::{ListingAttributes, PageCache, RootSquash};
+use crate::options::{ListingAttributes, PageCache, RootSquash, WriteBehind};
 use coherence::estale_retries::EstaleRetries;
 use coherence::invalidations::{Invalidation, InvalidationQueue};
 use coherence::listing_cache::ListingCache;
-use coherence::moved_dirs::{DirLocation, DirLocations};
+use coherence::moved_dirs::DirLocations;
 use file_io::handles::{File, Handles};
 use locking::lock_fence::{Fence, NeededLocks};
 use mortar_client::router::Router;
 use mortar_client::routing_target;
-use mortar_client::session::{Call, CallReply, Idempotency, Requester, Session};
+use mortar_client::session::{Call, CallReply, Idempotency, Requester, Session, WaitPolicy};
 
 pub use coherence::invalidations;
 pub use coherence::path_retries::PathRetries;
+pub use coherence::recalls::RecallNotifier;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
 pub use file_io::range_ops::page_bytes;
 pub use file_io::read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
@@ -51,6 +52,9 @@ pub use page_cache::range_changes::RangeChangeGuard;
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.
 const MIGRATIONS_FOLLOWED_MAX: u32 = 8;
+
+/// How long an unmount waits for buffered writes.
+const UNMOUNT_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of a file system operation.
 pub type FsResult<T> = Result<T, FsError>;
@@ -75,6 +79,8 @@ pub struct Settings {
     pub inode_limit: usize,
     /// Whether this host's root user is mapped to `nobody`.
     pub root_squash: RootSquash,
+    /// Whether writes may be buffered.
+    pub write_behind: WriteBehind,
 }
 
 /// A directory entry as returned to the kernel.
@@ -99,9 +105,11 @@ pub struct Fs {
     dentries: DentryCache,
     xattrs: XattrCache,
     handles: Handles,
+    write_behind: file_io::write_behind::WriteBuffers,
     listings: ListingCache,
     gfids: GfidGenerator,
     invalidations: Arc<InvalidationQueue>,
+    recalls: OnceLock<coherence::recalls::Recalls>,
     retries: EstaleRetries,
     /// ESTALE retries of renames. Tracked separately, because their lookups are not followed by an
     /// open.
@@ -168,9 +176,11 @@ impl Fs {
             dentries: DentryCache::default(),
             xattrs: XattrCache::default(),
             handles: Handles::default(),
+            write_behind: Default::default(),
             listings: ListingCache::default(),
             gfids: GfidGenerator::default(),
             invalidations: Arc::default(),
+            recalls: OnceLock::new(),
             retries: EstaleRetries::default(),
             rename_retries: EstaleRetries::default(),
             dir_retries: EstaleRetries::default(),
@@ -239,6 +249,10 @@ impl Fs {
 
     /// Stops the invalidation queue and closes all sessions. Call after the kernel has unmounted.
     pub fn stop(&self) {
+        // A killed process may have left buffered writes. Their loss is logged.
+        let _ = self.write_behind.flush(None, |_| {
+            WaitPolicy::until(Instant::now() + UNMOUNT_FLUSH_TIMEOUT)
+        });
         self.invalidations.stop();
         self.router.close();
     }
@@ -304,13 +318,17 @@ impl Fs {
         effect: Idempotency,
     ) -> FsResult<CallReply> {
         needs.check_handles()?;
+        ops.iter()
+            .try_for_each(|op| self.flush_before(caller, op))?;
         if let Some(file) = ops.first().and_then(mortar_client::cached_dentry_target) {
             self.revalidate_dentries(caller, file)?;
         }
         let home = ops.first().and_then(routing_target).unwrap_or(Gfid::ROOT);
         let allocates_space = matches!(
             ops.first(),
-            Some(op::Op::Write(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_))
+            Some(
+                op::Op::Write(_) | op::Op::Update(_) | op::Op::Fallocate(_) | op::Op::CopyRange(_)
+            )
         );
         match ops.first() {
             Some(op::Op::Fallocate(allocate)) => self.set_space.count_written(allocate.len),
@@ -446,65 +464,6 @@ impl Fs {
             let then = Some(Box::new(|| ()) as coherence::invalidations::Completion);
             self.invalidations.push(Invalidation::Pages { node, then });
         }
-    }
-
-    /// Builds the reply to a FUSE lookup, create or link that resolved to `object`, and increments
-    /// the inode's lookup count. Remembers the file's content version, so that a later open can
-    /// detect that the kernel's cached size is stale.
-    fn entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
-        let entry = self.tentative_entry(object, sent_at)?;
-        self.inodes
-            .record_reported(entry.node, entry.attrs.data_counter);
-        Ok(entry)
-    }
-
-    /// Builds a FUSE entry (node ID, attributes and TTLs) for `object` and increments the inode's
-    /// lookup count. The attribute TTL is zero if the kernel's cached ACLs may be stale.
-    ///
-    /// The entry may never reach the kernel, because a READDIRPLUS buffer can be full. Marking its
-    /// attributes as delivered is therefore left to the caller.
-    fn tentative_entry(&self, object: &Object, sent_at: Instant) -> FsResult<Entry> {
-        let (node, attrs) = self.inodes.add_lookup(object, sent_at)?;
-        let attr_timeout = match self.inodes.has_stale_acls(node, &attrs) {
-            // A zero TTL forces a GETATTR, before which the kernel drops its cached ACLs.
-            true => Duration::ZERO,
-            false => self.inodes.remaining_ttl(sent_at),
-        };
-        Ok(Entry {
-            node,
-            attrs,
-            entry_timeout: self.settings.entry_timeout,
-            attr_timeout,
-        })
-    }
-
-    /// Records that the kernel is being told that `name` in `parent` refers to `gfid`. A file also
-    /// becomes a candidate for eviction when the mount exceeds its inode limit.
-    ///
-    /// Returns the previous location of a directory that another mount has moved, so that the
-    /// caller can invalidate the kernel's old dentry. Returns `None` if no dentry needs
-    /// invalidation.
-    fn record_dentry(
-        &self,
-        parent: NodeId,
-        parent_gfid: Gfid,
-        name: &[u8],
-        entry: &Entry,
-        gfid: Gfid,
-    ) -> Option<DirLocation> {
-        self.dentries.put(parent_gfid, name, gfid);
-        let file = (entry.attrs.file_type() != libc::S_IFDIR).then_some(entry.node);
-        self.kernel_dentries.set(parent_gfid, name, file);
-        if file.is_some() {
-            self.invalidations
-                .add_eviction_candidate(entry.node, self.inodes.len() > self.settings.inode_limit);
-            return None;
-        }
-        let old = self.dir_locations.record_lookup(entry.node, parent, name)?;
-        let old_parent = self.inodes.gfid(old.parent).ok()?;
-        let there = self.dentries.get(old_parent, &old.name);
-        // Do not invalidate the old dentry if it now refers to another object.
-        there.is_none_or(|there| there == gfid).then_some(old)
     }
 }
 

@@ -120,6 +120,7 @@ impl Loop {
             fs,
             unmounter: _,
         } = self;
+        fs.start_recalls(own::recall_notifier(device.try_clone()?))?;
         let pruner = Pruner::new(device.try_clone()?);
         // Stop the file system on unmount. Otherwise a request blocked on an unavailable brick
         // would keep its thread, and so the process, alive although nobody waits for the reply.

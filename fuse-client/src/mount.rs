@@ -115,6 +115,7 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
             .or(volume.inode_limit)
             .unwrap_or(INODE_LIMIT),
         root_squash: options.root_squash,
+        write_behind: options.write_behind,
     };
     let served = Fs::new(router.clone(), settings, &options.subdir).and_then(|fs| {
         let mount = kernel::mount(options).map_err(|error| error.to_string())?;
@@ -186,6 +187,7 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
         io_timeout: options.io_timeout,
         open_table: Arc::default(),
         latencies: Arc::default(),
+        caching: options.caching,
     };
     let router = Router::open(Arc::new(view), mounted)
         .map_err(|problem| format!("no brick of the volume '{name}' is available: {problem}"))?;

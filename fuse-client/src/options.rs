@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
+use mortar_client::session::Caching;
 use mortar_common::CpuLatency;
 use mortar_common::name::volume_name_error;
 use rustix::mount::MountFlags;
@@ -19,12 +20,13 @@ const OPTIONS_HELP: &str = "\
 Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   backup-volfile-servers=H2:H3  fallback hosts if the first is unreachable
   port=N                        TCP port of brickd [24017]
-  attribute-timeout=SECONDS     how long file attributes are cached [1]
-  entry-timeout=SECONDS         how long directory entries are cached [1]
+  attribute-timeout=SECONDS     cache attributes for a fixed time, without leases
+  entry-timeout=SECONDS         the same for directory entries
   negative-timeout=SECONDS      how long negative lookups are cached [0]
   io-timeout=SECONDS            fail I/O after waiting this long for an unavailable
                                 volume [0: wait forever]
   inode-limit=N                 maximum number of inodes in the kernel's cache [500000]
+  write-behind=off              buffer no writes, even with performance.write-behind
   direct-io-mode=enable         bypass the kernel's page cache
   use-readdirp=no               list directories without attributes (no READDIRPLUS)
   fuse-loop=own|fuser           FUSE request loop: built-in, or the fuser library [own]
@@ -139,6 +141,15 @@ pub enum RootSquash {
     Always,
 }
 
+/// Whether the mount buffers writes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteBehind {
+    /// The volume option `performance.write-behind` decides.
+    VolumeDefault,
+    /// Every write is on all in-sync replicas when it returns.
+    Never,
+}
+
 /// The validated configuration of a mount.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MountOptions {
@@ -162,6 +173,10 @@ pub struct MountOptions {
     pub foreground: bool,
     /// Flags for mount(2).
     pub flags: Vec<KernelFlag>,
+    /// Leases, unless one of the next two timeouts is given.
+    pub caching: Caching,
+    /// Whether writes may be buffered.
+    pub write_behind: WriteBehind,
     /// TTL of cached attributes.
     pub attribute_timeout: Duration,
     /// TTL of cached dentries.
@@ -224,6 +239,8 @@ impl MountOptions {
             action: Action::Mount,
             foreground: line.foreground,
             flags: Vec::new(),
+            caching: Caching::Leases,
+            write_behind: WriteBehind::VolumeDefault,
             attribute_timeout: Duration::from_secs(1),
             entry_timeout: Duration::from_secs(1),
             negative_timeout: Duration::ZERO,
@@ -275,8 +292,14 @@ impl MountOptions {
             }
             "port" | "server-port" => self.port = parse_number(key, required_value()?)?,
             "transport" | "transport-type" => check_transport(required_value()?)?,
-            "attribute-timeout" => self.attribute_timeout = parse_seconds(key, required_value()?)?,
-            "entry-timeout" => self.entry_timeout = parse_seconds(key, required_value()?)?,
+            "attribute-timeout" => {
+                self.attribute_timeout = parse_seconds(key, required_value()?)?;
+                self.caching = Caching::Timeouts;
+            }
+            "entry-timeout" => {
+                self.entry_timeout = parse_seconds(key, required_value()?)?;
+                self.caching = Caching::Timeouts;
+            }
             "negative-timeout" => self.negative_timeout = parse_seconds(key, required_value()?)?,
             "io-timeout" => {
                 let timeout = parse_seconds(key, required_value()?)?;
@@ -311,14 +334,16 @@ impl MountOptions {
                 self.cpu_latency = required_value()?.parse().map_err(message)?;
             }
             "root-squash" => {
-                self.root_squash = match value.map(mortar_common::boolean::parse) {
-                    None | Some(Some(true)) => RootSquash::Always,
-                    Some(Some(false)) => RootSquash::VolumeDefault,
-                    Some(None) => {
-                        let message = format!("the mount option '{key}' must be on or off");
-                        return Err(ParseError::Value(message));
-                    }
-                };
+                self.root_squash = match parse_switch(key, value)? {
+                    true => RootSquash::Always,
+                    false => RootSquash::VolumeDefault,
+                }
+            }
+            "write-behind" => {
+                self.write_behind = match parse_switch(key, value)? {
+                    true => WriteBehind::VolumeDefault,
+                    false => WriteBehind::Never,
+                }
             }
             "foreground" => self.foreground = true,
             "remount" => self.action = Action::Remount,
@@ -492,79 +517,10 @@ fn parse_log_level(value: &str) -> Result<String, ParseError> {
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn read(arguments: &[&str]) -> Result<MountOptions, OptionError> {
-        let line = CommandLine::try_parse_from([&["mount.mortar"], arguments].concat()).unwrap();
-        MountOptions::from_command_line(&line)
-    }
-
-    #[test]
-    fn spec_yields_hosts_volume_and_subdirectory() {
-        let options = read(&["gfs01,gfs02:/v01/a/b", "/mnt", "-o", "rw"]).unwrap();
-        assert_eq!(options.hosts, ["gfs01", "gfs02"]);
-        assert_eq!(options.volume, "v01");
-        assert_eq!(options.subdir, [b"a", b"b"]);
-        assert_eq!(options.port, DEFAULT_PORT);
-        assert_eq!(read(&["h:v01", "/mnt"]).unwrap().volume, "v01");
-        assert_eq!(
-            read(&["[fd00::1]:/v01", "/mnt"]).unwrap().hosts,
-            ["fd00::1"]
-        );
-        for wrong in ["h", ":/v01", "h:/", "h:/v01/..", "h:/a b"] {
-            assert!(read(&[wrong, "/mnt"]).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn parses_typical_fstab_options() {
-        let options = read(&[
-            "h:/v",
-            "/mnt",
-            "-o",
-            "defaults,_netdev,nofail,backup-volfile-servers=b:c,ro,noatime,acl,x-systemd.after=y",
-            "-o",
-            "attribute-timeout=0.5,entry-timeout=0,log-level=WARNING,direct-io-mode=enable,port=9",
-        ])
-        .unwrap();
-        assert_eq!(options.hosts, ["h", "b", "c"]);
-        assert_eq!(options.flags, [KernelFlag::ReadOnly, KernelFlag::NoAtime]);
-        assert_eq!(options.attribute_timeout, Duration::from_millis(500));
-        assert_eq!(options.entry_timeout, Duration::ZERO);
-        assert_eq!(options.log_level, "warn");
-        assert_eq!(options.page_cache, PageCache::Bypassed);
-        assert_eq!(options.port, 9);
-        assert_eq!(options.fuse_loop, FuseLoop::Own);
-        let options = read(&["h:/v", "/mnt", "-o", "fuse-loop=fuser"]).unwrap();
-        assert_eq!(options.fuse_loop, FuseLoop::Fuser);
-    }
-
-    #[test]
-    fn parses_the_remount_options_that_mount_8_passes() {
-        let list = "ro,relatime,remount,user_id=0,group_id=0,default_permissions,allow_other,\
-                    max_read=1048576";
-        let options = read(&["h:/v", "/mnt", "-o", list]).unwrap();
-        assert_eq!(options.action, Action::Remount);
-        assert_eq!(options.flags, [KernelFlag::ReadOnly]);
-    }
-
-    #[test]
-    fn invalid_options_are_rejected_with_a_message() {
-        let refusal = |option: &str| {
-            read(&["h:/v", "/mnt", "-o", option])
-                .unwrap_err()
-                .to_string()
-        };
-        assert!(refusal("frobnicate").contains("'frobnicate' is not known"));
-        assert!(refusal("port=x").contains("not a number"));
-        assert!(refusal("attribute-timeout=-1").contains("between"));
-        assert!(refusal("transport=rdma").contains("use tcp"));
-        assert!(refusal("fuse-loop=best").contains("use own or fuser"));
-        assert!(refusal("cpu-latency=none").contains("expected low or any"));
-        assert!(refusal("log-level=loud").contains("log level"));
-        assert!(refusal("log-file=").contains("needs a value"));
-        assert!(read(&["-s", "h:/v", "/mnt", "-o", "frobnicate"]).is_ok());
-    }
+fn parse_switch(key: &str, value: Option<&str>) -> Result<bool, ParseError> {
+    let is_on = value.map_or(Some(true), mortar_common::boolean::parse);
+    is_on.ok_or_else(|| ParseError::Value(format!("the mount option '{key}' must be on or off")))
 }
+
+#[cfg(test)]
+mod tests;

@@ -44,3 +44,8 @@ pub const INTER_SET_MOUNT_POINT: &str = "replica sets";
 /// of each slot. A change in a higher slot is rejected, because its duplicates could not be
 /// detected.
 pub const SLOTS_PER_SESSION: u32 = 1024;
+
+/// Maximum number of extents in an `Update`.
+pub const UPDATE_EXTENTS_MAX: usize = 64;
+/// Maximum number of bytes in an `Update`.
+pub const UPDATE_BYTES_MAX: usize = 1 << 20;

@@ -27,8 +27,9 @@ pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones are [`LEVEL_PLACEMENT`], [`LEVEL_COPIES`], [`LEVEL_SETS`],
 /// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
-/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`] and [`LEVEL_MIGRATIONS`].
-pub const LEVEL: u32 = LEVEL_MIGRATIONS;
+/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`], [`LEVEL_MIGRATIONS`] and
+/// [`LEVEL_LEASES`].
+pub const LEVEL: u32 = LEVEL_LEASES;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -61,6 +62,8 @@ pub const LEVEL_REMOTE_ENTRIES: u32 = 12;
 /// exchanged between replica sets. Clients follow directories, and the registry can remove a set:
 /// `AllowDirectoryMoves`, `DrainSet`, `MoveRoot` and `RaiseGeneration`.
 pub const LEVEL_MIGRATIONS: u32 = 14;
+/// Primaries grant leases, because every possible successor waits for them to end.
+pub const LEVEL_LEASES: u32 = 15;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -60,6 +60,7 @@ pub struct CountedVolume {
     /// Number of ordered changes when the volume was last idle.
     last_idle_count: Cell<u64>,
     sets: usize,
+    options: &'static str,
     _brickd: Process,
     cluster: Cluster,
 }
@@ -70,6 +71,14 @@ impl CountedVolume {
     /// # Panics
     /// If the volume cannot be started or mounted.
     pub fn new(sets: usize) -> Self {
+        Self::with_options(sets, OPTIONS)
+    }
+
+    /// Like [`CountedVolume::new`], with these mount options instead of long timeouts.
+    ///
+    /// # Panics
+    /// If the volume cannot be started or mounted.
+    pub fn with_options(sets: usize, options: &'static str) -> Self {
         let cluster = Cluster::new(&["gfs01", "client"]);
         let host = cluster.host("gfs01");
         let counter = CountingProxy::start(host);
@@ -86,12 +95,13 @@ impl CountedVolume {
         host.mortar(&format!("volume create {VOLUME} {bricks} force"))
             .ok();
         host.mortar(&format!("volume start {VOLUME}")).ok();
-        let mount = cluster.mount("client", "gfs01:/v01", OPTIONS);
+        let mount = cluster.mount("client", "gfs01:/v01", options);
         CountedVolume {
             mount,
             counter,
             last_idle_count: Cell::default(),
             sets,
+            options,
             _brickd: brickd,
             cluster,
         }
@@ -109,7 +119,7 @@ impl CountedVolume {
             let mut clients = bricks.iter().flat_map(|brick| &brick.clients);
             clients.all(|client| client.mount_point != old)
         });
-        let mount = self.cluster.mount("client", "gfs01:/v01", OPTIONS);
+        let mount = self.cluster.mount("client", "gfs01:/v01", self.options);
         CountedVolume { mount, ..self }
     }
 

@@ -89,6 +89,20 @@ const RULES: &[Rule] = &[
         may_not_name: &["std::fs", "std::net", "crate::brick"],
     },
     Rule {
+        of: &[
+            "brickd/src/replica/clients/lease_table.rs",
+            "brickd/src/replica/clients/lease_table",
+            "common/client/src/lease",
+        ],
+        may_not_name: &[
+            "std::fs",
+            "std::net",
+            "std::thread",
+            "std::time",
+            "now_ms()",
+        ],
+    },
+    Rule {
         of: &["brickd/src/replica/primary/times.rs"],
         may_not_name: &["SystemTime", "Instant"],
     },

@@ -103,6 +103,9 @@ pub trait LocalSet {
     async fn lock_keys(&self, keys: Keys) -> Self::Guard<'_>;
     /// Acquires object locks. Unlike conflict keys, they may be held while another set is asked.
     async fn lock_objects(&self, objects: Keys) -> Self::Guard<'_>;
+    /// Recalls the leases on `objects`, and grants none until the result is dropped. Responsive
+    /// clients have registered their opens by then.
+    async fn recall_leases(&self, objects: Vec<Gfid>) -> impl Sized;
     /// Replicates an internal step, and waits until all in-sync replicas have applied it. Releases
     /// `guard` once the step is applied locally.
     async fn order(&self, step: Step, guard: Option<Self::Guard<'_>>) -> Result<(), NotServed>;

@@ -116,6 +116,10 @@ impl LocalSet for Distributor {
         self.object_locks.acquire(objects)
     }
 
+    async fn recall_leases(&self, objects: Vec<Gfid>) -> impl Sized {
+        self.replica.recall_for_migration(&objects)
+    }
+
     async fn order(&self, step: Step, guard: Option<Self::Guard<'_>>) -> Result<(), NotServed> {
         self.replica.order_step(step, Default::default(), guard)
     }

@@ -48,7 +48,10 @@ pub struct PlacementHints {
 impl Distributor {
     /// Sets the placement policy of directories that have none of their own.
     pub fn set_default_placement(&self, policy: PlacementPolicy) {
-        *lock(&self.placement_hints.default_policy) = policy;
+        if std::mem::replace(&mut *lock(&self.placement_hints.default_policy), policy) != policy {
+            // Clients cache the hints with the attributes of directories.
+            self.replica.revoke_leases();
+        }
     }
 
     /// Attaches a placement hint to each client-visible directory of this replica set in `results`.

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use mortar_common::name::PATHINFO_XATTR;
-use mortar_common::placement::Layout;
+use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
@@ -49,6 +49,16 @@ impl RequestHandler for Distributor {
 
     fn layout_version(&self) -> u64 {
         self.layout.version()
+    }
+
+    fn owns(&self, gfid: Gfid, object: &data::Object) -> bool {
+        self.layout.get().is_none_or(|layout| {
+            let home = match layout.has_migrated() {
+                true => SetIndex::from_home(object.home),
+                false => Some(layout.home_of(gfid)),
+            };
+            home == Some(self.index()) && self.migrations.record_of(gfid).is_none()
+        })
     }
 
     fn handle(

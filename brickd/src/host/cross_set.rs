@@ -88,6 +88,7 @@ impl BrickHost {
         let view = ViewWatch::start(name, vec![own]).map_err(|error| error.to_string())?;
         view.wait_first()?;
         let mounted = MountInfo {
+            caching: mortar_client::session::Caching::Timeouts,
             host: local.host,
             mount_point: mortar_proto::INTER_SET_MOUNT_POINT.to_owned(),
             io_timeout: None,

@@ -244,6 +244,7 @@ impl BrickHost {
         let view = ViewWatch::start(volume, vec![own]).map_err(|error| error.to_string())?;
         view.wait_first()?;
         let mounted = MountInfo {
+            caching: mortar_client::session::Caching::Timeouts,
             host: local.host,
             mount_point: "split-brain".to_owned(),
             io_timeout: Some(IO_TIMEOUT),

@@ -3,6 +3,7 @@
 
 pub mod connections;
 pub mod invalidated_dentries;
+pub mod lease_table;
 pub mod page_caches;
 pub mod session_state;
 pub mod state_transfer;

@@ -125,6 +125,9 @@ pub struct Core {
     last_heartbeat_ms: u64,
     /// The longest lease duration that any primary has announced.
     longest_lease_ms: u64,
+    tenure: Tenure,
+    /// The number of the last epoch in which this replica, as a backup, saw the primary die, and when.
+    primary_death: Option<(u64, u64)>,
     /// When the primary was last heard from. Unlike `last_heartbeat_ms`, not reset after a pause.
     primary_heard_ms: u64,
     client_heard_ms: Option<u64>,
@@ -311,6 +314,11 @@ impl Core {
         self.standalone
     }
 
+    /// Returns the current or last period in which this replica was the primary.
+    pub fn tenure(&self) -> Tenure {
+        self.tenure
+    }
+
     /// Returns the primary of the current epoch, or `None` if there is none or a newer epoch is
     /// known to exist.
     pub fn primary(&self) -> Option<BrickId> {
@@ -395,6 +403,16 @@ impl Core {
                 Role::Backup => (self.synced_at_start, self.rolled_back) = (None, false),
                 Role::Starting | Role::Waiting(_) | Role::Out => {}
                 Role::Split | Role::Stopped(_) => {}
+            }
+            if role == Role::Primary {
+                self.tenure.number += 1;
+                self.tenure.predecessor = match self.primary_death.take() {
+                    Some((epoch, at_ms)) if epoch + 1 == self.epoch.number => {
+                        Predecessor::DeadSince(at_ms)
+                    }
+                    None if self.epoch.number <= 1 && self.tenure.number == 1 => Predecessor::None,
+                    Some(_) | None => Predecessor::Unknown,
+                };
             }
             self.role = role.clone();
             out.push(Command::RoleChanged(role));

@@ -22,6 +22,7 @@
 pub mod ack_reader;
 pub mod conflict_scheduler;
 pub mod heal_driver;
+pub mod leases;
 pub mod order;
 pub mod pending;
 pub mod plan;

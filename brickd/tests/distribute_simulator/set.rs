@@ -368,6 +368,9 @@ impl Primary {
 impl LocalSet for Primary {
     type Guard<'a> = Guard<'a>;
 
+    /// These clients cache nothing. Leases have a simulator of their own.
+    async fn recall_leases(&self, _: Vec<Gfid>) -> impl Sized {}
+
     fn index(&self) -> SetIndex {
         self.index
     }

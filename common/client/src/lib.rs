@@ -2,9 +2,11 @@
 //!
 //! A [`session`] sends requests to the primary over a [`connection`] and retries them under the
 //! same sequence number until it gets a reply. A [`router`] holds one session per replica set.
-//! [`view`] watches the registry and provides the addresses of the bricks.
+//! [`view`] watches the registry and provides the addresses of the bricks. A mount caches replies
+//! under a [`lease`].
 
 pub mod connection;
+pub mod lease;
 mod op_target;
 pub mod router;
 pub mod session;

@@ -27,6 +27,7 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         Op::Rename(op) => op.from_parent,
         Op::Setattr(op) => op.gfid,
         Op::Write(op) => op.gfid,
+        Op::Update(op) => op.gfid,
         Op::Fallocate(op) => op.gfid,
         Op::CopyRange(op) => op.to,
         Op::Setxattr(op) => op.gfid,

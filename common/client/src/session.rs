@@ -7,6 +7,7 @@ mod connections;
 mod establish;
 mod incarnation;
 mod keepalive;
+mod leases;
 pub mod open_state;
 mod page_caches;
 mod route;
@@ -23,6 +24,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Op};
 
 use crate::connection::Connection;
+use crate::lease::LeaseCache;
 use crate::view::{BrickAddress, SetView, ViewWatch};
 use incarnation::SessionIncarnation;
 use open_state::{OpenState, OpenTable};
@@ -32,6 +34,7 @@ use route::Route;
 pub use call::{Call, CallReply, Idempotency, Precondition, Requester};
 pub use callbacks::CallbackHandler;
 pub use incarnation::IncarnationNumber;
+pub use leases::{Caching, LocalOpen};
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
 /// How long a new mount waits for a serving brick.
@@ -59,6 +62,8 @@ pub struct MountInfo {
     pub open_table: Arc<OpenTable>,
     /// Operation latencies as seen by applications.
     pub latencies: Arc<Latencies>,
+    /// Whether the sessions take leases.
+    pub caching: Caching,
 }
 
 /// The session of one client with one replica set.
@@ -76,6 +81,7 @@ pub struct Session {
     idle: Mutex<Vec<IdleConnection>>,
     open_state: Arc<OpenState>,
     caches: PageCaches,
+    lease_cache: Mutex<LeaseCache>,
     /// Set before the close is sent. From then on, a lost session is not reopened.
     close_started: AtomicBool,
     closing: AtomicBool,
@@ -196,6 +202,7 @@ impl Session {
             idle: Mutex::default(),
             open_state,
             caches: PageCaches::default(),
+            lease_cache: Mutex::default(),
             close_started: AtomicBool::new(false),
             closing: AtomicBool::new(false),
             closed: Mutex::new(false),

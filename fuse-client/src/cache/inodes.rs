@@ -17,6 +17,7 @@ use mortar_proto::data::{Object, Presence};
 
 use super::{Attrs, NodeId};
 
+mod pages;
 #[cfg(test)]
 mod tests;
 
@@ -113,6 +114,8 @@ struct CachedAttrs {
     expired: bool,
     /// The data counter of the attributes last reported to the kernel.
     reported_counter: Option<u64>,
+    /// The content last reported to the kernel, regardless of this mount's writes.
+    reported: Option<pages::ReportedContent>,
 }
 
 impl Inodes {
@@ -307,13 +310,14 @@ impl Inodes {
         inode.is_some_and(|inode| inode.acl_counter != acl_counter_of(attrs))
     }
 
-    /// Records that the kernel was sent a file's attributes as of content version `data_counter`. A
+    /// Records that the kernel was sent a file's attributes `attrs`. A
     /// later open compares versions to detect that the kernel's cached size is stale. Does nothing
     /// if the inode has no cached attributes.
-    pub fn record_reported(&self, node: NodeId, data_counter: u64) {
+    pub fn record_reported(&self, node: NodeId, attrs: &Attrs) {
         let mut shard = self.shard(node);
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
-            known.reported_counter = Some(data_counter);
+            known.reported_counter = Some(attrs.data_counter);
+            known.reported = Some(pages::ReportedContent::after(known.reported, attrs));
         }
     }
 
@@ -391,85 +395,6 @@ impl Inodes {
         (attrs.file_type() == libc::S_IFDIR).then_some(Attrs { nlink: 0, ..attrs })
     }
 
-    /// Returns whether the kernel's page cache probably still holds the file's content at version
-    /// `data_counter`. Returns `false` if this mount has written to it since the last open or lock.
-    pub fn has_pages(&self, node: NodeId, data_counter: u64) -> bool {
-        let shard = self.shard(node);
-        shard
-            .get(&node)
-            .is_some_and(|inode| inode.pages_counter == data_counter && !inode.written)
-    }
-
-    /// Decides whether the kernel may keep its cached pages of a file when the file is opened or
-    /// locked. The pages are valid if they were read at the current content version,
-    /// `data_counter`. If no pages are cached, remembers that version for future pages. An unknown
-    /// inode or version 0 counts as stale.
-    ///
-    /// After [`PageCacheState::Stale`], invalidate the pages before replying, then call
-    /// [`Inodes::record_pages_invalidated`]. Until then every call returns `Stale`, so that a
-    /// process that is granted a lock in the meantime does not read the old pages.
-    pub fn validate_pages(&self, node: NodeId, data_counter: u64) -> PageCacheState {
-        let mut shard = self.shard(node);
-        let Some(inode) = shard.get_mut(&node) else {
-            return PageCacheState::Stale;
-        };
-        inode.written = false;
-        match inode.pages_counter {
-            of if of == data_counter && data_counter != 0 => PageCacheState::Current,
-            0 if data_counter != 0 => {
-                inode.pages_counter = data_counter;
-                PageCacheState::Empty
-            }
-            _ => {
-                inode.pages_counter = UNKNOWN;
-                PageCacheState::Stale
-            }
-        }
-    }
-
-    /// Marks the kernel's cached pages of a file as stale, so that the next open or lock
-    /// invalidates them.
-    pub fn mark_pages_stale(&self, node: NodeId) {
-        if let Some(inode) = self.shard(node).get_mut(&node) {
-            inode.pages_counter = UNKNOWN;
-        }
-    }
-
-    /// Records that the kernel has invalidated a file's pages, so pages read from now on have the
-    /// content version `data_counter` or a newer one. Does nothing if `data_counter` is 0.
-    pub fn record_pages_invalidated(&self, node: NodeId, data_counter: u64) {
-        if let Some(inode) = self.shard(node).get_mut(&node)
-            && data_counter != 0
-        {
-            inode.pages_counter = data_counter;
-        }
-    }
-
-    /// Records a write by this mount, so that the next open can tell whether the kernel's cached
-    /// pages are still valid. `data_counter` is the file's content version after the write. The
-    /// pages stay valid unless another change came in between, or `origin` says that they may lack
-    /// some of the file's data, as after an append.
-    pub fn record_write(&self, node: NodeId, data_counter: u64, origin: WriteOrigin) {
-        let mut shard = self.shard(node);
-        let Some(inode) = shard.get_mut(&node) else {
-            return;
-        };
-        inode.written = true;
-        let pages_contain_write = matches!(origin, WriteOrigin::Syscall | WriteOrigin::Writeback);
-        if pages_contain_write
-            && inode.pages_counter != 0
-            && inode.pages_counter.checked_add(1) == Some(data_counter)
-        {
-            inode.pages_counter = data_counter;
-        }
-        if let Some(known) = &mut inode.cached
-            && matches!(origin, WriteOrigin::Syscall | WriteOrigin::Append)
-        {
-            // The kernel invalidates size and times itself here; on writeback it keeps the size.
-            known.reported_counter = None;
-        }
-    }
-
     fn merge_attrs(&self, inode: &mut Inode, attrs: Attrs, sent_at: Instant) -> Attrs {
         if inode.home != attrs.home {
             if self.is_from_previous_set(&attrs, sent_at) {
@@ -492,6 +417,7 @@ impl Inodes {
             .and_then(|known| known.reported_counter);
         let known = CachedAttrs {
             reported_counter: reported,
+            reported: inode.cached.as_ref().and_then(|known| known.reported),
             attrs,
             sent_at,
             received_at: Instant::now(),

@@ -3,7 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use mortar_client::lease::KernelTask;
 use mortar_client::session::{CallbackHandler, WaitPolicy};
+use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 
 use super::{Fs, PendingReleases};
@@ -32,6 +34,21 @@ impl MountCallbacks {
 impl CallbackHandler for MountCallbacks {
     fn flush_closes(&self) {
         self.pending_releases.wait();
+    }
+
+    fn invalidate(&self, task: &KernelTask) {
+        if let Some(fs) = self.fs.upgrade() {
+            fs.run_kernel_task(task);
+        }
+    }
+
+    fn flush(&self, file: Gfid) {
+        if let Some(fs) = self.fs.upgrade() {
+            // After a timeout, the primary repeats the recall.
+            let _ = fs
+                .write_behind
+                .flush(Some(file), |_| WaitPolicy::until(Instant::now()));
+        }
     }
 
     fn session_with(&self, set: SetIndex) -> Option<u64> {

@@ -5,3 +5,4 @@ pub(super) mod handles;
 pub(super) mod open;
 pub(super) mod range_ops;
 pub(super) mod read_write;
+pub(super) mod write_behind;

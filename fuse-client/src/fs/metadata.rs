@@ -3,6 +3,7 @@
 pub(super) mod attr;
 pub(super) mod create;
 pub(super) mod dir;
+mod entry;
 pub(super) mod lookup;
 pub(super) mod statfs;
 pub(super) mod unlink_rename;

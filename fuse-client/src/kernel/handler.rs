@@ -194,16 +194,29 @@ impl Handler {
                 then: Box::new(move || response.complete(reply)),
             },
             InvalidateOnOpen::Pages { data_counter } => {
-                let fs = self.fs.clone();
-                let then: Completion = Box::new(move || {
-                    fs.record_pages_invalidated(node, data_counter);
-                    response.complete(reply);
-                });
-                let then = Some(then);
-                Invalidation::Pages { node, then }
+                return self.reply_without_pages(node, data_counter, reply, response);
             }
         };
         self.fs.invalidations().push(note);
+    }
+
+    /// Sends `reply` once the kernel has dropped the pages of `node`, whose version is `data_counter`.
+    fn reply_without_pages(
+        &self,
+        node: NodeId,
+        data_counter: u64,
+        reply: Reply,
+        response: impl Responder,
+    ) {
+        let fs = self.fs.clone();
+        let then: Completion = Box::new(move || {
+            fs.record_pages_invalidated(node, data_counter);
+            response.complete(reply);
+        });
+        self.fs.invalidations().push(Invalidation::Pages {
+            node,
+            then: Some(then),
+        });
     }
 
     fn finish_write(
@@ -336,6 +349,13 @@ impl Handler {
     fn dispatch(&self, request: Request<'_>, mut response: impl Responder) {
         let Request { caller, node, op } = request;
         match op {
+            // The kernel sends this before it reads cached pages.
+            Operation::GetAttr { has_handle: true } => match self.other_op(caller, node, &op) {
+                reply @ Reply::Attrs(attrs, _) if self.fs.must_drop_pages(node, &attrs) => {
+                    self.reply_without_pages(node, attrs.data_counter, reply, response)
+                }
+                reply => response.complete(reply),
+            },
             Operation::Open(how) => {
                 self.finish_open(node, self.fs.open(caller, node, how), response)
             }

@@ -37,6 +37,7 @@ use decode::{Body, DecodeError, Message};
 use device::{Channel, Received};
 use interrupts::Interrupts;
 use notifier::Notifier;
+pub use notifier::recall_notifier;
 use order::{AppendChunk, RequestOrder};
 use readers::{Readers, WorkerAction};
 use responder::PendingReply;

@@ -167,6 +167,11 @@ impl Cluster {
             bricks.join(" ")
         );
         first.mortar(&create).ok();
+        if crate::runner::Variant::WriteBehind.is_active() {
+            first
+                .mortar(&format!("volume set {VOLUME} performance.write-behind on"))
+                .ok();
+        }
         first.mortar(&format!("volume start {VOLUME}")).ok();
         self.wait_in_sync(VOLUME);
     }

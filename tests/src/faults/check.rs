@@ -1,8 +1,8 @@
 //! The history checker. It is pure, so it can be tested with invalid histories.
 //!
 //! Operations must be linearizable: each takes effect at one point between its call and its return,
-//! in one order for all clients. [`Rules`] holds the documented exceptions: a mount may cache a
-//! dentry for a while, and errors are allowed where the design permits them. A failed operation may
+//! in one order for all clients. [`Rules`] holds the documented exceptions: a dentry may be stale
+//! just after a pause, and errors are allowed where the design permits them. A failed operation may
 //! have taken effect at most once, at any time after its call.
 
 mod cells;
@@ -19,12 +19,12 @@ use super::history::{ClientId, Entry, LockHold, Time};
 
 /// Maximum number of operations shown as context for a violation.
 const SHOWN_MAX: usize = 40;
+/// The longest timeout of the kernel's cache, as the primary counts it.
+const LEASE_TERM: Duration = Duration::from_millis(550);
 
 /// The ways in which a client may deviate from a local file system.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// Dentry cache TTL of each client, indexed by client number.
-    pub entry_ttls: Vec<Duration>,
     /// Intervals in which a client was paused, so that its cache went stale.
     pub pauses: Vec<ClientInterval>,
     /// Intervals in which a client may see errors.
@@ -130,30 +130,18 @@ pub fn check_history(entries: &[Entry], rules: &Rules) -> Verdict {
 }
 
 impl Rules {
-    fn entry_ttl(&self, client: ClientId) -> Duration {
-        let ttl = self.entry_ttls.get(usize::from(client.0));
-        ttl.copied().unwrap_or_default()
-    }
-
-    /// Returns how stale the dentry cache of `client` may be at time `at`, including its pauses.
+    /// Returns how stale the dentries of `client` may be at time `at`. A reply that a pause has delayed
+    /// reaches the kernel with a timeout of up to one term.
     fn staleness(&self, client: ClientId, at: Time) -> Duration {
-        let ttl = self.entry_ttl(client);
-        if ttl.is_zero() {
-            return ttl;
-        }
-        // A dentry cached before a pause may be used for another full TTL after the pause.
-        let mut reach = at.before(ttl);
-        for _ in 0..self.pauses.len() {
-            let earlier = self.pauses.iter();
-            let earlier = earlier.filter(|span| {
-                span.client == client && span.from < reach && span.to.after(ttl) >= reach
-            });
-            match earlier.map(|span| span.from.before(ttl)).min() {
-                Some(further) if further < reach => reach = further,
-                _ => break,
-            }
-        }
-        at.since(reach)
+        let has_resumed = |span: &&ClientInterval| {
+            span.client == client && span.to <= at && at <= span.to.after(LEASE_TERM)
+        };
+        self.pauses
+            .iter()
+            .filter(has_resumed)
+            .map(|span| at.since(span.from))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns the last time at which `client` certainly held the lock. That is when its write was

@@ -16,20 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Range of the delay between two operations of one worker, in ms.
 const PACE_MS: (u64, u64) = (2, 25);
 
-/// How long a mount caches dentries and attributes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum CacheMode {
-    /// The default TTLs.
-    Default,
-    /// No caching: every result is current.
-    None,
-}
-
 /// A mount that can be killed and mounted again.
 pub(super) struct Client {
     pub id: ClientId,
     pub host: String,
-    pub cache_mode: CacheMode,
     mount: Mutex<Option<Mount>>,
     /// Incremented on each mount and unmount; odd while unmounted.
     generation: AtomicU64,
@@ -45,11 +35,10 @@ pub(super) struct MountRoot {
 }
 
 impl Client {
-    pub fn new(id: u8, host: &str, cache_mode: CacheMode) -> Self {
+    pub fn new(id: u8, host: &str) -> Self {
         Client {
             id: ClientId(id),
             host: host.to_owned(),
-            cache_mode,
             mount: Mutex::new(None),
             generation: AtomicU64::new(1),
             completed: AtomicU64::new(0),
@@ -61,14 +50,10 @@ impl Client {
     /// # Errors
     /// Returns the output of the last mount attempt on timeout.
     pub fn mount(&self, cluster: &Cluster) -> Result<(), String> {
-        let options = match self.cache_mode {
-            CacheMode::Default => "",
-            CacheMode::None => "attribute-timeout=0,entry-timeout=0",
-        };
         let start = Instant::now();
         let host = cluster.host(&self.host);
         loop {
-            match host.try_mount("gfs01,gfs02,gfs03:/v01", options) {
+            match host.try_mount("gfs01,gfs02,gfs03:/v01", "") {
                 Ok(mount) => {
                     *self.lock() = Some(mount);
                     self.generation.fetch_add(1, Ordering::AcqRel);

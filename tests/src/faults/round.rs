@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mortar_proto::control::VolumeHealReply;
 
 use super::check::{self, Rules, Violation};
-use super::clients::{CacheMode, Client};
+use super::clients::Client;
 use super::history::{Entry, History};
 use super::nemesis::{Nemesis, Report};
 use super::plan::Plan;
@@ -20,9 +20,6 @@ use crate::cluster::{AllowedLogLine, Cluster, Host, VOLUME, brick_differences};
 use crate::simulator::Random;
 
 const CLIENTS: usize = 2;
-/// Dentry TTL that the checker allows. A default mount caches for 1 s; the rest is a margin for
-/// replies that queue on a loaded machine.
-const ENTRY_TTL: Duration = Duration::from_secs(4);
 /// Timeout for the workloads to exit once all faults are cleared.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the bricks to become identical. A replica writes timestamps back after one idle
@@ -81,8 +78,8 @@ impl Rig {
     pub fn new(replicas: usize) -> Self {
         let cluster = Cluster::three_peers_and(replicas, &["client1", "client2"]);
         let clients = vec![
-            Arc::new(Client::new(0, "client1", CacheMode::Default)),
-            Arc::new(Client::new(1, "client2", CacheMode::None)),
+            Arc::new(Client::new(0, "client1")),
+            Arc::new(Client::new(1, "client2")),
         ];
         for client in &clients {
             client.mount(&cluster).unwrap_or_else(|why| panic!("{why}"));
@@ -152,12 +149,9 @@ impl Rig {
     /// into `history`, and compares the bricks.
     fn final_checks(&self, history: &Arc<History>, directory: &str) -> Vec<Violation> {
         self.cluster.reset_watchdog();
-        let since = Instant::now();
         if let Err(why) = self.wait_until_healed() {
             return vec![violation(why)];
         }
-        // Let all dentries that were cached during the workload expire.
-        std::thread::sleep(ENTRY_TTL.saturating_sub(since.elapsed()));
         workload::read_all(&self.clients, history, directory);
         let mut found = Vec::new();
         for (first, other) in self.bricks_to_compare() {
@@ -255,7 +249,6 @@ fn join_workers(workers: Workers) -> bool {
 
 fn rules_of(report: &Report) -> Rules {
     Rules {
-        entry_ttls: vec![ENTRY_TTL, Duration::ZERO],
         pauses: report.pauses.clone(),
         error_windows: report.error_windows.clone(),
     }

@@ -12,6 +12,8 @@ pub enum Variant {
     Sqlite,
     /// Power-cut tests use XFS instead of ext4.
     Xfs,
+    /// The volume has `performance.write-behind on`.
+    WriteBehind,
 }
 
 impl Variant {
@@ -28,6 +30,7 @@ impl Variant {
             Variant::Fuser => "on_fuser",
             Variant::Sqlite => "with_sqlite",
             Variant::Xfs => "on_xfs",
+            Variant::WriteBehind => "with_write_behind",
         }
     }
 
@@ -37,6 +40,7 @@ impl Variant {
             Variant::Rebalance => &[("MORTAR_TEST_REBALANCE", "1"), ("MORTAR_TEST_SETS", "3")],
             Variant::Fuser => &[("MORTAR_TEST_FUSER", "1")],
             Variant::Sqlite => &[("MORTAR_TEST_SQLITE", "1")],
+            Variant::WriteBehind => &[("MORTAR_TEST_WRITE_BEHIND", "1")],
             Variant::Xfs => &[("MORTAR_TEST_XFS", "1")],
         }
     }
@@ -44,7 +48,7 @@ impl Variant {
     /// Returns the third-party programs that the variant needs.
     pub(super) fn programs(self) -> &'static [&'static str] {
         match self {
-            Variant::Rebalance | Variant::Fuser => &[],
+            Variant::Rebalance | Variant::Fuser | Variant::WriteBehind => &[],
             Variant::Sqlite => &["sqlite3"],
             Variant::Xfs => &["mkfs.xfs"],
         }

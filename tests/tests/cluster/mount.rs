@@ -3,6 +3,7 @@
 mod cpu_latency;
 mod fstab;
 mod inode_limit;
+mod leased_requests;
 mod namespaces_and_networks;
 mod request_counts;
 mod signals;

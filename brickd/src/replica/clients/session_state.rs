@@ -13,6 +13,7 @@ mod reply_cache;
 mod sessions;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -21,8 +22,10 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Change, HeldLock, Lock, Recorded, SessionOpen, SessionState};
+use mortar_proto::data::{Change, Lock, Recorded, SessionOpen, SessionState};
 
+use super::lease_table::LeaseTable;
+use crate::steps::{Effect, step_info};
 pub(in crate::replica) use locks::normalize_lock;
 pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
 pub use opens::OPENS_PER_SESSION_MAX;
@@ -52,6 +55,8 @@ pub struct Holders {
 /// orphans.
 #[derive(Debug, Default)]
 pub struct SessionTable {
+    /// What the sessions cache. Only the primary uses it.
+    pub leases: LeaseTable,
     sessions: sessions::Sessions,
     opens: opens::Opens,
     locks: locks::Locks,
@@ -87,6 +92,7 @@ impl SessionTable {
             Some(Step::Release(step)) => {
                 if let Some(gfid) = step.gfid {
                     self.opens.remove(SessionId(step.session), gfid);
+                    self.leases.release_write(gfid, SessionId(step.session));
                     // The session has no handle left, so any remaining lock is one whose unlock was
                     // lost.
                     self.locks.release_all(SessionId(step.session), gfid);
@@ -115,6 +121,7 @@ impl SessionTable {
                 {
                     let scope = LockScope::of(step);
                     self.locks.apply(gfid, lock, scope);
+                    self.leases.suspend_write(gfid);
                 }
             }
             Some(Step::Unlink(step)) if step.orphan => self.orphans.extend(step.gfid),
@@ -146,6 +153,13 @@ impl SessionTable {
             )
             | None => {}
         }
+        if let Some(step) = change.step.as_ref().filter(|_| change.session != 0) {
+            for effect in step_info(step).effects() {
+                if let Effect::Creates(gfid) | Effect::Writes(gfid, _) = effect {
+                    self.opens.record_write(session, *gfid);
+                }
+            }
+        }
         self.pointers.apply(change);
         if let Some(recorded) = cache_entry_of(change) {
             self.cache_result(recorded);
@@ -162,6 +176,7 @@ impl SessionTable {
 
     fn end(&mut self, session: SessionId) {
         self.sessions.end(session);
+        self.leases.end_session(session);
         self.opens.end_session(session);
         self.locks.end_session(session);
     }
@@ -282,10 +297,12 @@ impl SessionTable {
 
     // ------------------------------------------------------------ opens and orphans
 
-    /// Returns whether any session has object `gfid` open. Always `true` during the grace period
+    /// Returns whether a session may have object `gfid` open. Always `true` during the grace period
     /// after a failover, in which sessions reclaim their opens.
     pub fn is_open(&self, gfid: Gfid) -> bool {
-        self.reclaim == Reclaim::Running || self.opens.is_open(gfid)
+        self.reclaim == Reclaim::Running
+            || self.opens.is_open(gfid)
+            || self.leases.is_unsettled(gfid)
     }
 
     /// Returns whether `session` has object `gfid` open. There is at most one open per session and
@@ -295,9 +312,9 @@ impl SessionTable {
     }
 
     /// Returns the sessions that have object `gfid` open and the locks on it, or `None` while
-    /// sessions are still reclaiming their opens.
+    /// sessions have yet to report their opens.
     pub fn holders(&self, gfid: Gfid) -> Option<Holders> {
-        (self.reclaim == Reclaim::Over).then(|| Holders {
+        (self.reclaim == Reclaim::Over && !self.leases.is_unsettled(gfid)).then(|| Holders {
             sessions: self.opens.sessions_of(gfid),
             locks: self.locks.on(gfid).to_vec(),
         })
@@ -306,6 +323,27 @@ impl SessionTable {
     /// Returns the sessions that are recorded as having `file` open, even during the grace period.
     pub fn openers(&self, file: Gfid) -> Vec<SessionId> {
         self.opens.sessions_of(file)
+    }
+
+    /// Returns the session that last changed the data of `file`, if it has had the file open since.
+    pub fn last_writer(&self, file: Gfid) -> Option<SessionId> {
+        self.opens.last_writers.get(&file).copied()
+    }
+
+    /// Returns every file that has a [`SessionTable::last_writer`], with that session.
+    pub fn last_writers(&self) -> Vec<(Gfid, SessionId)> {
+        self.opens
+            .last_writers
+            .iter()
+            .map(|it| (*it.0, *it.1))
+            .collect()
+    }
+
+    /// Returns whether `session` is the last writer and the only user of `file`, and takes no locks.
+    pub fn is_sole_writer(&self, session: SessionId, file: Gfid) -> bool {
+        self.last_writer(file) == Some(session)
+            && self.locks.count(file) == 0
+            && self.openers(file) == [session]
     }
 
     /// Returns whether `session` is below its limit of open objects.
@@ -479,87 +517,6 @@ impl SessionTable {
     /// timed out.
     pub fn wait_end(&mut self, lock: &Lock) {
         self.locks.wait_end(lock);
-    }
-
-    // ------------------------------------------------------------ state transfer
-
-    /// Exports the cached replies and the sessions for a joining replica. Open sessions come with
-    /// their opens and locks; ended ones are included so that they stay fenced. Orphans (unlinked
-    /// objects) are left out because they are on disk.
-    pub fn export(&self) -> (Vec<Recorded>, Vec<SessionState>) {
-        let mut table = Vec::new();
-        let mut states = Vec::new();
-        for (id, session) in self.sessions.iter() {
-            table.extend(session.reply_cache.all());
-            states.push(self.state_of(id, session));
-        }
-        states.extend(self.sessions.ended().map(|id| SessionState {
-            session: id.0,
-            ended: true,
-            ..Default::default()
-        }));
-        (table, states)
-    }
-
-    /// Merges cached results (`table`) and sessions (`states`) exported by another replica into
-    /// this state. The export may arrive in parts, provided that no result precedes its session.
-    pub fn import(&mut self, table: &[Recorded], states: &[SessionState]) {
-        for state in states {
-            let session = SessionId(state.session);
-            if state.ended {
-                self.end(session);
-                continue;
-            }
-            self.sessions
-                .open(session, &state.host, state.pid, &state.mount_point);
-            for gfid in &state.opens {
-                self.opens.insert(session, *gfid);
-            }
-            for HeldLock { gfid, lock } in &state.locks {
-                if let (Some(gfid), Some(lock)) = (gfid, lock) {
-                    self.locks.apply(*gfid, lock, LockScope::Range);
-                }
-            }
-            for slot in &state.slots {
-                self.begin_request(session, slot.slot, slot.seq);
-            }
-        }
-        for recorded in table {
-            self.cache_result(*recorded);
-        }
-    }
-
-    /// Discards all sessions, opens, locks, cached replies and records of cross-set directory
-    /// entries, in preparation for [`SessionTable::import`]. Keeps the list of orphans (unlinked
-    /// objects) and whether the failover grace period is running.
-    pub fn clear(&mut self) {
-        let orphans = std::mem::take(&mut self.orphans);
-        *self = SessionTable {
-            orphans,
-            reclaim: self.reclaim,
-            ..SessionTable::default()
-        };
-    }
-
-    fn state_of(&self, id: SessionId, session: &sessions::Session) -> SessionState {
-        SessionState {
-            session: id.0,
-            host: session.host.clone(),
-            pid: session.pid,
-            mount_point: session.mount_point.clone(),
-            opens: self.opens.of_session(id),
-            locks: self
-                .locks
-                .of_session(id)
-                .into_iter()
-                .map(|(gfid, lock)| HeldLock {
-                    gfid: Some(gfid),
-                    lock: Some(lock),
-                })
-                .collect(),
-            ended: false,
-            slots: session.reply_cache.without_results().collect(),
-        }
     }
 }
 

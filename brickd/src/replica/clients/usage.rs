@@ -215,7 +215,9 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         OpKind::Open(_) => OperationKind::Open,
         OpKind::Release(_) => OperationKind::Close,
         OpKind::Read(_) | OpKind::Readlink(_) => OperationKind::Read,
-        OpKind::Write(_) | OpKind::Fallocate(_) | OpKind::CopyRange(_) => OperationKind::Write,
+        OpKind::Write(_) | OpKind::Update(_) | OpKind::Fallocate(_) | OpKind::CopyRange(_) => {
+            OperationKind::Write
+        }
         OpKind::Fsync(_) => OperationKind::Sync,
         OpKind::Unlink(_) | OpKind::Rmdir(_) => OperationKind::Unlink,
         OpKind::Rename(_) => OperationKind::Rename,

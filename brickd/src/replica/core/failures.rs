@@ -81,6 +81,12 @@ impl Core {
         now_ms: u64,
         out: &mut Vec<Command>,
     ) {
+        if self.role == Role::Backup
+            && brick.0 == self.epoch.primary
+            && history::member_incarnation(&self.epoch, brick) == Some(incarnation)
+        {
+            self.primary_death = Some((self.epoch.number, now_ms));
+        }
         self.remember_dead(
             brick,
             incarnation,

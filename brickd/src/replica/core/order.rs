@@ -151,6 +151,10 @@ impl Core {
             pending.apply_ms = Some(now_ms);
             pending.waits_for_space = true;
         }
+        // Later steps of the same operation wait behind it.
+        for (_, later) in self.pending.range_mut(number..) {
+            later.apply_ms = later.apply_ms.and(Some(now_ms));
+        }
     }
 
     fn may_order(&self, wait: WaitFor, now_ms: u64) -> Result<(), NotServing> {

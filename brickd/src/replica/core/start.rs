@@ -89,6 +89,8 @@ impl Core {
             survivor_choice: None,
             last_heartbeat_ms: now_ms,
             longest_lease_ms: timing.lease_ms,
+            tenure: Default::default(),
+            primary_death: None,
             primary_heard_ms: now_ms,
             client_heard_ms: None,
             client_request_ms: None,

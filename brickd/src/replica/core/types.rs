@@ -297,6 +297,27 @@ pub enum DeathCause {
     },
 }
 
+/// One uninterrupted period in which a replica is the primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Tenure {
+    /// Counts these periods since the replica started.
+    pub number: u64,
+    /// The primary before it.
+    pub predecessor: Predecessor,
+}
+
+/// What a primary knows about the previous one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Predecessor {
+    /// The replica set has never had another.
+    #[default]
+    None,
+    /// This replica was its backup, and has had proof of its death since this time.
+    DeadSince(u64),
+    /// It may have served until now, and may have had sessions that this replica does not know.
+    Unknown,
+}
+
 /// Another replica's reply to a state query.
 pub type PartnerState = CopyState;
 

@@ -42,6 +42,7 @@ mod take_over;
 #[cfg(test)]
 mod tests;
 mod unlink;
+mod update;
 mod whiteout;
 mod write;
 mod xattr;
@@ -277,6 +278,11 @@ impl Planned {
         }
     }
 
+    /// Returns all steps, in sequence.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.step().into_iter().chain(&self.next_steps)
+    }
+
     /// Returns the origin with which to order step number `at` of the operation `origin`. Only the
     /// deciding step has one, so that duplicates are served from its result. A refusal stays out of
     /// the reply cache.
@@ -404,6 +410,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
             more => return Ok(more),
         },
         OpKind::Setattr(op) => setattr::setattr(op, context),
+        OpKind::Update(op) => update::update(op, context),
         OpKind::Write(op) => write::write(op, context),
         OpKind::Fallocate(op) => fallocate::fallocate(op, context),
         OpKind::CopyRange(op) => copy_range::copy_range(op, context),
@@ -487,8 +494,7 @@ pub fn is_read(op: &Op) -> bool {
 /// Checks that an operation holds all the locks on objects and names that its plan `planned` needs.
 /// Returns the plan if so, and otherwise the locks to acquire before planning again.
 fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
-    let steps = planned.step().into_iter().chain(&planned.next_steps);
-    let needed = keys_of_all(steps, context.session);
+    let needed = keys_of_all(planned.steps(), context.session);
     more_keys(&needed, context).unwrap_or_else(|| planned.into())
 }
 

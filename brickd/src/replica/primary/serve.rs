@@ -8,6 +8,7 @@ mod duplicate_requests;
 mod keyed_mutex;
 mod not_served;
 mod operation;
+mod pipeline;
 mod read;
 
 use std::io::BufReader;
@@ -86,6 +87,10 @@ pub trait RequestHandler {
     fn refusal(&self, hello: &Hello) -> Option<&'static str>;
     /// Returns the version of the volume's layout, which every reply reports.
     fn layout_version(&self) -> u64;
+
+    /// Returns whether this replica set orders the changes of `object`, whose id is `gfid`. A reply may
+    /// also relay the attributes of other sets' objects.
+    fn owns(&self, gfid: Gfid, object: &data::Object) -> bool;
     /// Executes a request. `input` holds the data of its writes, and the data of its reads is
     /// appended to `output`.
     ///
@@ -161,6 +166,7 @@ impl Replica {
             let sent_bytes = frame.payload.len() as u64;
             cpu_latency::count_request();
             output.clear();
+            let stamp = self.receive_lease(&request);
             let results = if from_peer {
                 Ok(self.handle_peer_request(&request, &mut output))
             } else {
@@ -169,7 +175,10 @@ impl Replica {
             self.streams.flush();
             let mut reply = self.reply_header(&request, handler.layout_version());
             match results {
-                Ok(results) => reply.results = results,
+                Ok(results) => {
+                    reply.lease = self.lease_reply(&request, stamp, &results, handler);
+                    reply.results = results;
+                }
                 Err(not_served) => {
                     output.clear();
                     reply.set_status(not_served.status);
@@ -449,6 +458,10 @@ impl Replica {
 fn take_payload(op: &Op, input: &mut Bytes) -> Result<Bytes, NotServed> {
     let len = match &op.op {
         Some(OpKind::Write(write)) => write.len as usize,
+        Some(OpKind::Update(update)) => update
+            .extents
+            .iter()
+            .fold(0, |sum: usize, it| sum.saturating_add(it.len as usize)),
         // It is the only operation of its request.
         Some(OpKind::Migrate(_)) => input.len(),
         _ => return Ok(Bytes::new()),

@@ -37,6 +37,7 @@ impl Replica {
         session_state.start_expiry_timers(now_ms());
         session_state.set_reclaim(Reclaim::Running);
         drop(session_state);
+        self.maintain_leases();
         self.in_background("orphans", |replica| match replica.store.orphans() {
             Ok(orphans) => replica.lock_session_state().add_orphans(orphans),
             Err(failure) => replica.disk_failed(&failure),
@@ -51,6 +52,7 @@ impl Replica {
         if self.role().0 != Role::Primary {
             return;
         }
+        self.maintain_leases();
         let now = now_ms();
         // Clients cannot renew their sessions while the primary is stalled or has no lease.
         let checked_ms = self.sessions_checked_ms.swap(now, Ordering::Relaxed);

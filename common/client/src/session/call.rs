@@ -15,6 +15,7 @@ use super::incarnation::{IncarnationNumber, SessionIncarnation, SlotGuard};
 use super::route::BrickSearch;
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
 use crate::connection::ConnectionError;
+use crate::lease::now_ms;
 use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client waits for a newer layout version that a reply has announced.
@@ -114,10 +115,8 @@ pub struct CallReply {
 }
 
 impl CallReply {
-    /// Wraps `results` in a reply that did not come from a primary. Used for results taken from the
-    /// servers' cached listing of the root directory. All other fields are empty or have default
-    /// values.
-    pub fn from_peer_cache(results: Vec<OpResult>) -> CallReply {
+    /// Wraps `results` in a reply that did not come from a primary. All other fields are empty.
+    pub fn from_cache(results: Vec<OpResult>) -> CallReply {
         CallReply {
             results,
             payload: Bytes::new(),
@@ -208,6 +207,7 @@ impl Session {
             self.check_wait(waiting)?;
             self.route.sleep(OPEN_POLL_INTERVAL);
         }
+        let _changing = self.prepare_change(&call, waiting)?;
         // An incarnation's locks are marked lost before the next one opens. A request in this
         // incarnation therefore either executes under its locks or is rejected with it.
         let mut incarnation = self.incarnation();
@@ -234,6 +234,9 @@ impl Session {
             if outcome.is_err() && !attempts.outcome_unknown {
                 // The request is not in flight, so its slot can be reused at once.
                 slot.take().into_iter().for_each(SlotGuard::answered);
+            } else if outcome.is_err() && slot.is_some() {
+                // The change may have been applied.
+                self.lease_cache().reset(now_ms());
             }
             match outcome {
                 Ok(SendOutcome::Replied(answer)) => {
@@ -290,7 +293,7 @@ impl Session {
         CallReply {
             set: self.set,
             ops,
-            ..CallReply::from_peer_cache(vec![stale])
+            ..CallReply::from_cache(vec![stale])
         }
     }
 
@@ -317,6 +320,7 @@ impl Session {
                 continue;
             };
             request.epoch = self.route.served_epoch();
+            let ticket = self.stamp_lease(request);
             let sent_at = Instant::now();
             let keep_waiting = || {
                 !self.route.should_abandon(brick.brick, version, sent_at)
@@ -326,6 +330,7 @@ impl Session {
             match self.exchange(&set, &brick, incarnation, message, attempts, &keep_waiting) {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
+                        self.update_lease(ticket, request, &reply);
                         self.denial_logged.store(false, Ordering::Relaxed);
                         self.route
                             .confirm_primary(brick.brick, reply.epoch.as_ref());

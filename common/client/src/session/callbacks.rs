@@ -1,6 +1,6 @@
 //! The callback channel, over which the primary queries the client. The primary asks it to flush
 //! pending lock releases, or to name the session that will hold an open file after the file
-//! migrates to another replica set.
+//! migrates to another replica set. The channel also carries the recalls of leases.
 //!
 //! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
 //! of an older release replies at once and never sends a callback.
@@ -12,8 +12,9 @@ use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, KeepAlive, Op, ReplyStatus, Request, op, result};
 
-use super::Session;
+use super::{Session, WaitPolicy};
 use crate::connection::Connection;
+use crate::lease::{KernelTask, OpenFilter, now_ms};
 use crate::view::BrickAddress;
 
 /// How long the primary may hold the long poll. Must be shorter than the relay timeout.
@@ -62,6 +63,10 @@ pub trait CallbackHandler: Send {
     /// Returns the id of this mount's session with `set`, the target of an open file's migration.
     /// Returns `None` if that session is not open yet.
     fn session_with(&self, set: SetIndex) -> Option<u64>;
+    /// Blocks until the kernel has carried out `task`, or until the task has expired.
+    fn invalidate(&self, task: &KernelTask);
+    /// Sends the buffered changes to `file`, and waits a limited time for them.
+    fn flush(&self, file: Gfid);
 }
 
 impl Session {
@@ -78,6 +83,16 @@ impl Session {
             .name("attendant".to_owned())
             .spawn(move || run_callback_channel(&weak, &handler))?;
         Ok(())
+    }
+
+    fn complete_recalls(&self, handler: &dyn CallbackHandler) {
+        let dirty = self.lease_cache().files_to_flush();
+        dirty.into_iter().for_each(|file| handler.flush(file));
+        let next = || self.lease_cache().kernel.next_task(now_ms()).cloned();
+        while let Some(task) = next() {
+            handler.invalidate(&task);
+            self.lease_cache().kernel.finish(&task);
+        }
     }
 
     /// Handles the primary's notice that the open file `gfid` may migrate to the replica set `to`.
@@ -109,7 +124,16 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
             continue;
         }
         let began = Instant::now();
-        match poll_callback(&session, &mut channel, answered) {
+        let sent = session.lease_cache().ticket(now_ms()).request;
+        let polled = poll_callback(&session, &mut channel, answered);
+        session.complete_recalls(handler);
+        // Registering waits for the change, which waits for `dropped`. So that is acknowledged first.
+        if polled.is_some() && sent.settled < sent.dropped {
+            let waiting = WaitPolicy::until(Instant::now() + REPLY_TIMEOUT);
+            // After a failure, the next poll returns at once.
+            let _ = session.register_local_opens(OpenFilter::Due, &waiting);
+        }
+        match polled {
             Some(Some(callback)) if callback.number > answered.number => {
                 handler.flush_closes();
                 let migration = callback.migration;
@@ -166,7 +190,7 @@ fn poll_callback(
         session_there: answered.target_session,
         times: Vec::new(),
     };
-    let request = Request {
+    let mut request = Request {
         session: session_id,
         caller: Some(Caller::default()),
         ops: vec![Op {
@@ -181,10 +205,12 @@ fn poll_callback(
             || session.route.primary_and_silence().0 != Some(to.brick)
     };
     let connection = &mut channel.as_mut()?.connection;
+    let ticket = session.stamp_lease(&mut request);
     let (reply, _) = connection.exchange(&request, &[], &should_cancel).ok()?;
     if reply.status() != ReplyStatus::ReplyOk {
         return None;
     }
+    session.update_lease(ticket, &request, &reply);
     let answer = reply.results.first()?;
     let migration = answer.objects.first().and_then(|object| {
         let to = SetIndex::from_home(object.home)?;

@@ -139,6 +139,7 @@ impl Session {
         if self.close_started.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);
         }
+        self.lease_cache().reset(crate::lease::now_ms());
         let lost = self.open_state.lose_locks(old.number());
         if let Some(callback) = self.on_lost_locks.get() {
             (callback.0)(&lost.files);

@@ -132,7 +132,7 @@ fn send_keepalive(
         times,
         ..Default::default()
     };
-    let request = Request {
+    let mut request = Request {
         session: incarnation.id(),
         caller: Some(Caller::default()),
         ops: vec![Op {
@@ -140,6 +140,8 @@ fn send_keepalive(
         }],
         ..Default::default()
     };
+    // Recalls are left to the callback channel.
+    session.stamp_lease(&mut request);
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let should_cancel = || Instant::now() >= deadline || session.is_closing();
     let (reply, _) = connection.exchange(&request, &[], &should_cancel).ok()?;

@@ -74,16 +74,34 @@ fn kernel_size_is_stale_until_new_attributes_are_reported() {
         !inodes.is_kernel_size_stale(node, 6),
         "no size was reported yet"
     );
-    inodes.record_reported(node, 5);
+    inodes.record_reported(
+        node,
+        &Attrs {
+            data_counter: 5,
+            ..Attrs::default()
+        },
+    );
     assert!(!inodes.is_kernel_size_stale(node, 5));
     inodes.update_attrs(&object(9, 6, 0), Instant::now());
     assert!(inodes.is_kernel_size_stale(node, 6));
-    inodes.record_reported(node, 6);
+    inodes.record_reported(
+        node,
+        &Attrs {
+            data_counter: 6,
+            ..Attrs::default()
+        },
+    );
     assert!(!inodes.is_kernel_size_stale(node, 6));
     // The TTL does not matter: it is unknown when the kernel received the reply.
     let inodes = Inodes::new(Gfid::ROOT, Duration::ZERO);
     inodes.add_lookup(&object(9, 5, 0), Instant::now()).unwrap();
-    inodes.record_reported(node, 5);
+    inodes.record_reported(
+        node,
+        &Attrs {
+            data_counter: 5,
+            ..Attrs::default()
+        },
+    );
     inodes.update_attrs(&object(9, 6, 0), Instant::now());
     assert!(inodes.is_kernel_size_stale(node, 6));
     // The kernel keeps its cached size on writeback.

@@ -52,7 +52,7 @@ impl RootFallback {
                 .unexpired_snapshot()
                 .and_then(|names| results_from_snapshot(&names, &call.ops));
             if let Some(results) = known {
-                return Ok(CallReply::from_peer_cache(results));
+                return Ok(CallReply::from_cache(results));
             }
             // A client that was frozen has received nothing either, so try the set before querying
             // the peers.

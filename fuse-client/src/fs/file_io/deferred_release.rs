@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mortar_client::lease::OpenFilter;
 use mortar_client::session::{Call, Idempotency, Session};
 use mortar_common::Gfid;
 use mortar_proto::data::{Caller, Op, Release, op};
@@ -17,7 +18,7 @@ const RELEASE_OPS_MAX: usize = 256;
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the thread that tells the primary, in batches, which files this mount has closed. The
-/// thread also retries failed unlock requests. It exits when `session` ends.
+/// thread also retries failed unlocks and registers local opens. It exits when `session` ends.
 pub fn spawn_release_thread(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
     let (fs, session) = (fs.clone(), Arc::downgrade(session));
     std::thread::Builder::new()
@@ -36,6 +37,10 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
         {
             tracing::debug!(%error, "cannot release a lock left by a closed file or a finished \
                 rename; it may block other clients until a retry succeeds");
+        }
+        let waiting = session.wait_policy(&Caller::default());
+        if let Err(error) = session.register_local_opens(OpenFilter::Due, &waiting) {
+            tracing::debug!(%error, "cannot register open files at the primary, will retry");
         }
         let opens = session.open_state().clone();
         if !opens.wait_idle(SHUTDOWN_POLL_INTERVAL) {

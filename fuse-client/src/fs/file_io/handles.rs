@@ -14,7 +14,7 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use crate::fs::page_cache::eof_zero_ranges::EofZeroRanges;
 use crate::fs::page_cache::failed_direct_write::FailedWrite;
 use crate::fs::page_cache::range_changes::RangeChanges;
 use crate::fs::{FsResult, PageCacheMode};
-use mortar_client::session::LossCount;
+use mortar_client::session::{LocalOpen, LossCount};
 
 /// The state of an open file handle.
 #[derive(Debug)]
@@ -46,6 +46,12 @@ pub struct File {
     pub eof_zeros: Arc<EofZeroRanges>,
     /// The ranges that the bricks are changing server-side; shared by all handles of the file.
     pub range_changes: Arc<RangeChanges>,
+    /// Whether the file is open for writing.
+    pub is_writable: bool,
+    /// Set when buffered writes to the file are lost. Every later write, fsync and close fails.
+    pub write_error: OnceLock<FsError>,
+    /// Set if the file was opened without a request.
+    pub local_open: OnceLock<LocalOpen>,
     /// The start of the file, prefetched by the open.
     prefetched: Mutex<Option<PrefetchedData>>,
     /// Tracks which losses of unsynced data have been reported to this handle.
@@ -170,6 +176,9 @@ impl File {
             eof_zeros: Arc::default(),
             range_changes: Arc::default(),
             prefetched: Mutex::new(head),
+            local_open: OnceLock::new(),
+            is_writable: false,
+            write_error: OnceLock::new(),
             loss_tracker: DataLossTracker::new(losses),
         }
     }
@@ -184,6 +193,14 @@ impl File {
         } else {
             Ok(())
         }
+    }
+
+    /// Checks that no buffered write has been lost while this handle was open.
+    ///
+    /// # Errors
+    /// The error with which the write failed.
+    pub fn check_writes(&self) -> FsResult<()> {
+        self.write_error.get().map_or(Ok(()), |error| Err(*error))
     }
 
     /// Serves a read from the data prefetched at open. Returns `None` if that data does not cover

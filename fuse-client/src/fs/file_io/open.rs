@@ -72,7 +72,7 @@ pub enum InvalidateOnOpen {
 }
 
 impl Fs {
-    /// Opens a file, normally with one request to the primary. The request revalidates the file,
+    /// Opens a file. Unless it is only read and under a lease, one request revalidates the file,
     /// registers the open if needed, applies O_TRUNC, and prefetches the content of a small file.
     /// Fails with ESTALE if another mount has unlinked or renamed the file, unless this is already
     /// the kernel's retry.
@@ -93,6 +93,7 @@ impl Fs {
     ) -> FsResult<OpenOutcome> {
         let OpenArgs { flags, kill } = args;
         let gfid = self.inodes.gfid(node)?;
+        self.flush_writes(caller, gfid)?;
         let truncate = flags & libc::O_TRUNC != 0;
         if truncate && flags & libc::O_ACCMODE == libc::O_RDONLY {
             self.check_not_executing(gfid)?;
@@ -102,6 +103,19 @@ impl Fs {
         let waiting = session.wait_policy(&caller);
         let go_on = || session.check_wait(&waiting);
         let registration = session.open_state().begin_open(gfid, &go_on)?;
+        let asked_at = Instant::now();
+        if flags & libc::O_ACCMODE == libc::O_RDONLY
+            && !truncate
+            && let Some((open, object)) = session.open_locally(gfid)
+            && let Some(attrs) = self.inodes.update_attrs(&object, asked_at)
+        {
+            let opened = self.finish_open(&session, (node, gfid), &attrs, flags, None);
+            self.handles
+                .file(opened.handle)?
+                .local_open
+                .get_or_init(|| open);
+            return Ok(opened);
+        }
         let (first, effect) = if truncate || registration == Registration::Needed {
             let kill_suidgid = truncate && kill.resolve(|| is_unprivileged(&caller));
             let open = Open {
@@ -256,6 +270,7 @@ impl Fs {
             _ => PageCacheMode::Direct,
         };
         let mut file = File::new(gfid, reads, prefetched, session.loss_count());
+        file.is_writable = flags & libc::O_ACCMODE != libc::O_RDONLY;
         file.purpose = OpenPurpose::from_flags(flags);
         let handle = self.handles.add_file(file, attrs.size);
         OpenOutcome {
@@ -272,7 +287,7 @@ impl Fs {
     }
 
     /// Handles the close(2) of one descriptor (FUSE FLUSH) by releasing the POSIX locks of `owner`
-    /// on the file. The client buffers no data, so there is nothing to write.
+    /// on the file. Waits for buffered writes, and reports their failure.
     ///
     /// Fails with EIO if a lock taken through `handle` was lost. Losing a POSIX lock blocks the
     /// holder's writes; this call lifts that block.
@@ -299,6 +314,8 @@ impl Fs {
             }
             outcome?;
         }
+        self.flush_writes(caller, file.gfid)?;
+        file.check_writes()?;
         file.check_locks()
     }
 

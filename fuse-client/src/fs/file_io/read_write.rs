@@ -1,12 +1,15 @@
 //! READ, WRITE, FSYNC, FSYNCDIR.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
+use mortar_proto::UPDATE_BYTES_MAX;
 use mortar_proto::data::{Caller, Fsync, Read, Write, op, result};
 
 use super::handles::File;
+use super::write_behind::Change;
 use crate::cache::{NodeId, WriteOrigin};
 use crate::fs::coherence::invalidations::{Invalidation, PageRange};
 use crate::fs::locking::lock_fence::NeededLocks;
@@ -73,6 +76,7 @@ impl Fs {
         len: u32,
     ) -> FsResult<Bytes> {
         file.check_locks()?;
+        self.flush_writes(caller, file.gfid)?;
         let counter = self
             .inodes
             .last_attrs(node)
@@ -108,7 +112,7 @@ impl Fs {
     /// range that the caller must invalidate before replying. If a buffered write fails or is
     /// short, schedules the invalidation of the cached pages that were not written.
     pub fn write(
-        &self,
+        self: &Arc<Self>,
         caller: Caller,
         node: NodeId,
         handle: u64,
@@ -133,7 +137,13 @@ impl Fs {
                     true => WriteOrigin::Append,
                     false => WriteOrigin::Syscall,
                 };
-                self.send_write(caller, node, &file, (offset, bytes), flags, origin)
+                self.buffer_write(caller, &file, (offset, bytes), flags)
+                    .and_then(|is_buffered| match is_buffered {
+                        true => Ok(bytes.len() as u32),
+                        false => {
+                            self.send_write(caller, node, &file, (offset, bytes), flags, origin)
+                        }
+                    })
             }
         };
         self.record_write_outcome(node, &file, (offset, bytes.len()), flags, &outcome);
@@ -153,6 +163,25 @@ impl Fs {
             len,
             stale_pages: read_meanwhile,
         })
+    }
+
+    /// Buffers a write if that is allowed, and returns whether it has.
+    fn buffer_write(
+        self: &Arc<Self>,
+        caller: Caller,
+        file: &File,
+        (offset, bytes): (u64, &[u8]),
+        flags: WriteFlags,
+    ) -> FsResult<bool> {
+        file.check_locks()?;
+        file.check_writes()?;
+        let is_plain = !(flags.direct || flags.append || flags.sync)
+            && (1..=UPDATE_BYTES_MAX).contains(&bytes.len());
+        if is_plain && self.buffer(caller, file.gfid, Change::Write(offset, bytes))? {
+            return Ok(true);
+        }
+        self.flush_writes(caller, file.gfid)?;
+        file.check_writes().map(|()| false)
     }
 
     /// Queues the invalidation of the cached pages of `range`, the part of a buffered write that
@@ -287,6 +316,7 @@ impl Fs {
         // Checked after the sync, which covers only the data that survived a concurrent loss.
         file.loss_tracker
             .check(self.session_of(file.gfid)?.loss_count())?;
+        file.check_writes()?;
         reply?.take(0).map(|_| ())
     }
 

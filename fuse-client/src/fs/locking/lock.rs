@@ -15,6 +15,7 @@ use crate::cache::{NodeId, PageCacheState};
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::File;
 use crate::fs::{Fs, FsResult, may_have_been_applied, object_of};
+use mortar_client::lease::OpenFilter;
 use mortar_client::session::open_state::HeldLock;
 use mortar_client::session::{Idempotency, has_pending_signal};
 
@@ -250,6 +251,7 @@ impl Fs {
         if request.lock_type == LockType::LockUnlock {
             return self.unlock(caller, request, &file);
         }
+        session.register_local_opens(OpenFilter::File(file.gfid), &session.wait_policy(&caller))?;
         let held = HeldLock {
             owner: request.owner,
             process: request.pid,

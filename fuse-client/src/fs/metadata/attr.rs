@@ -1,5 +1,6 @@
 //! GETATTR and SETATTR.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::FsError;
@@ -42,12 +43,16 @@ impl Fs {
     /// of the mount point, which must not block.
     pub fn getattr(&self, caller: Caller, node: NodeId) -> FsResult<(Attrs, Duration)> {
         let gfid = self.inodes.gfid(node)?;
-        if let Some(fresh) = self.inodes.unexpired_attrs(node) {
-            self.inodes.record_reported(node, fresh.0.data_counter);
-            self.inodes.record_acl_refresh(node, &fresh.0);
+        self.flush_writes(caller, gfid)?;
+        let report = |attrs: Attrs, sent_at| {
+            self.inodes.record_reported(node, &attrs);
+            self.inodes.record_acl_refresh(node, &attrs);
             self.handles
-                .record_reported_size(gfid, fresh.0.size, caller.pid);
-            return Ok(fresh);
+                .record_reported_size(gfid, attrs.size, caller.pid);
+            Ok((attrs, self.attr_timeout(gfid, &attrs, sent_at)?))
+        };
+        if let Some((attrs, sent_at)) = self.cached_attrs(node, gfid) {
+            return report(attrs, sent_at);
         }
         // umount(8) stats the mount point, and must not block on an unreachable volume.
         if node == NodeId::ROOT
@@ -71,11 +76,14 @@ impl Fs {
             .inodes
             .update_attrs(target_object(&result)?, sent_at)
             .ok_or(FsError::Io)?;
-        self.inodes.record_reported(node, attrs.data_counter);
-        self.inodes.record_acl_refresh(node, &attrs);
-        self.handles
-            .record_reported_size(gfid, attrs.size, caller.pid);
-        Ok((attrs, self.inodes.remaining_ttl(sent_at)))
+        report(attrs, sent_at)
+    }
+
+    /// Returns whether the kernel must drop the pages of `node` before it reads them under `attrs`.
+    pub fn must_drop_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
+        self.inodes
+            .gfid(node)
+            .is_ok_and(|gfid| self.has_stale_pages(gfid, attrs) && self.uses_leases(gfid))
     }
 
     /// Changes the attributes of an inode (FUSE SETATTR), and returns the new attributes and their
@@ -85,7 +93,7 @@ impl Fs {
     /// After a failed direct write, the kernel may try to truncate the file back to its old size.
     /// That truncate is not applied, because it could destroy data appended by another mount.
     pub fn setattr(
-        &self,
+        self: &Arc<Self>,
         caller: Caller,
         node: NodeId,
         change: AttrChange,
@@ -140,6 +148,9 @@ impl Fs {
             drop_capability: clears_only,
             by_name,
         };
+        if let Some(attrs) = self.buffer_attributes(caller, node, setattr)? {
+            return Ok((attrs, Duration::ZERO));
+        }
         let files: Vec<&File> = through.iter().map(|file| &**file).collect();
         let changed = self.change_op_for_files(&files, caller, op::Op::Setattr(setattr));
         if by_name && matches!(changed, Err(FsError::Stale)) {
@@ -155,8 +166,8 @@ impl Fs {
             self.inodes
                 .record_write(node, attrs.data_counter, WriteOrigin::Syscall);
         }
-        self.inodes.record_reported(node, attrs.data_counter);
-        Ok((attrs, self.inodes.remaining_ttl(sent_at)))
+        self.inodes.record_reported(node, &attrs);
+        Ok((attrs, self.changed_attr_timeout(gfid, sent_at)))
     }
 }
 

@@ -56,7 +56,7 @@ impl Fs {
             self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent)
         })?;
         let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
-        let entry = self.entry(&object, sent_at)?;
+        let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
         self.record_dentry(
             parent,
             parent_gfid,
@@ -123,7 +123,7 @@ impl Fs {
         };
         let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
         let gfid = object.gfid.ok_or(FsError::Io)?;
-        let entry = self.entry(&object, sent_at)?;
+        let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
         self.record_dentry(parent, parent_gfid, name, &entry, gfid);
         let opened = if result.created {
             self.open_created(caller, (&entry, gfid), how, session_losses)
@@ -169,7 +169,7 @@ impl Fs {
             Ok((gfid, self.create_open(caller, create)?))
         })?;
         let object = target_object(&result)?;
-        let entry = self.entry(object, sent_at)?;
+        let entry = self.entry(caller, (parent_gfid, b""), object, sent_at)?;
         self.inodes.record_unlink(object);
         let opened = self.open_created(caller, (&entry, gfid), how, session_losses);
         if opened.is_err() {
@@ -236,9 +236,15 @@ impl Fs {
         let (result, sent_at) = linked?;
         self.inodes.record_link(node);
         let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
-        let entry = self.entry(&object, sent_at)?;
+        let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
         self.record_dentry(parent, parent_gfid, name, &entry, gfid);
-        Ok(entry)
+        let attr_timeout = entry
+            .attr_timeout
+            .min(self.changed_attr_timeout(gfid, sent_at));
+        Ok(Entry {
+            attr_timeout,
+            ..entry
+        })
     }
 
     /// Returns the target of a symlink. Fails with ESTALE if the symlink has been unlinked or

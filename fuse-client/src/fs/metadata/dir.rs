@@ -7,7 +7,7 @@
 //!
 //! A listing that starts, whether after opendir(3), after rewinddir(3) or long after the open,
 //! shows the current directory, including changes by other mounts. The primary is queried unless
-//! this mount is its only client.
+//! the listing is cached under a lease, or this mount is its only client.
 
 mod page;
 mod remote_attrs;
@@ -21,11 +21,12 @@ use mortar_proto::data::{Caller, GetAttr, ReadDir, ReadDirPage, Result as OpResu
 
 use self::page::{DOT, DOT_DOT, Item, START, min_hash_of_cookie};
 use crate::cache::{Attrs, NodeId};
+use crate::fs::coherence::leased_reads::leased_listing;
 use crate::fs::coherence::listing_cache::CachedEntry;
 use crate::fs::file_io::handles::{DataLossTracker, Dir};
 use crate::fs::{Fs, FsResult, target_object};
 use crate::options::ListingAttributes;
-use mortar_client::session::Idempotency;
+use mortar_client::session::{CallReply, Idempotency};
 
 pub use self::page::DirCursor;
 
@@ -98,7 +99,7 @@ impl Fs {
             ListingAttributes::Never => ListingDetail::Names,
         };
         let session = self.session_of(gfid)?;
-        let page = session.is_sole_client().then_some(detail);
+        let page = (session.is_sole_client() && session.leased().is_none()).then_some(detail);
         let reply = self.fetch_dir_version(caller, node, gfid, page);
         if let (Err(FsError::Stale), Some(_)) = (&reply, self.inodes.removed_dir_attrs(node)) {
             // The kernel does not list a removed directory.
@@ -152,7 +153,7 @@ impl Fs {
                 detail,
             )));
         }
-        let mut reply = self.send_ops(caller, ops, &[], Idempotency::Read)?;
+        let mut reply = self.read_directory(caller, gfid, ops)?;
         let result = reply.take(0)?;
         let object = target_object(&result)?;
         let version = DirVersion {
@@ -164,11 +165,18 @@ impl Fs {
             1 => None,
             _ => {
                 let mut page = page_of(reply.take(1)?)?;
-                self.fill_remote_attrs(caller, &mut page, detail_of_first)?;
+                self.fill_remote_attrs(caller, gfid, &mut page, detail_of_first)?;
                 Some(page)
             }
         };
         Ok((version, page))
+    }
+
+    fn read_directory(&self, caller: Caller, gfid: Gfid, ops: Vec<op::Op>) -> FsResult<CallReply> {
+        match leased_listing(&*self.session_of(gfid)?, &ops) {
+            Some(reply) => Ok(reply),
+            None => self.send_ops(caller, ops, &[], Idempotency::Read),
+        }
     }
 
     /// Fills `sink` with the entries of an open directory that follow the cookie `offset`. Offset 0
@@ -352,19 +360,14 @@ impl Fs {
         let Some(object) = &item.entry.object else {
             return Ok(Some(sink.add(listed)));
         };
-        let entry = self.tentative_entry(object, sent_at)?;
-        let age = sent_at.elapsed();
+        let entry = self.tentative_entry(caller, (dir.gfid, name), object, sent_at)?;
         listed.plus = Some((entry.node, entry.attrs));
         listed.kind = entry.attrs.file_type();
-        listed.timeout = entry
-            .entry_timeout
-            .saturating_sub(age)
-            .min(entry.attr_timeout);
+        listed.timeout = entry.entry_timeout.min(entry.attr_timeout);
         let outcome = sink.add(listed);
         match outcome {
             AddOutcome::Added => {
-                self.inodes
-                    .record_reported(entry.node, entry.attrs.data_counter);
+                self.inodes.record_reported(entry.node, &entry.attrs);
                 self.handles
                     .record_reported_size(gfid, entry.attrs.size, caller.pid);
                 if let Some(old) = self.record_dentry(dir.node, dir.gfid, name, &entry, gfid) {
@@ -440,10 +443,12 @@ impl Fs {
         page: ReadDir,
         detail: ListingDetail,
     ) -> FsResult<()> {
-        let reply = self.read_op(caller, op::Op::Readdir(page));
-        let (result, _, sent_at) = reply.map_err(stale_to_not_found)?;
+        let reply = self.read_directory(caller, dir.gfid, vec![op::Op::Readdir(page)]);
+        let (result, sent_at) = reply
+            .and_then(|mut it| Ok((it.take(0)?, it.sent_at)))
+            .map_err(stale_to_not_found)?;
         let mut page = page_of(result)?;
-        self.fill_remote_attrs(caller, &mut page, detail)?;
+        self.fill_remote_attrs(caller, dir.gfid, &mut page, detail)?;
         listing.load_page(after, page, detail, sent_at);
         if listing.end
             && let Some(whole) = listing.collected.take()

@@ -40,7 +40,8 @@ impl Fs {
         let found = if self.retries.is_retrying(caller.pid) {
             self.lookup_and_hold_open(caller, lookup)
         } else {
-            self.lookup_object(caller, lookup)
+            self.leased_lookup(caller, &lookup)
+                .unwrap_or_else(|| self.lookup_object(caller, lookup))
         };
         let found = match found {
             Err(FsError::Stale) => Err(self.removed_dir_lookup_error(caller, parent, name)),
@@ -48,7 +49,7 @@ impl Fs {
         };
         match found {
             Ok((object, sent_at)) => {
-                let entry = self.entry(&object, sent_at)?;
+                let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
                 self.retries
                     .record_lookup(caller.pid, (parent, name), Some(entry.node));
                 let gfid = object.gfid.ok_or(FsError::Io)?;

@@ -60,6 +60,10 @@ impl Fs {
         check_entry_name(from.1)?;
         check_entry_name(to.1)?;
         let (from_gfid, to_gfid) = (self.inodes.gfid(from.0)?, self.inodes.gfid(to.0)?);
+        let locked = [
+            self.lock_name(from_gfid, from.1)?,
+            self.lock_name(to_gfid, to.1)?,
+        ];
         let mut moved = self.dentries.get(from_gfid, from.1);
         let mut replaced = self.dentries.get(to_gfid, to.1);
         let leaves_whiteout = matches!(
@@ -114,6 +118,16 @@ impl Fs {
             }
             outcome => outcome?,
         };
+        let [at_from, at_to] = locked.map(|it| it.take_dentry());
+        let at_to = at_to.filter(|_| how == RenameMode::RenameExchange);
+        for (dentry, name) in [(at_from, (to_gfid, to.1)), (at_to, (from_gfid, from.1))] {
+            if self.is_cross_set_rename(&rename) {
+                self.session_of(name.0)?.lease_cache().drop_inexact(name.0);
+            }
+            dentry
+                .into_iter()
+                .for_each(|it| self.rename_leased_dentry(caller, it, name));
+        }
         let was_guessed = moved.is_none();
         // A replayed reply may list the other object of an exchange, or the whiteout, first.
         let is_plain = !leaves_whiteout && how != RenameMode::RenameExchange;
@@ -333,6 +347,7 @@ impl Fs {
     ) -> FsResult<()> {
         check_entry_name(name)?;
         let parent_gfid = self.inodes.gfid(parent)?;
+        let locked = self.lock_name(parent_gfid, name)?;
         let mut cached = self.dentries.get(parent_gfid, name);
         for _ in 0..REMOVE_ATTEMPTS_MAX {
             let gfid = match cached.take() {
@@ -344,6 +359,7 @@ impl Fs {
                 Err(FsError::NotFound | FsError::Stale) => {}
                 outcome => {
                     if outcome.is_ok() {
+                        locked.take_dentry();
                         self.dentries.remove(parent_gfid, name);
                         self.kernel_dentries.set(parent_gfid, name, None);
                     }

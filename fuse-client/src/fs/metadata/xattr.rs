@@ -49,7 +49,7 @@ impl Fs {
             return fit_to_buffer(self.path_info(caller, gfid)?, buffer_size);
         }
         let kind = presence_of(name)?;
-        let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
+        let attrs = self.cached_attrs(node, gfid).map(|(attrs, _)| attrs);
         let cached = match &attrs {
             Some(attrs) if !attrs.has_xattrs(kind) => Some(None),
             Some(attrs) if is_cacheable(kind) => self.xattrs.get(node, name, attrs),
@@ -100,7 +100,7 @@ impl Fs {
         buffer_size: u32,
     ) -> FsResult<XattrReply> {
         let gfid = self.inodes.gfid(node)?;
-        let attrs = self.inodes.unexpired_attrs(node).map(|(attrs, _)| attrs);
+        let attrs = self.cached_attrs(node, gfid).map(|(attrs, _)| attrs);
         let cached = match &attrs {
             Some(Attrs { presence: 0, .. }) => Some(Bytes::new()),
             Some(attrs) => self.xattrs.get(node, NAME_LIST_KEY, attrs).flatten(),

@@ -189,8 +189,8 @@ impl Fs {
             .inodes
             .update_attrs(object, sent_at)
             .ok_or(FsError::Io)?;
-        self.inodes.record_reported(node, attrs.data_counter);
-        Ok(Some((attrs, self.inodes.remaining_ttl(sent_at))))
+        self.inodes.record_reported(node, &attrs);
+        Ok(Some((attrs, self.changed_attr_timeout(file.gfid, sent_at))))
     }
 }
 

@@ -1,13 +1,16 @@
 //! Sends cache invalidations to the kernel.
 
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use super::device::Channel;
 use super::encode::{self, Notification};
 use crate::cache::NodeId;
+use crate::fs::RecallNotifier;
 use crate::fs::invalidations::{KernelCache, PageRange};
 
 /// Sends invalidations over one of the loop's channels.
+#[derive(Debug)]
 pub struct Notifier(pub Arc<Channel>);
 
 impl Notifier {
@@ -36,4 +39,21 @@ impl KernelCache for Notifier {
     fn invalidate_dentry(&self, parent: NodeId, name: &[u8]) {
         self.notify(Notification::InvalidateEntry { parent, name });
     }
+}
+
+impl RecallNotifier for Notifier {
+    fn recall_attributes(&self, node: NodeId) -> bool {
+        let note = Notification::InvalidateInode { node, pages: None };
+        self.0.send(&encode::notification(&note)).is_ok()
+    }
+
+    fn recall_dentry(&self, parent: NodeId, name: &[u8]) {
+        self.invalidate_dentry(parent, name);
+    }
+}
+
+/// Returns a notifier on `device`. Both loops use it for recalls, because the fuser crate does not
+/// report whether the kernel has an inode.
+pub fn recall_notifier(device: OwnedFd) -> Arc<dyn RecallNotifier> {
+    Arc::new(Notifier(Arc::new(Channel::new(device))))
 }

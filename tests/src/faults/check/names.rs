@@ -71,8 +71,8 @@ struct Step<'a> {
     /// Return time, or `None` if it is unknown whether the operation took effect.
     ret: Option<Time>,
     changes: Changes,
-    /// Dentry cache TTL of the operation's client.
-    entry_ttl: Duration,
+    /// Whether this is a rename that another client's rename to the same name may have preempted.
+    may_be_noop: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl<'a> Search<'a> {
                 call,
                 ret,
                 changes,
-                entry_ttl: rules.entry_ttl(entry.client),
+                may_be_noop: races_with_same_rename(entry, entries, rules),
             });
         }
         Search {
@@ -219,8 +219,7 @@ impl<'a> Search<'a> {
     /// Linearizes step `at` as a no-op rename, or returns `None` if it cannot be one.
     ///
     /// A rename does nothing if both names refer to the same file. The kernel decides that locally
-    /// when it has a stale dentry for the old name and another client has already moved the file to
-    /// the new one.
+    /// when another client moves the file between its lookups of the old and the new name.
     fn linearize_as_noop(
         &self,
         one: &Candidate,
@@ -231,7 +230,7 @@ impl<'a> Search<'a> {
         let Op::Rename(_, to) = step.entry.op else {
             return None;
         };
-        let may_be = !step.entry_ttl.is_zero() && one.state.contains_key(&to.index);
+        let may_be = step.may_be_noop && one.state.contains_key(&to.index);
         let contains = self.applied_with(one, at, in_flight).filter(|_| may_be)?;
         let state = one.state.clone();
         Some(Candidate {
@@ -303,6 +302,22 @@ impl<'a> Search<'a> {
     }
 }
 
+fn races_with_same_rename(entry: &Entry, entries: &[Entry], rules: &Rules) -> bool {
+    let Op::Rename(_, to) = entry.op else {
+        return false;
+    };
+    let from = entry
+        .start
+        .before(rules.staleness(entry.client, entry.start));
+    let overlaps =
+        |other: &Entry| from <= other.effect_until() && other.start <= entry.effect_until();
+    entries.iter().any(|it| {
+        it.client != entry.client
+            && matches!(it.op, Op::Rename(_, name) if name == to)
+            && overlaps(it)
+    })
+}
+
 fn changes(entry: &Entry) -> Changes {
     match (&entry.op, entry.result()) {
         (Op::Lookup(_), _) | (_, Some(OpResult::Exists | OpResult::NotFound)) => Changes::No,
@@ -311,7 +326,7 @@ fn changes(entry: &Entry) -> Changes {
 }
 
 /// Returns the earliest time at which `entry` may be linearized. That is its call, except that a
-/// read may be stale by up to the dentry TTL, though never older than the client's own earlier
+/// read may be stale just after a pause, though never older than the client's own earlier
 /// operations on `names`.
 fn earliest_effect(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step<'_>]) -> Time {
     if changes(entry) == Changes::Yes {
@@ -332,9 +347,8 @@ fn earliest_effect(entry: &Entry, names: &[Name], rules: &Rules, earlier: &[Step
 /// `entry` must therefore observe. A rename that the kernel may have treated as a no-op does not
 /// count.
 fn precedes(earlier: &Step<'_>, entry: &Entry, names: &[Name]) -> bool {
-    let may_be_noop = matches!(earlier.entry.op, Op::Rename(..)) && !earlier.entry_ttl.is_zero();
     earlier.entry.client == entry.client
-        && !may_be_noop
+        && !earlier.may_be_noop
         && earlier.ret.is_some_and(|ret| ret < entry.start)
         && earlier.names.iter().any(|name| names.contains(name))
 }
@@ -385,7 +399,7 @@ fn listings(entries: &[Entry], rules: &Rules, space: Namespace) -> Vec<Violation
         .filter(|entry| changes(entry) == Changes::Yes);
     let last_change = changed.map(|entry| entry.end.unwrap_or(entry.start)).max();
     let after = |entry: &Entry| last_change.is_none_or(|last| last < entry.start);
-    // A lookup may return the state before the last change until the dentry TTL has expired.
+    // A lookup may return the state before the last change just after a pause.
     let is_fresh = |entry: &&Entry| {
         let oldest = entry
             .start

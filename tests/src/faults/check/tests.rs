@@ -71,10 +71,15 @@ fn strict() -> Rules {
     Rules::default()
 }
 
-/// Returns rules in which client 0 caches dentries for 2 s and client 1 does not cache them.
-fn cached() -> Rules {
+/// Returns rules in which client 0 is paused until second `to`.
+fn resumed_at(to: u64) -> Rules {
+    let pause = ClientInterval {
+        client: ClientId(0),
+        from: secs(2),
+        to: secs(to),
+    };
     Rules {
-        entry_ttls: vec![Duration::from_secs(2), Duration::ZERO],
+        pauses: vec![pause],
         ..Rules::default()
     }
 }
@@ -144,7 +149,7 @@ fn lost_acknowledged_file_is_detected() {
         .ok(0, (1, 2), Op::Replace(A, Token(1)), OpResult::Done)
         .ok(1, (3, 4), Op::Lookup(A), OpResult::NotFound);
     history.assert_violation(&strict(), NO_ORDER);
-    history.assert_violation(&cached(), NO_ORDER);
+    history.assert_violation(&resumed_at(5), NO_ORDER);
 }
 
 #[test]
@@ -161,43 +166,33 @@ fn reappearing_unlinked_name_is_detected() {
     own.ok(0, (1, 2), Op::Replace(A, Token(1)), OpResult::Done)
         .ok(0, (3, 4), Op::Remove(A), OpResult::Done)
         .ok(0, (5, 6), Op::Lookup(A), OpResult::Token(Token(1)));
-    own.assert_violation(&cached(), NO_ORDER);
+    own.assert_violation(&resumed_at(5), NO_ORDER);
 }
 
 #[test]
-fn stale_dentry_is_allowed_only_within_its_ttl() {
+fn stale_dentry_is_allowed_only_for_one_term_after_a_pause() {
     let mut history = HistoryBuilder::default();
     history
         .ok(1, (1, 2), Op::Replace(A, Token(1)), OpResult::Done)
         .ok(1, (10, 11), Op::Replace(A, Token(2)), OpResult::Done)
         .ok(0, (12, 13), Op::Lookup(A), OpResult::Token(Token(1)));
-    history.assert_valid(&cached());
+    history.assert_valid(&resumed_at(12));
+    history.assert_violation(&resumed_at(11), NO_ORDER);
     history.assert_violation(&strict(), NO_ORDER);
-    history.ok(0, (16, 17), Op::Lookup(A), OpResult::Token(Token(1)));
-    history.assert_violation(&cached(), NO_ORDER);
-    // The stale read is valid if the client was paused in between.
-    let mut rules = cached();
-    rules.pauses.push(ClientInterval {
-        client: ClientId(0),
-        from: secs(9),
-        to: secs(15),
-    });
-    history.assert_valid(&rules);
-    rules.pauses[0].client = ClientId(1);
-    history.assert_violation(&rules, NO_ORDER);
 }
 
 #[test]
-fn rename_of_a_stale_dentry_may_be_a_noop() {
-    let mut history = HistoryBuilder::default();
-    history
-        .ok(0, (1, 2), Op::Replace(A, Token(1)), OpResult::Done)
-        .ok(1, (3, 4), Op::Rename(A, B), OpResult::Done)
-        .ok(0, (4, 5), Op::Rename(A, B), OpResult::Done)
-        .ok(0, (5, 6), Op::Lookup(A), OpResult::Token(Token(1)))
-        .ok(0, (7, 8), Op::Lookup(B), OpResult::Token(Token(1)));
-    history.assert_valid(&cached());
-    history.assert_violation(&strict(), NO_ORDER);
+fn only_a_racing_rename_may_be_a_noop() {
+    let renamed_at = |start| {
+        let mut history = HistoryBuilder::default();
+        history
+            .ok(0, (1, 2), Op::Replace(A, Token(1)), OpResult::Done)
+            .ok(1, (3, 5), Op::Rename(A, B), OpResult::Done)
+            .ok(0, (start, 7), Op::Rename(A, B), OpResult::Done);
+        history
+    };
+    renamed_at(4).assert_valid(&strict());
+    renamed_at(6).assert_violation(&strict(), NO_ORDER);
 }
 
 #[test]
@@ -268,16 +263,16 @@ fn listing_is_compared_only_with_fresh_lookups() {
             Op::List(Namespace::Files),
             OpResult::Names(vec![]),
         );
-    history.assert_valid(&cached());
+    history.assert_valid(&resumed_at(5));
     history.ok(1, (9, 10), Op::Lookup(A), OpResult::NotFound);
-    history.assert_valid(&cached());
+    history.assert_valid(&resumed_at(5));
     history.ok(
         0,
         (11, 12),
         Op::List(Namespace::Files),
         OpResult::Names(vec![A]),
     );
-    history.assert_violation(&cached(), "the last listing");
+    history.assert_violation(&resumed_at(5), "the last listing");
 }
 
 #[test]

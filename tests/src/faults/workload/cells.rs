@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::{Workload, decode_token, encode_token, token};
+use super::{Workload, decode_token, encode_token, is_read_phase, token};
 use crate::faults::clients::{MountRoot, WorkerContext};
 use crate::faults::history::{Cell, Op, OpResult};
 
@@ -63,7 +63,7 @@ impl Workload for Cells {
         } else {
             Cell(SMALL + context.random.below(usize::from(LARGE)) as u16)
         };
-        if context.random.chance(50) {
+        if context.random.chance(50) || is_read_phase() {
             return read(context, root, cell);
         }
         self.written += 1;

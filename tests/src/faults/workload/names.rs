@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use super::{Workload, decode_token, encode_token, token};
+use super::{Workload, decode_token, encode_token, is_read_phase, token};
 use crate::faults::clients::{MountRoot, WorkerContext};
 use crate::faults::history::{Name, Namespace, Op, OpResult, Token};
 
@@ -237,6 +237,7 @@ impl Workload for Names {
         match (context.random.below(100), space) {
             (0..40, _) => lookup(context, &directory, name),
             (40..45, _) => list(context, &directory, space),
+            _ if is_read_phase() => lookup(context, &directory, name),
             (_, Namespace::Files) => self.change_file(context, &directory, name),
             (_, Namespace::Trees) => self.change_tree(context, &directory, name),
         }

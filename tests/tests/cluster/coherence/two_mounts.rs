@@ -1,8 +1,9 @@
 //! Two mounts of one volume: each sees the other's changes, and locks are enforced between them.
 //! The rules are in docs/two-mounts.md.
 
-mod cache_timeouts;
 mod immediate_visibility;
+mod kernel_caches;
+mod leases;
 mod listings;
 mod lock_release;
 mod locked_counter;
@@ -11,6 +12,7 @@ mod random_operations;
 mod removed_directories;
 mod renames;
 mod visibility_cases;
+mod write_behind;
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -24,9 +26,6 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, wait_until};
 
-/// How long another mount may lag under close-to-open consistency and 1 s cache timeouts, plus a
-/// margin.
-const SEEN_WITHIN: Duration = Duration::from_secs(5);
 /// Timeout for work that takes seconds on an idle machine.
 const END_WITHIN: Duration = Duration::from_secs(120);
 
@@ -98,13 +97,12 @@ fn two_mounts_see_each_others_changes() {
     );
     fs::create_dir(one.join("d")).unwrap();
     fs::rename(one.join("a"), one.join("d/b")).unwrap();
-    wait_until(SEEN_WITHIN, "the other mount sees the rename", || {
-        two.join("d/b").exists() && !two.join("a").exists()
-    });
+    assert!(
+        two.join("d/b").exists() && !two.join("a").exists(),
+        "the other mount sees the rename"
+    );
     fs::remove_file(two.join("d/b")).unwrap();
-    wait_until(SEEN_WITHIN, "the other mount sees the unlink", || {
-        !one.join("d/b").exists()
-    });
+    assert!(!one.join("d/b").exists(), "the other mount sees the unlink");
 }
 
 /// Close-to-open consistency: an open sees all data that was written and closed before, even if the

@@ -197,7 +197,7 @@ fn end(cluster: &Cluster, mounts: impl IntoIterator<Item = Mount>) {
     cluster.assert_logs_clean(&[]);
 }
 
-#[test(requires("fsx"), also(Rebalance))]
+#[test(requires("fsx"), also(Rebalance, WriteBehind))]
 fn fsx_passes_on_one_mount() {
     let cluster = Cluster::two_hosts();
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");

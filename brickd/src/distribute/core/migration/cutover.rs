@@ -34,6 +34,11 @@ impl<'a, S: LocalSet> Run<'a, S> {
         &mut self,
         copier: &mut Copier<'_, S>,
     ) -> Result<(S::Guard<'a>, Vec<Object>), SkipReason> {
+        let objects = self
+            .roots
+            .iter()
+            .flat_map(|root| root.children.iter().map(|it| it.1).chain([root.gfid]));
+        let _recalled = self.set.recall_leases(objects.collect()).await;
         let locks = self.freeze_announced().await?;
         let links = self.roots.iter().map(|it| it.links.len() as u32).sum();
         copier.set_deadline(self.set.now() + CUTOVER_TIMEOUT + TIME_PER_LINK * links);

@@ -12,6 +12,8 @@ pub(super) struct Opens {
     sessions: HashMap<SessionId, BTreeSet<Gfid>>,
     /// The number of sessions that have each object open.
     counts: HashMap<Gfid, usize>,
+    /// The session that last changed each file's data, as long as it has the file open.
+    pub(super) last_writers: HashMap<Gfid, SessionId>,
 }
 
 impl Opens {
@@ -26,13 +28,13 @@ impl Opens {
             return;
         };
         if open.remove(&gfid) {
-            self.decrement_count(gfid);
+            self.close(session, gfid);
         }
     }
 
     pub(super) fn end_session(&mut self, session: SessionId) {
         for gfid in self.sessions.remove(&session).unwrap_or_default() {
-            self.decrement_count(gfid);
+            self.close(session, gfid);
         }
     }
 
@@ -65,7 +67,17 @@ impl Opens {
             .map_or_else(Vec::new, |open| open.iter().copied().collect())
     }
 
-    fn decrement_count(&mut self, gfid: Gfid) {
+    pub(super) fn record_write(&mut self, session: SessionId, gfid: Gfid) {
+        match self.has(session, gfid) {
+            true => self.last_writers.insert(gfid, session),
+            false => self.last_writers.remove(&gfid),
+        };
+    }
+
+    fn close(&mut self, session: SessionId, gfid: Gfid) {
+        if self.last_writers.get(&gfid) == Some(&session) {
+            self.last_writers.remove(&gfid);
+        }
         if let Some(count) = self.counts.get_mut(&gfid) {
             *count -= 1;
             if *count == 0 {

@@ -6,6 +6,8 @@ use mortar_proto::data::{
     SessionEndStep, SessionOpenStep, SetAttrStep, SettledStep, UnlinkStep, WriteStep,
 };
 
+use mortar_proto::data::HeldLock;
+
 use super::*;
 
 const ONE: SessionId = SessionId(1);

@@ -303,7 +303,7 @@ impl Context<'_> {
     }
 
     pub(super) fn is_open(&self, gfid: Gfid) -> bool {
-        self.query_state(|sessions| sessions.is_open(gfid))
+        self.query_state(|it| it.is_open(gfid) || it.leases.is_held_by_other(gfid, self.session))
     }
 }
 

@@ -13,6 +13,7 @@ use mortar_proto::data::{
 use super::{DataMismatch, FINE_SUM_BYTES, ORDER_TIMEOUT, ScrubError, Scrubber, add_range, pieces};
 use crate::heal::query::{if_exists, parse_seek_reply, scrub_stat_query, seek_data_query};
 use crate::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
+use crate::replica::clients::lease_table::{Author, broken_by};
 use crate::replica::core::WaitFor;
 use crate::replica::keys::{Key, Keys, Mode, keys_of};
 use crate::replica::primary::conflict_scheduler::KeyGuard;
@@ -229,6 +230,7 @@ impl Scrubber<'_> {
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), ScrubError> {
         let everyone = WaitFor::Everyone;
+        let _recalled = self.replica.recall(broken_by([&step]), Author::default());
         let (numbered, waiter) = self.replica.order(
             &mut |_| Some(step.clone()),
             payload,

@@ -102,6 +102,10 @@ impl RequestHandler for NoClients {
     fn refusal(&self, _: &Hello) -> Option<&'static str> {
         None
     }
+    fn owns(&self, _: Gfid, _: &mortar_proto::data::Object) -> bool {
+        true
+    }
+
     fn layout_version(&self) -> u64 {
         0
     }

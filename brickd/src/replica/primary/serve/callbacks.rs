@@ -8,7 +8,7 @@
 //! callbacks.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
@@ -41,6 +41,8 @@ struct CallbackChannel {
     issued: u64,
     acked: u64,
     polled_at: Instant,
+    /// Wakes the long poll.
+    wakeup: Arc<Signal>,
     /// The pending migration notice. A callback carries only one, so others wait until it is
     /// cleared.
     migration: Option<MigrationNotice>,
@@ -85,12 +87,14 @@ impl CallbackChannels {
             issued: acked,
             acked,
             polled_at: began,
+            wakeup: Arc::default(),
             migration: None,
         });
         // A previous primary may have used higher numbers.
         channel.issued = channel.issued.max(acked);
         channel.acked = acked;
         channel.polled_at = began;
+        let wakeup = channel.wakeup.clone();
         if let Some(migration) = &mut channel.migration
             && migration.callback <= acked
         {
@@ -109,8 +113,14 @@ impl CallbackChannels {
             if callback.number > acked || left.is_zero() || !keep_waiting() {
                 return callback;
             }
-            state = self.changed.wait_timeout(state, left.min(TICK));
+            state = wakeup.wait_timeout(state, left.min(TICK));
         }
+    }
+
+    /// Makes the long poll of `session` check whether it should keep waiting.
+    pub fn wake(&self, session: SessionId) {
+        let wakeup = self.lock().get(&session).map(|it| it.wakeup.clone());
+        wakeup.iter().for_each(|it| it.notify_all());
     }
 
     /// Calls back the client of `session` so that it flushes its pending closes, which may release
@@ -122,7 +132,6 @@ impl CallbackChannels {
             return false;
         };
         let callback = channel.next_callback();
-        self.changed.notify_all();
         self.wait(state, session, |channel| channel.acked >= callback)
             .is_some()
     }
@@ -142,7 +151,6 @@ impl CallbackChannels {
             callback,
             target_session: None,
         });
-        self.changed.notify_all();
         let is_answered = |channel: &CallbackChannel| {
             let migration = channel.migration.as_ref();
             migration.is_none_or(|it| it.callback != callback || it.target_session.is_some())
@@ -183,6 +191,7 @@ impl CallbackChannels {
 
 impl CallbackChannel {
     fn next_callback(&mut self) -> u64 {
+        self.wakeup.notify_all();
         self.issued += 1;
         self.issued
     }
@@ -207,7 +216,10 @@ impl Replica {
             return data::Result::default();
         }
         let timeout = Duration::from_millis(alive.attend_ms.into()).min(LONG_POLL_MAX);
-        let keep_waiting = || !self.connections.is_shutting_down();
+        let keep_waiting = || {
+            !self.connections.is_shutting_down()
+                && !self.lock_session_state().leases.has_recalls(session)
+        };
         let acked = (alive.answered, alive.session_there);
         let callback = self
             .callbacks

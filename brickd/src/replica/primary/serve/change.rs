@@ -1,20 +1,22 @@
-//! Executes one mutating operation in this replica set: takes its conflict keys, plans it, and
-//! orders the planned steps.
+//! Executes one mutating operation in this replica set: takes its conflict keys, plans it, recalls
+//! leases, and orders the planned steps.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid};
+use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Recorded, ReplyStatus};
 
 use super::operation::{Lease, Operation};
 use super::{NotServed, READY_TIMEOUT, brick_failed};
+use crate::replica::clients::lease_table::{Author, broken_by};
 use crate::replica::core::WaitFor;
 use crate::replica::keys::{Keys, keys_of_op};
 use crate::replica::primary::conflict_scheduler::KeyGuard;
+use crate::replica::primary::leases::{Recalled, author_of};
 use crate::replica::primary::order::{ChangeError, Origin};
 use crate::replica::primary::plan::{
     self, Context, OtherSets, Plan, PlanError, Planned, Prerequisite, RemoteRequest, Work,
@@ -107,13 +109,28 @@ impl Replica {
                 return Ok(Attempt::Cached(recorded));
             }
             let context = self.plan_context(operation, &keys, others);
-            match self.plan_change(operation, &context, &mut retries)? {
+            let mut next = self.plan_change(operation, &context, &mut retries)?;
+            let mut recalled = vec![self.recall_for(&next, operation)];
+            if recalled[0].had_holders {
+                // Only now is it known whether a former holder has a removed file open.
+                next = self.plan_change(operation, &context, &mut retries)?;
+                recalled.push(self.recall_for(&next, operation));
+            }
+            if let Next::Order(planned) = &next
+                && self.has_other_writer(&planned.touched, operation.session())
+            {
+                // The writer needs the conflict keys to flush.
+                drop((recalled, guard));
+                self.recall_writes(&planned.touched, operation.session());
+                continue;
+            }
+            match next {
                 Next::Order(planned) => return self.order_plan(planned, operation, guard),
                 Next::Return(attempt) => return Ok(attempt),
                 Next::Acquire(more) => keys = more,
                 Next::Prepare(steps) => {
                     for step in steps {
-                        self.order_step(step, Origin::default(), None)?;
+                        self.order_recalled(step, Origin::default(), None)?;
                     }
                 }
                 Next::Remove(obstacle) => {
@@ -123,6 +140,25 @@ impl Replica {
                     }
                 }
             }
+        }
+    }
+
+    /// Recalls the lease keys that the steps of `next` break.
+    fn recall_for(&self, next: &Next, operation: &Operation<'_>) -> Recalled<'_> {
+        let author = match operation.session() {
+            SessionId(0) => Author::default(),
+            _ => author_of(operation.request),
+        };
+        match next {
+            Next::Order(plan) => self.recall(broken_by(plan.steps()), author),
+            Next::Prepare(steps) => self.recall(
+                broken_by(steps),
+                Author {
+                    request: None,
+                    ..author
+                },
+            ),
+            Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => self.recall(Vec::new(), author),
         }
     }
 
@@ -165,7 +201,8 @@ impl Replica {
                 if let Some(error) = refused.map_err(|failure| brick_failed(&failure))? {
                     return Ok(refuse(error));
                 }
-                match planned.step().and_then(|step| self.unreadable_input(step)) {
+                let unreadable = planned.steps().find_map(|step| self.unreadable_input(step));
+                match unreadable {
                     Some((gfid, range)) if retries.repairs.next().is_some() => {
                         Next::Remove(Obstacle::BadBlocks(gfid, range))
                     }
@@ -236,6 +273,10 @@ impl Replica {
             }
             Work::MemoryOnly(_) | Work::Disk(_) => (WaitFor::Everyone, Lease::Confirmed),
         };
+        if matches!(operation.op.op, Some(OpKind::Update(_))) {
+            self.order_pipelined(&planned, operation, guard)?;
+            return Ok(Attempt::Applied(planned, lease));
+        }
         let payload_bytes = operation.payload.len().min(planned.payload_bytes as usize);
         let payload = operation.payload.slice(..payload_bytes);
         let first_origin = planned.origin_of_step(0, origin);
@@ -257,7 +298,7 @@ impl Replica {
             .map_err(not_served)?;
         for (at, step) in (1..).zip(&planned.next_steps) {
             let origin = planned.origin_of_step(at, origin);
-            self.order_step(step.clone(), origin, guard.take_if(|_| at == last))?;
+            self.order_recalled(step.clone(), origin, guard.take_if(|_| at == last))?;
         }
         Ok(Attempt::Applied(planned, lease))
     }
@@ -269,6 +310,16 @@ impl Replica {
     /// # Errors
     /// The status for the client if this replica cannot serve. The step may still take effect.
     pub fn order_step(
+        self: &Arc<Self>,
+        step: Step,
+        origin: Origin,
+        guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), NotServed> {
+        let _recalled = self.recall(broken_by([&step]), Author::default());
+        self.order_recalled(step, origin, guard)
+    }
+
+    fn order_recalled(
         self: &Arc<Self>,
         step: Step,
         origin: Origin,

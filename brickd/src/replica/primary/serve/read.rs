@@ -14,11 +14,42 @@ use crate::replica::primary::plan::{self, OtherSets, PlanError, READ_BYTES_MAX};
 
 impl Replica {
     /// Executes a read-only operation, and appends any file data to `output`. `others` is the
-    /// planner's input about the volume's other sets.
+    /// planner's input about the volume's other sets. Waits for the writes that other sessions buffer.
     ///
     /// # Errors
     /// The status that makes the client retry, if the brick has failed.
     pub fn execute_read(
+        self: &Arc<Self>,
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
+        output: &mut Vec<u8>,
+    ) -> Result<data::Result, NotServed> {
+        let (began, before) = (self.write_lease_stamp(), output.len());
+        let mut result = self.read_once(operation, others, output)?;
+        let Some(began) = began.filter(|_| !operation.request.for_set) else {
+            return Ok(result);
+        };
+        let mut files: Vec<Gfid> = result.objects_mut().filter_map(|it| it.gfid).collect();
+        files.extend(
+            operation
+                .op
+                .op
+                .as_ref()
+                .and_then(mortar_client::routing_target),
+        );
+        if !self
+            .lock_session_state()
+            .leases
+            .was_buffered(&files, operation.session(), began)
+        {
+            return Ok(result);
+        }
+        self.recall_writes(&files, operation.session());
+        output.truncate(before);
+        self.read_once(operation, others, output)
+    }
+
+    fn read_once(
         self: &Arc<Self>,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,

@@ -35,6 +35,7 @@ impl Fs {
     pub(super) fn fill_remote_attrs(
         &self,
         caller: Caller,
+        directory: Gfid,
         page: &mut ReadDirPage,
         detail: ListingDetail,
     ) -> FsResult<()> {
@@ -42,15 +43,18 @@ impl Fs {
             return Ok(());
         }
         let mut lacking: BTreeMap<SetIndex, Vec<(usize, Gfid)>> = BTreeMap::new();
-        for (at, entry) in page.entries.iter().enumerate() {
+        for (at, entry) in page.entries.iter_mut().enumerate() {
             if let (None, Some(gfid)) = (&entry.object, entry.gfid) {
                 let set = SetIndex::from_home(entry.home).unwrap_or_else(|| self.home_of(gfid));
-                lacking.entry(set).or_default().push((at, gfid));
+                entry.object = self.leased_object(set, gfid);
+                if entry.object.is_none() {
+                    lacking.entry(set).or_default().push((at, gfid));
+                }
             }
         }
         let fetch = |(set, wanted): (&SetIndex, &Vec<(usize, Gfid)>)| {
             let gfids: Vec<Gfid> = wanted.iter().map(|(_, gfid)| *gfid).collect();
-            self.fetch_attrs_from_set(caller, *set, &gfids)
+            self.fetch_attrs_from_set(caller, directory, *set, &gfids)
         };
         let found: Vec<FsResult<Vec<RemoteAttrs>>> = match lacking.len() {
             0 => return Ok(()),
@@ -84,16 +88,20 @@ impl Fs {
     fn fetch_attrs_from_set(
         &self,
         caller: Caller,
+        directory: Gfid,
         set: SetIndex,
         gfids: &[Gfid],
     ) -> FsResult<Vec<RemoteAttrs>> {
         let session = self.router.session_with(set)?;
         let layout = self.router.layout();
-        let missing =
-            match layout.is_some_and(|layout| layout.has_migrated() || layout.was_lost(set)) {
-                true => RemoteAttrs::Unknown,
-                false => RemoteAttrs::Deleted,
-            };
+        // Under a lease, the name may be that of a local file which was replaced a moment ago.
+        let may_exist = set == self.home_of(directory)
+            || layout.is_some_and(|it| it.has_migrated() || it.was_lost(set));
+        let missing = if may_exist {
+            RemoteAttrs::Unknown
+        } else {
+            RemoteAttrs::Deleted
+        };
         let mut found = Vec::new();
         while found.len() < gfids.len() {
             let fetch = |gfid: &Gfid| Op {

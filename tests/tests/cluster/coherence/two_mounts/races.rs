@@ -148,17 +148,19 @@ fn a_file_removed_by_the_other_mount_lives_while_it_is_open() {
     let mut bytes = [0; 20];
     let len = open.read_at(&mut bytes, 0).unwrap();
     assert_eq!(&bytes[..len], b"as it was!");
-    wait_until(SEEN_WITHIN, "the link count drops to 0", || {
-        open.metadata().unwrap().nlink() == 0
-    });
+    assert!(
+        open.metadata().unwrap().nlink() == 0,
+        "the link count drops to 0"
+    );
     open.set_len(2).unwrap();
     open.sync_all().unwrap();
     assert_eq!(open.read_at(&mut bytes, 0).unwrap(), 2);
     assert_eq!(fs::read_to_string(&here).unwrap(), "another");
     drop(open);
-    wait_until(SEEN_WITHIN, "the name refers to the new file", || {
-        fs::read_to_string(&there).is_ok_and(|text| text == "another")
-    });
+    assert!(
+        fs::read_to_string(&there).is_ok_and(|text| text == "another"),
+        "the name refers to the new file"
+    );
     pair.verify_and_unmount();
 }
 

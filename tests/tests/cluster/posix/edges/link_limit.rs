@@ -62,7 +62,8 @@ fn link_limit_is_one_less_than_that_of_the_disk() {
     beside
         .iter()
         .for_each(|beside| fs::remove_dir_all(beside).unwrap());
-    let file = dir.join("renamed");
+    // A change made directly on a brick recalls no lease.
+    fs::rename(dir.join("renamed"), &file).unwrap();
     let names = u64::from(through_the_mount + LAST);
     wait_until(WITHIN, "the link count is refreshed", || {
         fs::metadata(&file).unwrap().nlink() == names

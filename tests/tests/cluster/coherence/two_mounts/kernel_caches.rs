@@ -1,8 +1,7 @@
-//! The second mount's kernel caches state for at most one second: dentries, attributes, xattrs,
-//! ACLs, and the pages of a file that stays open.
+//! A change recalls what the second mount's kernel caches: dentries, attributes, xattrs, ACLs, and the
+//! pages of a file that stays open.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::time::Instant;
 
 use rustix::fs::{
     CWD, RenameFlags, XattrFlags, getxattr, lgetxattr, removexattr, renameat_with, setxattr,
@@ -13,12 +12,10 @@ use tests::users::User;
 use super::visibility_cases::{PreparedCases, Probe, VisibilityCase, create_file};
 use super::*;
 
-/// The default `entry-timeout` and `attribute-timeout`, plus one kernel clock tick.
-const CACHE_TTL: Duration = Duration::from_millis(1_000 + 20);
 const USER: User = User::ordinary(1001, 1001);
 
-#[test]
-fn cached_state_expires_after_one_second() {
+#[test(also(Fuser))]
+fn a_change_is_visible_when_it_returns() {
     let cases = [
         dentry_cases().as_slice(),
         attribute_cases().as_slice(),
@@ -27,19 +24,12 @@ fn cached_state_expires_after_one_second() {
     .concat();
     let pair = Pair::new();
     let mut prepared = PreparedCases::new(&pair, &cases);
-    let cached_at = Instant::now();
-    for number in 0..cases.len() {
+    for (number, case) in cases.iter().enumerate() {
+        // This restarts the kernel's timeouts.
+        assert!(!prepared.is_visible(number), "{}", case.what);
         prepared.change(number);
+        assert!(prepared.is_visible(number), "not visible: {}", case.what);
     }
-    std::thread::sleep(CACHE_TTL.saturating_sub(cached_at.elapsed()));
-    let missed: Vec<_> = (0..cases.len())
-        .filter(|number| !prepared.is_visible(*number))
-        .map(|number| cases[number].what)
-        .collect();
-    assert!(
-        missed.is_empty(),
-        "not visible after {CACHE_TTL:?}: {missed:?}"
-    );
     drop(prepared);
     pair.verify_and_unmount();
 }
@@ -346,6 +336,17 @@ fn content_cases() -> Vec<VisibilityCase> {
             },
         },
         VisibilityCase {
+            what: "an open file is overwritten, and keeps its size and mtime",
+            setup: create_file,
+            prime: |dir| probe_open_file(dir, b"01AB456789"),
+            change: |dir| {
+                let file = File::options().write(true).open(dir.join("file")).unwrap();
+                let mtime = file.metadata().unwrap().modified().unwrap();
+                file.write_all_at(b"AB", 2).unwrap();
+                file.set_modified(mtime).unwrap();
+            },
+        },
+        VisibilityCase {
             what: "bytes appended to an open file",
             setup: create_file,
             prime: |dir| probe_open_file(dir, b"0123456789more"),
@@ -369,7 +370,7 @@ fn content_cases() -> Vec<VisibilityCase> {
 /// Each lookup of a new hard link refreshes the inode's attributes, so the kernel would keep its
 /// cached ACL indefinitely.
 #[test]
-fn revoked_acl_entry_expires_while_the_file_gets_new_links() {
+fn revoked_acl_entry_does_not_apply_through_a_new_link() {
     let pair = Pair::new();
     let name = "system.posix_acl_access";
     let grant_read = |to| {
@@ -397,20 +398,7 @@ fn revoked_acl_entry_expires_while_the_file_gets_new_links() {
     };
     assert!(reads("file"));
     grant_read(1002);
-    let changed = Instant::now();
-    for round in 0.. {
-        let link = format!("link{round}");
-        fs::hard_link(pair.one.join("file"), pair.one.join(&link)).unwrap();
-        let elapsed = changed.elapsed();
-        let may = reads(&link);
-        assert!(
-            !may || elapsed < CACHE_TTL,
-            "still readable after {elapsed:?} and {round} links"
-        );
-        if elapsed > 3 * CACHE_TTL {
-            break;
-        }
-        std::thread::sleep(CACHE_TTL / 4);
-    }
+    fs::hard_link(pair.one.join("file"), pair.one.join("link")).unwrap();
+    assert!(!reads("link") && !reads("file"));
     pair.verify_and_unmount();
 }

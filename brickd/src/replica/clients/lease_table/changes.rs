@@ -1,0 +1,125 @@
+//! The running and recent changes of each key, which decide whether it may be granted.
+
+use std::collections::HashMap;
+
+use mortar_client::lease::LeaseKey;
+use mortar_common::SessionId;
+
+/// A recalled key is not granted until it has been unchanged for this long. Otherwise each append
+/// under `tail -f` would cost a recall. Older changes are forgotten, which bounds the table.
+const COOLDOWN_MS: u64 = 1_000;
+
+/// A logical time, which advances when a change ends.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Stamp(u64);
+
+/// A client's request. The default stands for a change whose client is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Author {
+    /// The client's session.
+    pub session: SessionId,
+    /// The slot and sequence number of a request whose reply describes the change.
+    pub request: Option<(u32, u64)>,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    running: u32,
+    author: Author,
+    ended: Stamp,
+    /// The end of the last change by anyone but `author`.
+    other_ended: Stamp,
+    ended_ms: u64,
+    is_contended: bool,
+}
+
+impl History {
+    fn is_recent(&self, now_ms: u64) -> bool {
+        self.running > 0 || now_ms < self.ended_ms + COOLDOWN_MS
+    }
+
+    fn is_last_by(&self, author: Author) -> bool {
+        self.author == author && author.request.is_some()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    keys: HashMap<LeaseKey, History>,
+    now: Stamp,
+    /// The latest forgotten change.
+    horizon: Stamp,
+    swept_ms: u64,
+}
+
+impl Changes {
+    pub fn now(&self) -> Stamp {
+        self.now
+    }
+
+    pub fn begin(&mut self, key: LeaseKey, now_ms: u64) {
+        let history = self.keys.entry(key).or_default();
+        history.is_contended &= history.is_recent(now_ms);
+        history.running += 1;
+    }
+
+    /// Records a change that takes no time.
+    pub fn touch(&mut self, key: LeaseKey) {
+        self.begin(key, self.swept_ms);
+        self.end(key, Author::default(), self.swept_ms);
+    }
+
+    /// Returns when `key` was last being changed, or 0.
+    pub fn last_change_ms(&self, key: LeaseKey, now_ms: u64) -> u64 {
+        self.keys
+            .get(&key)
+            .map_or(0, |it| if it.running > 0 { now_ms } else { it.ended_ms })
+    }
+
+    pub fn mark_contended(&mut self, key: LeaseKey) {
+        self.keys.entry(key).or_default().is_contended = true;
+    }
+
+    pub fn end(&mut self, key: LeaseKey, author: Author, now_ms: u64) {
+        let Some(history) = self.keys.get_mut(&key) else {
+            return;
+        };
+        self.now.0 += 1;
+        history.running -= 1;
+        if std::mem::replace(&mut history.author, author) != author {
+            history.other_ended = history.ended;
+        }
+        (history.ended, history.ended_ms) = (self.now, now_ms);
+    }
+
+    /// Returns whether nobody but `reader` has changed `key` since `began`, or is about to.
+    pub fn is_stable(&self, key: LeaseKey, reader: Author, began: Stamp) -> bool {
+        self.horizon <= began
+            && self.keys.get(&key).is_none_or(|it| {
+                let ended = if it.is_last_by(reader) {
+                    it.other_ended
+                } else {
+                    it.ended
+                };
+                it.running == 0 && ended <= began
+            })
+    }
+
+    pub fn is_changed_by(&self, key: LeaseKey, author: Author, began: Stamp) -> bool {
+        self.keys
+            .get(&key)
+            .is_some_and(|it| it.is_last_by(author) && it.ended > began)
+    }
+
+    pub fn is_contended(&self, key: LeaseKey, now_ms: u64) -> bool {
+        self.keys
+            .get(&key)
+            .is_some_and(|it| it.is_contended && it.is_recent(now_ms))
+    }
+
+    pub fn forget_old(&mut self, now_ms: u64) {
+        self.swept_ms = now_ms;
+        let old = self.keys.extract_if(|_, it| !it.is_recent(now_ms));
+        self.horizon = old.fold(self.horizon, |latest, (_, it)| latest.max(it.ended));
+    }
+}

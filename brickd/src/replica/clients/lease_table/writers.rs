@@ -1,0 +1,137 @@
+//! Write leases. One session may buffer changes to a file that no other session caches or has open.
+//! Any use by another session, even a read, waits until the holder has flushed them.
+
+use mortar_client::lease::LeaseKey;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::{Recall, RecallCause};
+
+use super::{Author, LEASE_WAIT_MS, LeaseTable, RecallStage, Stamp};
+
+/// Maximum wait for a holder that keeps renewing its lease, but does not complete its flush.
+const FLUSH_WAIT_MAX_MS: u64 = 30_000;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Writer {
+    pub index: usize,
+    /// The number and the time of the recall.
+    recall: Option<(u64, u64)>,
+}
+
+fn recall_of(file: Gfid, cause: RecallCause) -> Recall {
+    let LeaseKey { scope, item } = LeaseKey::write(file);
+    Recall {
+        scope,
+        item,
+        cause: cause.into(),
+        ..Recall::default()
+    }
+}
+
+impl LeaseTable {
+    pub(super) fn grant_write(&mut self, file: Gfid, session: SessionId, now_ms: u64) -> bool {
+        // A session that has lost all its keys to an eviction may not know that yet.
+        let object = [(LeaseKey::object(file), RecallCause::RecallRevoked)];
+        let is_free = self
+            .wait_until(&object, session, RecallStage::Dropped, now_ms)
+            .is_none_or(|it| it <= now_ms)
+            && !self.is_held_by_other(file, session)
+            && self.writers.get(&file).is_none_or(|it| it.recall.is_none())
+            && !self.changes.is_contended(LeaseKey::write(file), now_ms);
+        if is_free {
+            self.add_writer(file, session);
+        }
+        is_free
+    }
+
+    pub(super) fn add_writer(&mut self, file: Gfid, session: SessionId) {
+        if let Some(&index) = self.indexes.get(&session) {
+            self.writers.insert(
+                file,
+                Writer {
+                    index,
+                    recall: None,
+                },
+            );
+        }
+    }
+
+    pub(super) fn remove_writer(&mut self, file: Gfid) {
+        self.writers.remove(&file);
+        self.changes.touch(LeaseKey::write(file));
+    }
+
+    /// Makes the holder stop buffering changes to `file`. Those that it has buffered are still awaited.
+    pub fn suspend_write(&mut self, file: Gfid) {
+        if let Some(writer) = self.writers.get(&file) {
+            self.push(writer.index, recall_of(file, RecallCause::RecallOwn));
+        }
+    }
+
+    /// Ends the write lease, if any, of a session that has flushed and closed `file`.
+    pub fn release_write(&mut self, file: Gfid, session: SessionId) {
+        if self.writers.contains_key(&file) && !self.has_other_writer(file, session) {
+            self.suspend_write(file);
+            self.remove_writer(file);
+        }
+    }
+
+    /// Returns whether a session other than `session` may have buffered changes to `file`.
+    pub fn has_other_writer(&self, file: Gfid, session: SessionId) -> bool {
+        self.writers
+            .get(&file)
+            .is_some_and(|it| self.holders[it.index].session != session)
+    }
+
+    /// Returns the table's logical time.
+    pub fn stamp(&self) -> Stamp {
+        self.changes.now()
+    }
+
+    /// Returns whether a read of `files` that `session` began at `began` may have missed buffered changes.
+    pub fn was_buffered(&self, files: &[Gfid], session: SessionId, began: Stamp) -> bool {
+        let has_ended = |file| {
+            !self
+                .changes
+                .is_stable(LeaseKey::write(file), Author::default(), began)
+        };
+        files
+            .iter()
+            .any(|it| self.has_other_writer(*it, session) || has_ended(*it))
+    }
+
+    /// Recalls the write lease on `file` for its use by `session`. Returns `None` once the holder has
+    /// flushed or is passed over, and otherwise the time at which to call again at the latest.
+    pub fn recall_write(&mut self, file: Gfid, session: SessionId, now_ms: u64) -> Option<u64> {
+        let Writer { index, recall } = *self
+            .writers
+            .get(&file)
+            .filter(|_| self.has_other_writer(file, session))?;
+        let (number, recalled_ms) = recall.unwrap_or_else(|| {
+            self.push(index, recall_of(file, RecallCause::RecallRevoked));
+            (self.holders[index].last_recall, now_ms)
+        });
+        self.writers.insert(
+            file,
+            Writer {
+                index,
+                recall: Some((number, recalled_ms)),
+            },
+        );
+        let holder = &self.holders[index];
+        // A slow disk or replica must not make the holder look silent.
+        let active_ms = self
+            .changes
+            .last_change_ms(LeaseKey::object(file), now_ms)
+            .max(recalled_ms);
+        let until_ms = holder
+            .lease_ms
+            .max(active_ms + LEASE_WAIT_MS)
+            .min(recalled_ms + FLUSH_WAIT_MAX_MS);
+        if holder.acked.dropped < number && now_ms < until_ms {
+            return Some(until_ms);
+        }
+        self.remove_writer(file);
+        self.changes.mark_contended(LeaseKey::write(file));
+        None
+    }
+}

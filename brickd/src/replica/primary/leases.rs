@@ -1,0 +1,257 @@
+//! Drives the [`LeaseTable`](crate::replica::clients::lease_table::LeaseTable): grants keys with
+//! replies, and makes changes wait for their recalls.
+//!
+//! A change waits under its conflict keys, so a recalled name is really about to change.
+
+mod writes;
+
+use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use mortar_client::lease::facts::{Fact, facts_of};
+use mortar_common::ids::random_id;
+use mortar_common::{Gfid, SessionId, Signal};
+use mortar_proto::data::{self, LeaseReply, LeaseStatus, Request};
+use mortar_proto::wire::LEVEL_LEASES;
+
+use crate::replica::clients::lease_table::{
+    Author, BrokenKey, LEASE_WAIT_MS, RecallStage, Served, Stamp, Takeover, broken_by_migration,
+};
+use crate::replica::clients::session_state::{SessionStatus, SessionTable};
+use crate::replica::core::Predecessor;
+use crate::replica::{Replica, RequestHandler, now_ms};
+
+/// The state of the driver. The table itself is part of the session state.
+pub struct LeaseDriver {
+    started_ms: u64,
+    /// The tenure to which the table belongs.
+    tenure: AtomicU64,
+    is_supported: AtomicBool,
+    writes: writes::WriteLeases,
+    acknowledged: Signal,
+}
+
+impl Default for LeaseDriver {
+    fn default() -> Self {
+        LeaseDriver {
+            started_ms: now_ms(),
+            tenure: AtomicU64::new(0),
+            is_supported: AtomicBool::new(false),
+            writes: Default::default(),
+            acknowledged: Signal::default(),
+        }
+    }
+}
+
+/// Keeps recalled keys from being granted. It must live until the change is applied locally.
+#[must_use]
+pub struct Recalled<'a> {
+    replica: &'a Replica,
+    keys: Vec<BrokenKey>,
+    author: Author,
+    /// Whether another session held one of the keys.
+    pub had_holders: bool,
+}
+
+impl Drop for Recalled<'_> {
+    fn drop(&mut self) {
+        if !self.keys.is_empty() {
+            self.replica
+                .lock_session_state()
+                .leases
+                .end_change(&self.keys, self.author, now_ms());
+        }
+    }
+}
+
+/// Returns the identity of `request` in the lease table.
+pub fn author_of(request: &Request) -> Author {
+    match request.for_set {
+        true => Author::default(),
+        false => Author {
+            session: SessionId(request.session),
+            request: (request.seq != 0).then_some((request.slot, request.seq)),
+        },
+    }
+}
+
+impl Replica {
+    /// Locks the session state, after starting the lease table over if this replica has just become
+    /// primary.
+    fn lock_leases(&self) -> MutexGuard<'_, SessionTable> {
+        let tenure = self.lock_core().tenure();
+        let mut state = self.lock_session_state();
+        if self
+            .leases
+            .tenure
+            .fetch_max(tenure.number, Ordering::Relaxed)
+            < tenure.number
+        {
+            let (known_ms, unknown_ms) = match tenure.predecessor {
+                Predecessor::None => (0, 0),
+                Predecessor::DeadSince(died_ms) => (died_ms, self.leases.started_ms),
+                Predecessor::Unknown => (now_ms(), now_ms()),
+            };
+            let mut sessions = state.sessions();
+            sessions.retain(|it| !state.is_inter_set_session(*it));
+            let writers = self.leases.writes.may_exist().then(|| state.last_writers());
+            state.leases.take_over(&Takeover {
+                writers: writers.unwrap_or_default(),
+                seed: random_id(),
+                sessions,
+                known_until_ms: known_ms + LEASE_WAIT_MS,
+                unknown_until_ms: unknown_ms + LEASE_WAIT_MS,
+            });
+        }
+        state
+    }
+
+    fn notify_holders(&self, mut state: MutexGuard<'_, SessionTable>) {
+        let sessions = state.leases.take_notifications();
+        drop(state);
+        sessions.into_iter().for_each(|it| self.callbacks.wake(it));
+    }
+
+    /// Does the periodic work of a primary.
+    pub(in crate::replica) fn maintain_leases(&self) {
+        let is_supported = self.min_peer_level() >= LEVEL_LEASES;
+        self.leases
+            .is_supported
+            .store(is_supported, Ordering::Relaxed);
+        let mut state = self.lock_leases();
+        state.leases.forget_old_changes(now_ms());
+        self.notify_holders(state);
+    }
+
+    /// Records the acknowledgements in `request`, which is about to be executed.
+    pub(super) fn receive_lease(&self, request: &Request) -> Stamp {
+        let began = self
+            .lock_leases()
+            .leases
+            .receive(SessionId(request.session), request.lease.as_ref());
+        self.leases.acknowledged.notify_all();
+        began
+    }
+
+    /// Returns the lease part of the reply to `request`.
+    pub(super) fn lease_reply(
+        &self,
+        request: &Request,
+        began: Stamp,
+        results: &[data::Result],
+        handler: &dyn RequestHandler,
+    ) -> Option<LeaseReply> {
+        let renews = request.lease?.renew;
+        let mut facts = facts_of(&request.ops, results);
+        facts.retain(|fact| match *fact {
+            Fact::Attributes(gfid, object) => {
+                handler.owns(gfid, object) && self.is_outside_merge(gfid)
+            }
+            Fact::Found(_) | Fact::Changed(_) | Fact::NewDirectory(_) | Fact::Page(..) => true,
+        });
+        let is_supported = self.leases.is_supported.load(Ordering::Relaxed)
+            || self.min_peer_level() >= LEVEL_LEASES;
+        let status = match is_supported {
+            true if renews && self.may_read() => LeaseStatus::LeaseRenewed,
+            true => LeaseStatus::LeaseUnchanged,
+            false => LeaseStatus::LeaseUnsupported,
+        };
+        let (author, changed) = (author_of(request), self.bufferable_file(request, results));
+        let mut state = self.lock_leases();
+        let writable = changed.and_then(|(file, is_bufferable)| {
+            let is_writable = is_bufferable && state.is_sole_writer(author.session, file);
+            if !is_writable {
+                state.leases.suspend_write(file);
+            }
+            is_writable.then_some(file)
+        });
+        let served = Served {
+            author,
+            began,
+            facts: &facts,
+            writable,
+            status,
+        };
+        if state.session_status(served.author.session) != SessionStatus::Known {
+            return Some(LeaseReply::default());
+        }
+        let reply = state.leases.reply(&served, now_ms());
+        self.notify_holders(state);
+        Some(reply)
+    }
+
+    fn is_outside_merge(&self, file: Gfid) -> bool {
+        let states = (
+            self.is_in_conflict(file),
+            self.conflicts.is_staged(&*self.store, file),
+        );
+        matches!(states, (Ok(false), Ok(false)))
+    }
+
+    /// Recalls `keys` from all sessions but that of `author`. Blocks for at most one lease term.
+    pub(in crate::replica) fn recall(&self, keys: Vec<BrokenKey>, author: Author) -> Recalled<'_> {
+        let mut recalled = Recalled {
+            replica: self,
+            keys,
+            author,
+            had_holders: false,
+        };
+        if !recalled.keys.is_empty() {
+            let (mut state, now_ms) = (self.lock_leases(), now_ms());
+            state.leases.begin_change(&recalled.keys, author, now_ms);
+            let awaited = state.leases.wait_until(
+                &recalled.keys,
+                author.session,
+                RecallStage::Settled,
+                now_ms,
+            );
+            recalled.had_holders = awaited.is_some();
+            self.notify_holders(state);
+            self.wait_for_holders(&recalled, RecallStage::Dropped, 0);
+        }
+        recalled
+    }
+
+    /// Recalls all keys of `objects`, and gives even idle holders one term to register their opens.
+    pub fn recall_for_migration(&self, objects: &[Gfid]) -> Recalled<'_> {
+        self.recall_writes(objects, SessionId::default());
+        let deadline_ms = now_ms() + LEASE_WAIT_MS;
+        let recalled = self.recall(broken_by_migration(objects), Author::default());
+        // A write lease may have been granted in between.
+        self.recall_writes(objects, SessionId::default());
+        self.wait_for_holders(&recalled, RecallStage::Settled, deadline_ms);
+        recalled
+    }
+
+    /// Recalls every key without waiting, because replies would now differ although nothing changed.
+    pub fn revoke_leases(&self) {
+        let mut state = self.lock_leases();
+        state.leases.revoke_all();
+        self.notify_holders(state);
+    }
+
+    /// Blocks until the holders have reached `stage`, or both their leases and `deadline_ms` are over.
+    fn wait_for_holders(&self, recalled: &Recalled<'_>, stage: RecallStage, deadline_ms: u64) {
+        if !recalled.had_holders {
+            return;
+        }
+        // The keys are not granted meanwhile, so later recalls do not extend the wait.
+        let limit_ms = now_ms() + LEASE_WAIT_MS;
+        let mut state = self.lock_session_state();
+        while let Some(lease_ms) =
+            state
+                .leases
+                .wait_until(&recalled.keys, recalled.author.session, stage, now_ms())
+            && let left_ms @ 1.. = lease_ms
+                .max(deadline_ms)
+                .min(limit_ms)
+                .saturating_sub(now_ms())
+        {
+            state = self
+                .leases
+                .acknowledged
+                .wait_timeout(state, Duration::from_millis(left_ms));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Decides which files may have a write lease, and makes requests wait for its recall.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, Presence, Request};
+
+use crate::options::WriteBehind;
+use crate::replica::clients::lease_table::Stamp;
+use crate::replica::{Replica, now_ms};
+
+/// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+#[derive(Default)]
+pub(super) struct WriteLeases {
+    is_enabled: AtomicBool,
+    was_enabled: AtomicBool,
+}
+
+impl WriteLeases {
+    pub fn may_exist(&self) -> bool {
+        self.was_enabled.load(Ordering::SeqCst)
+    }
+}
+
+impl Replica {
+    /// Applies the volume option `performance.write-behind`.
+    pub fn set_write_behind(&self, option: WriteBehind) {
+        let (writes, is_on) = (&self.leases.writes, option == WriteBehind::On);
+        writes.was_enabled.fetch_or(is_on, Ordering::SeqCst);
+        if writes.is_enabled.swap(is_on, Ordering::SeqCst) && !is_on {
+            self.revoke_leases();
+        }
+    }
+
+    /// Returns the file that `request` has changed, and whether its further changes can be buffered.
+    pub(super) fn bufferable_file(
+        &self,
+        request: &Request,
+        results: &[data::Result],
+    ) -> Option<(Gfid, bool)> {
+        let object = results
+            .last()?
+            .objects
+            .first()
+            .filter(|_| self.leases.writes.may_exist())?;
+        let is_plain_op = match request.ops.last()?.op.as_ref()? {
+            OpKind::Write(write) => !write.append && !write.sync,
+            OpKind::Open(open) if open.truncate => true,
+            OpKind::Create(_) | OpKind::Update(_) | OpKind::Setattr(_) | OpKind::Setxattr(_) => {
+                true
+            }
+            _ => return None,
+        };
+        let is_plain_file = object.mode & (libc::S_IFMT | libc::S_ISUID | libc::S_ISGID)
+            == libc::S_IFREG
+            && object.presence & (Presence::AclAccess as u32 | Presence::Capability as u32) == 0;
+        let is_enabled = self.leases.writes.is_enabled.load(Ordering::SeqCst);
+        Some((
+            object.gfid?,
+            is_enabled
+                && is_plain_op
+                && is_plain_file
+                && self.space_left().bytes_left >= FREE_BYTES_MIN,
+        ))
+    }
+
+    /// Returns the lease table's time before a read, or `None` if there are no write leases.
+    pub(in crate::replica) fn write_lease_stamp(&self) -> Option<Stamp> {
+        self.leases
+            .writes
+            .may_exist()
+            .then(|| self.lock_leases().leases.stamp())
+    }
+
+    /// Returns whether a session other than `session` may have buffered changes to one of `files`.
+    pub(in crate::replica) fn has_other_writer(&self, files: &[Gfid], session: SessionId) -> bool {
+        let state = self.leases.writes.may_exist().then(|| self.lock_leases());
+        state.is_some_and(|state| {
+            files
+                .iter()
+                .any(|it| state.leases.has_other_writer(*it, session))
+        })
+    }
+
+    /// Blocks until all sessions but `session` have flushed `files`, or have been silent for one term.
+    /// The caller must not hold the files' conflict keys.
+    pub(in crate::replica) fn recall_writes(&self, files: &[Gfid], session: SessionId) {
+        while !self.is_stopped() {
+            let (mut state, now_ms) = (self.lock_leases(), now_ms());
+            let Some(until_ms) = files
+                .iter()
+                .filter_map(|it| state.leases.recall_write(*it, session, now_ms))
+                .min()
+            else {
+                return;
+            };
+            let holders = state.leases.take_notifications();
+            if holders.is_empty() {
+                state = self
+                    .leases
+                    .acknowledged
+                    .wait_timeout(state, Duration::from_millis(until_ms - now_ms));
+            }
+            drop(state);
+            holders.into_iter().for_each(|it| self.callbacks.wake(it));
+        }
+    }
+}

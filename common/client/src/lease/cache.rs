@@ -1,0 +1,405 @@
+//! The names and attributes that one session caches under its lease.
+//!
+//! The primary limits the keys of a session, and with them the size of this cache.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use bytes::Bytes;
+use mortar_common::Gfid;
+use mortar_proto::data::{
+    LeaseReply, LeaseRequest, LeaseStatus, Object, ReadDir, ReadDirPage, Recall, RecallCause,
+};
+
+use super::directory::Directory;
+use super::facts::{Binding, Fact, Target, is_directory};
+use super::{KernelDentry, KernelView, KeyKind, LeaseKey, LocalOpenId, LocalOpens, TERM_MS};
+
+/// Number of recalls remembered. A reply that more have overtaken grants nothing.
+const RECALLS_KEPT: usize = 256;
+/// The listing of a directory that is larger on disk is not prefetched.
+const PREFETCH_DIRECTORY_BYTES_MAX: u64 = 128 << 10;
+
+/// The state of the cache when a request was sent.
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket {
+    /// The acknowledgements to send with the request.
+    pub request: LeaseRequest,
+    /// The time from which a renewal counts.
+    pub sent_ms: u64,
+    generation: u64,
+}
+
+/// How current the times, size and link count of a directory must be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DirTimes {
+    /// They are covered by the `Entries` key.
+    Exact,
+    /// They may be one term old. Otherwise each path through a busy directory would cost a request.
+    Recent,
+}
+
+#[derive(Debug)]
+struct Attributes {
+    object: Object,
+    /// Set for a directory without the `Entries` key.
+    expires_ms: Option<u64>,
+}
+
+/// The cache of one session.
+#[derive(Debug, Default)]
+pub struct LeaseCache {
+    /// What the kernel caches in turn.
+    pub kernel: KernelView,
+    /// The files that were opened under a key.
+    pub opens: LocalOpens,
+    id: u64,
+    /// Counts the resets. The reply to a request from before a reset grants nothing.
+    generation: u64,
+    is_unsupported: bool,
+    until_ms: u64,
+    is_renewing: bool,
+    seen: u64,
+    recalls: VecDeque<(u64, LeaseKey)>,
+    /// By scope.
+    objects: HashMap<u64, Box<Attributes>>,
+    /// By scope.
+    directories: HashMap<u64, Box<Directory>>,
+    /// The scopes of the `Write` keys.
+    writable: HashSet<u64>,
+    /// The files that have buffered changes, each with the first recall that waits for them.
+    dirty: HashMap<Gfid, Option<u64>>,
+}
+
+impl LeaseCache {
+    /// Returns `false` if the pool has hosts of a release without leases.
+    pub fn is_supported(&self) -> bool {
+        !self.is_unsupported
+    }
+
+    /// Prepares a request that acknowledges recalls, and asks for no renewal.
+    pub fn ticket(&self, now_ms: u64) -> Ticket {
+        let before = |first: Option<u64>| first.map_or(u64::MAX, |it| it.saturating_sub(1));
+        let flushed = before(self.dirty.values().flatten().min().copied()).min(self.seen);
+        let dropped = before(self.kernel.first_unacknowledged(now_ms)).min(flushed);
+        let settled = before(self.opens.first_unsettled()).min(dropped);
+        Ticket {
+            request: LeaseRequest {
+                id: self.id,
+                seen: self.seen,
+                dropped,
+                settled,
+                renew: false,
+            },
+            sent_ms: now_ms,
+            generation: self.generation,
+        }
+    }
+
+    /// Handles a primary's reply to the request of `ticket`: its recalls, then its renewal, then its
+    /// grants for `facts`.
+    pub fn on_reply(
+        &mut self,
+        ticket: &Ticket,
+        reply: Option<&LeaseReply>,
+        facts: &[Fact<'_>],
+        now_ms: u64,
+    ) {
+        self.kernel.sweep(now_ms);
+        let is_current = ticket.generation == self.generation;
+        let id = reply.map_or(0, |it| it.id);
+        if id != self.id {
+            // The reply may report a change, even if it comes from a former primary.
+            self.reset(now_ms);
+            if !is_current {
+                return;
+            }
+            (self.id, self.seen) = (id, 0);
+            self.recalls.clear();
+        }
+        self.is_unsupported = reply.is_none_or(|it| it.status() == LeaseStatus::LeaseUnsupported);
+        let Some(reply) = reply else { return };
+        for recall in &reply.recalls {
+            if recall.number > self.seen {
+                self.recall(recall, now_ms);
+                self.recalls
+                    .push_front((recall.number, LeaseKey::of(recall)));
+            }
+        }
+        self.recalls.truncate(RECALLS_KEPT);
+        self.seen = self.seen.max(reply.last_recall);
+        if is_current && reply.status() == LeaseStatus::LeaseRenewed {
+            self.until_ms = self.until_ms.max(ticket.sent_ms + TERM_MS);
+            self.is_renewing = false;
+            let keys = self.valid_grants(reply);
+            for fact in facts {
+                self.add(
+                    fact,
+                    &|key| keys.binary_search(&key).is_ok(),
+                    ticket.sent_ms,
+                );
+            }
+        }
+    }
+
+    /// Returns the keys of `reply` that no later recall has overtaken, sorted.
+    fn valid_grants(&self, reply: &LeaseReply) -> Vec<LeaseKey> {
+        if self.seen - reply.last_recall > RECALLS_KEPT as u64 {
+            return Vec::new();
+        }
+        let later = self
+            .recalls
+            .iter()
+            .take_while(|it| it.0 > reply.last_recall);
+        let keys = reply.grants.chunks_exact(2).map(|it| LeaseKey {
+            scope: it[0],
+            item: it[1],
+        });
+        let mut keys: Vec<_> = keys
+            .filter(|key| !later.clone().any(|it| it.1.covers(*key)))
+            .collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Ends the lease and drops all keys.
+    pub fn reset(&mut self, now_ms: u64) {
+        self.generation += 1;
+        self.until_ms = 0;
+        // Number 0 holds up every acknowledgement, also those to the next primary.
+        self.recall(&Recall::default(), now_ms);
+    }
+
+    fn recall(&mut self, recall: &Recall, now_ms: u64) {
+        let key = LeaseKey::of(recall);
+        let is_own = recall.cause() == RecallCause::RecallOwn;
+        let directory = self.directories.get_mut(&key.scope);
+        if !is_own {
+            let target = directory.as_ref().and_then(|it| it.last_target(key.item));
+            self.kernel.recall(recall, target, now_ms);
+            self.opens.recall(key, recall.number);
+            for (_, first) in self
+                .dirty
+                .iter_mut()
+                .filter(|it| key.covers(LeaseKey::write(*it.0)))
+            {
+                *first = Some(first.map_or(recall.number, |it| it.min(recall.number)));
+            }
+        }
+        match key.kind() {
+            KeyKind::All => (self.objects, self.directories, self.writable) = Default::default(),
+            KeyKind::Object => drop(self.objects.remove(&key.scope)),
+            KeyKind::Entries => {
+                self.objects.remove(&key.scope);
+                // An own change recalls each name that it affects, whether cached or not.
+                directory
+                    .into_iter()
+                    .filter(|_| !is_own)
+                    .for_each(|it| it.drop_listing());
+            }
+            KeyKind::Write => {
+                self.writable.remove(&key.scope);
+            }
+            KeyKind::Names => drop(self.directories.remove(&key.scope)),
+            KeyKind::Name => directory.into_iter().for_each(|it| it.drop_name(key.item)),
+        }
+    }
+
+    fn add(&mut self, fact: &Fact<'_>, is_granted: &dyn Fn(LeaseKey) -> bool, sent_ms: u64) {
+        match *fact {
+            Fact::Attributes(gfid, object) if is_granted(LeaseKey::object(gfid)) => {
+                let scope = LeaseKey::object(gfid).scope;
+                self.writable
+                    .extend(is_granted(LeaseKey::write(gfid)).then_some(scope));
+                let is_exact = !is_directory(object) || is_granted(LeaseKey::entries(gfid));
+                let is_older = |known: &Attributes| object.attr_counter < known.object.attr_counter;
+                if is_exact || !self.objects.get(&scope).is_some_and(|it| is_older(it)) {
+                    let expires_ms = (!is_exact).then_some(sent_ms + TERM_MS);
+                    self.objects.insert(
+                        scope,
+                        Box::new(Attributes {
+                            object: *object,
+                            expires_ms,
+                        }),
+                    );
+                }
+            }
+            Fact::Found(binding) | Fact::Changed(binding) | Fact::NewDirectory(binding)
+                if is_granted(LeaseKey::name(binding.parent, binding.name)) =>
+            {
+                let Binding {
+                    parent,
+                    name,
+                    target,
+                } = binding;
+                self.directory_mut(parent).set(name, target);
+                if let (Fact::NewDirectory(_), Some(new)) = (fact, target)
+                    && is_granted(LeaseKey::entries(new.gfid))
+                {
+                    *self.directory_mut(new.gfid) = Directory::empty(new.gfid);
+                }
+            }
+            Fact::Page(gfid, request, page) if is_granted(LeaseKey::names(gfid)) => {
+                self.directory_mut(gfid).add_page(request, page, is_granted);
+            }
+            Fact::Attributes(..)
+            | Fact::Found(_)
+            | Fact::Changed(_)
+            | Fact::NewDirectory(_)
+            | Fact::Page(..) => {}
+        }
+    }
+
+    fn directory_mut(&mut self, gfid: Gfid) -> &mut Directory {
+        let directory = self
+            .directories
+            .entry(LeaseKey::object(gfid).scope)
+            .or_default();
+        if directory.gfid != gfid {
+            **directory = Directory::new(gfid);
+        }
+        directory
+    }
+
+    fn directory(&self, gfid: Gfid, now_ms: u64) -> Option<&Directory> {
+        let directory = self.directories.get(&LeaseKey::object(gfid).scope)?;
+        (directory.gfid == gfid && now_ms < self.until_ms).then_some(directory)
+    }
+
+    /// Returns `true` to one caller in the second half of the term. That caller renews the lease by
+    /// bypassing the cache.
+    pub fn claim_renewal(&mut self, now_ms: u64) -> bool {
+        now_ms + TERM_MS / 2 > self.until_ms && !std::mem::replace(&mut self.is_renewing, true)
+    }
+
+    /// Returns the cached attributes of `gfid`.
+    pub fn attributes(&self, gfid: Gfid, times: DirTimes, now_ms: u64) -> Option<&Object> {
+        let (cached, _) = self.unexpired(gfid, now_ms)?;
+        (times == DirTimes::Recent || cached.expires_ms.is_none()).then_some(&cached.object)
+    }
+
+    fn unexpired(&self, gfid: Gfid, now_ms: u64) -> Option<(&Attributes, u64)> {
+        let cached = self.objects.get(&LeaseKey::object(gfid).scope)?;
+        let until_ms = cached.expires_ms.unwrap_or(u64::MAX).min(self.until_ms);
+        (cached.object.gfid == Some(gfid) && now_ms < until_ms).then_some((cached, until_ms))
+    }
+
+    /// Drops the attributes of a directory unless they are exact.
+    pub fn drop_inexact(&mut self, directory: Gfid) {
+        let scope = LeaseKey::object(directory).scope;
+        if self
+            .objects
+            .get(&scope)
+            .is_some_and(|it| it.expires_ms.is_some())
+        {
+            self.objects.remove(&scope);
+        }
+    }
+
+    /// Returns the cached state of a name. `Some(None)` means that it is absent.
+    pub fn lookup(&self, parent: Gfid, name: &[u8], now_ms: u64) -> Option<Option<Target>> {
+        self.directory(parent, now_ms)?.lookup(name)
+    }
+
+    /// Answers `request` from a complete listing. Entries lack the attributes that are not cached.
+    pub fn page(&self, request: &ReadDir, now_ms: u64) -> Option<ReadDirPage> {
+        let mut page = self.directory(request.gfid?, now_ms)?.page(request)?;
+        for entry in page.entries.iter_mut().filter(|_| request.plus) {
+            entry.object = self
+                .attributes(entry.gfid?, DirTimes::Recent, now_ms)
+                .copied();
+        }
+        Some(page)
+    }
+
+    /// Counts a lookup miss in `parent`. Returns the position of a page that is now worth fetching.
+    pub fn count_miss(&mut self, parent: Gfid, now_ms: u64) -> Option<(u64, Bytes)> {
+        let is_small = |it: &&Object| it.size <= PREFETCH_DIRECTORY_BYTES_MAX;
+        self.attributes(parent, DirTimes::Exact, now_ms)
+            .filter(is_small)?;
+        self.directory_mut(parent).count_miss()
+    }
+
+    /// Opens the regular file `gfid` for reading without a request, if that is possible.
+    pub fn open(&mut self, gfid: Gfid, now_ms: u64) -> Option<(LocalOpenId, Object)> {
+        let is_linked_file = |it: &&Object| it.mode & libc::S_IFMT == libc::S_IFREG && it.nlink > 0;
+        let object = *self
+            .attributes(gfid, DirTimes::Exact, now_ms)
+            .filter(is_linked_file)?;
+        Some((self.opens.add(gfid, now_ms)?, object))
+    }
+
+    /// Returns whether a change to `file` may be buffered. If so, no recall of its `Write` key is
+    /// acknowledged until [`LeaseCache::mark_clean`].
+    pub fn mark_dirty(&mut self, file: Gfid, now_ms: u64) -> bool {
+        let is_writable =
+            now_ms < self.until_ms && self.writable.contains(&LeaseKey::write(file).scope);
+        is_writable && self.dirty.entry(file).or_default().is_none()
+    }
+
+    /// Records that all buffered changes to `file` have been applied or have failed.
+    pub fn mark_clean(&mut self, file: Gfid) {
+        self.dirty.remove(&file);
+    }
+
+    /// Returns the files whose buffered changes hold up the acknowledgement.
+    pub fn files_to_flush(&self) -> Vec<Gfid> {
+        self.dirty
+            .iter()
+            .filter_map(|(file, recall)| recall.and(Some(*file)))
+            .collect()
+    }
+
+    /// Returns for how many milliseconds the kernel may cache attributes of `gfid`, and records that
+    /// it does. `is_reported` must confirm that the kernel is given the cached ones.
+    pub fn lend_attributes(
+        &mut self,
+        gfid: Gfid,
+        is_reported: impl FnOnce(&Object) -> bool,
+        now_ms: u64,
+    ) -> u64 {
+        let Some((_, until_ms)) = self
+            .unexpired(gfid, now_ms)
+            .filter(|it| is_reported(&it.0.object))
+        else {
+            return 0;
+        };
+        self.kernel.add_attributes(gfid, until_ms);
+        until_ms - now_ms
+    }
+
+    /// Returns for how many milliseconds the kernel may cache that `name` refers to `gfid`, and records
+    /// that it does.
+    pub fn lend_dentry(&mut self, parent: Gfid, name: &[u8], gfid: Gfid, now_ms: u64) -> u64 {
+        let is_private =
+            |it: &Target| it.gfid == gfid && !self.kernel.is_shared(parent, *it, now_ms);
+        let Some(target) = self
+            .lookup(parent, name, now_ms)
+            .flatten()
+            .filter(is_private)
+        else {
+            return 0;
+        };
+        self.kernel.add_dentry(KernelDentry {
+            parent,
+            name: name.into(),
+            target,
+            until_ms: self.until_ms,
+        });
+        self.until_ms - now_ms
+    }
+
+    /// Records a dentry that the kernel has renamed, with its timeout still running. Returns `false` if
+    /// no key covers it.
+    pub fn adopt_dentry(&mut self, dentry: &KernelDentry, now_ms: u64) -> bool {
+        let target = self.lookup(dentry.parent, &dentry.name, now_ms).flatten();
+        let is_covered = target.is_some_and(|it| it.gfid == dentry.target.gfid)
+            && dentry.until_ms <= self.until_ms;
+        if is_covered {
+            self.kernel.add_dentry(KernelDentry {
+                until_ms: self.until_ms,
+                ..dentry.clone()
+            });
+        }
+        is_covered
+    }
+}

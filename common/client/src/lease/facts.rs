@@ -1,0 +1,164 @@
+//! Derives what a reply states about the file system. The primary grants keys for these facts, and
+//! the client caches those whose keys it is granted.
+
+use mortar_common::Gfid;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{self, DirEntry, Object, Op, ReadDir, ReadDirPage, RenameMode, result};
+
+/// The object that a name refers to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Target {
+    /// The object.
+    pub gfid: Gfid,
+    /// Its `S_IFMT` bits.
+    pub file_type: u32,
+    /// Its last known replica set, encoded as `Object.home`. No key covers this.
+    pub home: u32,
+}
+
+/// The state of one name.
+#[derive(Clone, Copy, Debug)]
+pub struct Binding<'a> {
+    /// The directory.
+    pub parent: Gfid,
+    /// The name in it.
+    pub name: &'a [u8],
+    /// `None` if the name is absent.
+    pub target: Option<Target>,
+}
+
+/// One statement of a reply.
+#[derive(Clone, Copy, Debug)]
+pub enum Fact<'a> {
+    /// The attributes of an object.
+    Attributes(Gfid, &'a Object),
+    /// A name that was looked up.
+    Found(Binding<'a>),
+    /// A name after the request's change. This is false if the change was a no-op, or if the reply
+    /// comes from the reply cache.
+    Changed(Binding<'a>),
+    /// The name of a directory that the request has created, with the same reservations.
+    NewDirectory(Binding<'a>),
+    /// A part of a directory's listing.
+    Page(Gfid, &'a ReadDir, &'a ReadDirPage),
+}
+
+impl Target {
+    fn of(object: &Object) -> Option<Target> {
+        let gfid = object.gfid.filter(|_| object.mode != 0)?;
+        Some(Target {
+            gfid,
+            file_type: object.mode & libc::S_IFMT,
+            home: object.home,
+        })
+    }
+
+    pub(super) fn of_entry(entry: &DirEntry) -> Option<Target> {
+        let home = entry.object.map_or(entry.home, |it| it.home);
+        Some(Target {
+            gfid: entry.gfid?,
+            file_type: entry.r#type << 12,
+            home,
+        })
+    }
+}
+
+/// Returns whether `object` is a directory.
+pub fn is_directory(object: &Object) -> bool {
+    object.mode & libc::S_IFMT == libc::S_IFDIR
+}
+
+/// Returns the facts in the `results` of `ops`. Omits results that a later operation may outdate.
+pub fn facts_of<'a>(ops: &'a [Op], results: &'a [data::Result]) -> Vec<Fact<'a>> {
+    let mut facts = Vec::new();
+    for (op, result) in ops.iter().zip(results).rev() {
+        let Some(op) = &op.op else { break };
+        add_names(op, result, &mut facts);
+        if result.errno == 0 {
+            // These operations also report objects that they have freed.
+            let removes = matches!(op, OpKind::Unlink(_) | OpKind::Rmdir(_) | OpKind::Rename(_));
+            let objects = result.objects.iter().filter(|it| it.nlink > 0 || !removes);
+            facts.extend(objects.filter_map(attributes));
+        }
+        if !matches!(
+            op,
+            OpKind::Getattr(_) | OpKind::Lookup(_) | OpKind::Readdir(_)
+        ) {
+            break;
+        }
+    }
+    facts
+}
+
+fn attributes(object: &Object) -> Option<Fact<'_>> {
+    let gfid = object
+        .gfid
+        .filter(|_| object.mode != 0 && !object.elsewhere)?;
+    Some(Fact::Attributes(gfid, object))
+}
+
+fn add_names<'a>(
+    op: &'a OpKind,
+    result: &'a data::Result,
+    facts: &mut Vec<Fact<'a>>,
+) -> Option<()> {
+    let absent = |parent: Option<Gfid>, name: &'a [u8]| {
+        Some(Binding {
+            parent: parent?,
+            name,
+            target: None,
+        })
+    };
+    let bound = |parent, name, gfid: Option<Gfid>| {
+        let object = result.objects.iter().find(|it| it.gfid == gfid)?;
+        Some(Binding {
+            target: Some(Target::of(object)?),
+            ..absent(parent, name)?
+        })
+    };
+    match (op, result.errno) {
+        (OpKind::Lookup(op), libc::ENOENT) if result.objects.is_empty() => {
+            facts.push(Fact::Found(absent(op.parent, &op.name)?));
+        }
+        (OpKind::Lookup(op), 0) => {
+            facts.push(Fact::Found(bound(
+                op.parent,
+                &op.name,
+                result.objects.first()?.gfid,
+            )?));
+        }
+        (OpKind::Readdir(op), 0) if let Some(result::Ok::Readdir(page)) = &result.ok => {
+            facts.push(Fact::Page(op.gfid?, op, page));
+            facts.extend(
+                page.entries
+                    .iter()
+                    .filter_map(|it| attributes(it.object.as_ref()?)),
+            );
+        }
+        (OpKind::Create(op), 0) if !op.name.is_empty() => {
+            let binding = bound(op.parent, &op.name, op.gfid)?;
+            facts.push(match op.mode & libc::S_IFMT {
+                libc::S_IFDIR => Fact::NewDirectory(binding),
+                _ => Fact::Changed(binding),
+            });
+        }
+        (OpKind::Link(op), 0) => facts.push(Fact::Changed(bound(op.parent, &op.name, op.gfid)?)),
+        (OpKind::Unlink(op), 0) => facts.push(Fact::Changed(absent(op.parent, &op.name)?)),
+        (OpKind::Rmdir(op), 0) => facts.push(Fact::Changed(absent(op.parent, &op.name)?)),
+        (OpKind::Rename(op), 0)
+            if matches!(
+                op.how(),
+                RenameMode::RenameReplace | RenameMode::RenameNoreplace
+            ) =>
+        {
+            let names = [
+                absent(op.from_parent, &op.from_name)?,
+                bound(op.to_parent, &op.to_name, op.gfid)?,
+            ];
+            facts.extend(names.map(Fact::Changed));
+        }
+        // Stating nothing is always safe.
+        _ => {}
+    }
+    Some(())
+}

@@ -1,0 +1,154 @@
+//! Connects a session to its [`LeaseCache`], and registers local opens at the primary.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, Object, Op, Open, Reply, Request, op};
+
+use super::open_state::Registration;
+use super::{Call, Idempotency, Session, WaitPolicy};
+use crate::lease::facts::facts_of;
+use crate::lease::{LeaseCache, LocalOpenId, OpenFilter, Ticket, now_ms};
+
+/// What limits the lifetime of a client's cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Caching {
+    /// Leases, if the pool supports them.
+    Leases,
+    /// Fixed timeouts, if the client has a cache.
+    Timeouts,
+}
+
+/// An open that needed no request. It must live as long as the file handle.
+#[derive(Debug)]
+pub struct LocalOpen(Arc<Session>, LocalOpenId);
+
+impl Drop for LocalOpen {
+    fn drop(&mut self) {
+        self.0.lease_cache().opens.remove(self.1);
+    }
+}
+
+/// Suspends local opens of the files that a request in flight may change.
+pub(super) struct Changing<'a>(&'a Session, Option<Gfid>);
+
+impl Drop for Changing<'_> {
+    fn drop(&mut self) {
+        self.0.lease_cache().opens.end_change(self.1);
+    }
+}
+
+impl Session {
+    /// Locks the cache. The guard must not be held while waiting.
+    pub fn lease_cache(&self) -> MutexGuard<'_, LeaseCache> {
+        self.lease_cache
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Like [`Session::lease_cache`], but returns `None` if the mount or the pool uses no leases.
+    pub fn leased(&self) -> Option<MutexGuard<'_, LeaseCache>> {
+        let cache = (self.mount.caching == Caching::Leases).then(|| self.lease_cache());
+        cache.filter(|it| it.is_supported())
+    }
+
+    /// Adds the acknowledgements to `request`. A keepalive renews nothing, so that no writer waits
+    /// for an idle client.
+    pub(super) fn stamp_lease(&self, request: &mut Request) -> Option<Ticket> {
+        let mut ticket =
+            (self.mount.caching == Caching::Leases).then(|| self.lease_cache().ticket(now_ms()))?;
+        ticket.request.renew = !matches!(
+            request.ops[..],
+            [Op {
+                op: Some(op::Op::Keepalive(_))
+            }]
+        );
+        request.lease = Some(ticket.request);
+        Some(ticket)
+    }
+
+    /// Passes the successful `reply` of a primary to the cache.
+    pub(super) fn update_lease(&self, ticket: Option<Ticket>, request: &Request, reply: &Reply) {
+        if let Some(ticket) = ticket {
+            let facts = facts_of(&request.ops, &reply.results);
+            self.lease_cache()
+                .on_reply(&ticket, reply.lease.as_ref(), &facts, now_ms());
+        }
+    }
+
+    /// Opens a file for reading without a request, if its attributes are cached. The caller must have
+    /// counted the handle with `OpenState::begin_open`.
+    pub fn open_locally(self: &Arc<Self>, gfid: Gfid) -> Option<(LocalOpen, Object)> {
+        let (id, object) = self.leased()?.open(gfid, now_ms())?;
+        let open = LocalOpen(self.clone(), id);
+        // An abandoned unlink may still arrive.
+        self.incarnation()
+            .to_cancel()
+            .is_empty()
+            .then_some((open, object))
+    }
+
+    /// Suspends local opens for `call`, and registers those of the files that it may free.
+    pub(super) fn prepare_change(
+        &self,
+        call: &Call<'_>,
+        waiting: &WaitPolicy,
+    ) -> Result<Option<Changing<'_>>, FsError> {
+        let op = call.ops.last().and_then(|it| it.op.as_ref());
+        let (file, may_free) = match (call.idempotency, op) {
+            (Idempotency::Read | Idempotency::Repeatable, _) | (_, None) => return Ok(None),
+            (_, Some(op::Op::Unlink(unlink))) => (unlink.gfid, true),
+            (_, Some(op::Op::Rename(_))) => (None, true),
+            (_, Some(op)) => (crate::routing_target(op), false),
+        };
+        self.lease_cache().opens.begin_change(file);
+        let changing = Changing(self, file);
+        if may_free {
+            self.register_local_opens(file.map_or(OpenFilter::All, OpenFilter::File), waiting)?;
+        }
+        Ok(Some(changing))
+    }
+
+    /// Registers the local opens that `filter` selects at the primary.
+    ///
+    /// # Errors
+    /// Same as [`Session::call_with_policy`].
+    pub fn register_local_opens(
+        &self,
+        filter: OpenFilter,
+        waiting: &WaitPolicy,
+    ) -> Result<(), FsError> {
+        let opens = self.lease_cache().opens.select(filter, now_ms());
+        for (id, gfid) in opens {
+            let outcome = match self
+                .open_state
+                .begin_open(gfid, &|| self.check_wait(waiting))?
+            {
+                Registration::AlreadyRegistered => Ok(()),
+                Registration::Needed => self.register_open(gfid, waiting),
+            };
+            self.open_state.close(gfid);
+            outcome?;
+            self.lease_cache().opens.remove(id);
+        }
+        Ok(())
+    }
+
+    fn register_open(&self, gfid: Gfid, waiting: &WaitPolicy) -> Result<(), FsError> {
+        let open = op::Op::Open(Open {
+            gfid: Some(gfid),
+            unnamed: true,
+            ..Open::default()
+        });
+        let call = Call::new(
+            Caller::default(),
+            vec![Op { op: Some(open) }],
+            Idempotency::Repeatable,
+        );
+        // The file can be missing only after an eviction. Its next read then finds out why.
+        if self.call_with_policy(call, waiting)?.take(0).is_ok() {
+            self.open_state.mark_registered(gfid);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,118 @@
+//! Tracks which version of a file's content the kernel's page cache holds.
+
+use super::{Attrs, Inodes, NodeId, PageCacheState, UNKNOWN, WriteOrigin};
+
+/// A version of a file whose attributes the kernel was given.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReportedContent {
+    data_counter: u64,
+    size: u64,
+    /// The previous version had the same size.
+    is_overwrite: bool,
+}
+
+impl ReportedContent {
+    pub fn after(last: Option<Self>, attrs: &Attrs) -> Self {
+        let Attrs {
+            data_counter, size, ..
+        } = *attrs;
+        let is_overwrite = last.is_some_and(|it| {
+            it.size == size && (it.is_overwrite || it.data_counter != data_counter)
+        });
+        ReportedContent {
+            data_counter,
+            size,
+            is_overwrite,
+        }
+    }
+}
+
+impl Inodes {
+    /// Returns whether the kernel may have older pages of a file whose size is unchanged in `attrs`.
+    pub fn has_overwritten_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
+        self.shard(node).get(&node).is_some_and(|inode| {
+            let last = inode.cached.as_ref().and_then(|it| it.reported);
+            ![0, attrs.data_counter].contains(&inode.pages_counter)
+                && ReportedContent::after(last, attrs).is_overwrite
+        })
+    }
+
+    /// Returns whether the kernel's page cache probably still holds the file's content at version
+    /// `data_counter`. Returns `false` if this mount has written to it since the last open or lock.
+    pub fn has_pages(&self, node: NodeId, data_counter: u64) -> bool {
+        let shard = self.shard(node);
+        shard
+            .get(&node)
+            .is_some_and(|inode| inode.pages_counter == data_counter && !inode.written)
+    }
+
+    /// Decides whether the kernel may keep its cached pages of a file when the file is opened or
+    /// locked. The pages are valid if they were read at the current content version,
+    /// `data_counter`. If no pages are cached, remembers that version for future pages. An unknown
+    /// inode or version 0 counts as stale.
+    ///
+    /// After [`PageCacheState::Stale`], invalidate the pages before replying, then call
+    /// [`Inodes::record_pages_invalidated`]. Until then every call returns `Stale`, so that a
+    /// process that is granted a lock in the meantime does not read the old pages.
+    pub fn validate_pages(&self, node: NodeId, data_counter: u64) -> PageCacheState {
+        let mut shard = self.shard(node);
+        let Some(inode) = shard.get_mut(&node) else {
+            return PageCacheState::Stale;
+        };
+        inode.written = false;
+        match inode.pages_counter {
+            of if of == data_counter && data_counter != 0 => PageCacheState::Current,
+            0 if data_counter != 0 => {
+                inode.pages_counter = data_counter;
+                PageCacheState::Empty
+            }
+            _ => {
+                inode.pages_counter = UNKNOWN;
+                PageCacheState::Stale
+            }
+        }
+    }
+
+    /// Marks the kernel's cached pages of a file as stale, so that the next open or lock
+    /// invalidates them.
+    pub fn mark_pages_stale(&self, node: NodeId) {
+        if let Some(inode) = self.shard(node).get_mut(&node) {
+            inode.pages_counter = UNKNOWN;
+        }
+    }
+
+    /// Records that the kernel has invalidated a file's pages, so pages read from now on have the
+    /// content version `data_counter` or a newer one. Does nothing if `data_counter` is 0.
+    pub fn record_pages_invalidated(&self, node: NodeId, data_counter: u64) {
+        if let Some(inode) = self.shard(node).get_mut(&node)
+            && data_counter != 0
+        {
+            inode.pages_counter = data_counter;
+        }
+    }
+
+    /// Records a write by this mount, so that the next open can tell whether the kernel's cached
+    /// pages are still valid. `data_counter` is the file's content version after the write. The
+    /// pages stay valid unless another change came in between, or `origin` says that they may lack
+    /// some of the file's data, as after an append.
+    pub fn record_write(&self, node: NodeId, data_counter: u64, origin: WriteOrigin) {
+        let mut shard = self.shard(node);
+        let Some(inode) = shard.get_mut(&node) else {
+            return;
+        };
+        inode.written = true;
+        let pages_contain_write = matches!(origin, WriteOrigin::Syscall | WriteOrigin::Writeback);
+        if pages_contain_write
+            && inode.pages_counter != 0
+            && inode.pages_counter.checked_add(1) == Some(data_counter)
+        {
+            inode.pages_counter = data_counter;
+        }
+        if let Some(known) = &mut inode.cached
+            && matches!(origin, WriteOrigin::Syscall | WriteOrigin::Append)
+        {
+            // The kernel invalidates size and times itself here; on writeback it keeps the size.
+            known.reported_counter = None;
+        }
+    }
+}

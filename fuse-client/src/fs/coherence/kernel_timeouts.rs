@@ -1,0 +1,135 @@
+//! Decides for how long the kernel may cache attributes and dentries: for the rest of the lease, or
+//! not at all without a key. Mounts and pools without leases use the mount's fixed timeouts.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mortar_client::lease::{KernelDentry, LeaseKey, now_ms};
+use mortar_client::session::Session;
+use mortar_common::Gfid;
+use mortar_proto::data::{Caller, Lookup, Object, op};
+
+use crate::cache::Attrs;
+use crate::fs::{Fs, FsResult};
+
+/// A name that this mount is removing or renaming.
+pub(in crate::fs) struct LockedName(Arc<Session>, LeaseKey);
+
+impl LockedName {
+    /// Records that the kernel removes the dentry from this name. Returns it if its timeout is running.
+    pub fn take_dentry(&self) -> Option<KernelDentry> {
+        self.0.lease_cache().kernel.take_dentry(self.1, now_ms())
+    }
+}
+
+impl Drop for LockedName {
+    fn drop(&mut self) {
+        self.0.lease_cache().kernel.unlock_name(self.1);
+    }
+}
+
+impl Fs {
+    /// Returns the timeout for `attrs`, which were current at `sent_at`. The inode must be in the table.
+    pub(in crate::fs) fn attr_timeout(
+        &self,
+        gfid: Gfid,
+        attrs: &Attrs,
+        sent_at: Instant,
+    ) -> FsResult<Duration> {
+        // The kernel must ask again before it reads.
+        let has_stale_pages = self.has_stale_pages(gfid, attrs);
+        let is_reported = |object: &Object| {
+            let cached = Attrs::from_object(object).map(|(_, it)| Attrs {
+                begins: attrs.begins,
+                ..it
+            });
+            !has_stale_pages && cached == Some(*attrs)
+        };
+        Ok(match self.session_of(gfid)?.leased() {
+            Some(mut cache) => {
+                Duration::from_millis(cache.lend_attributes(gfid, is_reported, now_ms()))
+            }
+            None => self.inodes.remaining_ttl(sent_at),
+        })
+    }
+
+    /// Returns the timeout for attributes in the reply to SETATTR or LINK. The kernel applies those even
+    /// if an invalidation has overtaken them.
+    pub(in crate::fs) fn changed_attr_timeout(&self, gfid: Gfid, sent_at: Instant) -> Duration {
+        match self.uses_leases(gfid) {
+            true => Duration::ZERO,
+            false => self.inodes.remaining_ttl(sent_at),
+        }
+    }
+
+    pub(in crate::fs) fn uses_leases(&self, gfid: Gfid) -> bool {
+        self.session_of(gfid).is_ok_and(|it| it.leased().is_some())
+    }
+
+    /// Returns whether an open handle may read pages that are older than `attrs`. A new size is left to
+    /// the kernel, which then drops the pages itself. An invalidation would make it discard that size.
+    pub(in crate::fs) fn has_stale_pages(&self, gfid: Gfid, attrs: &Attrs) -> bool {
+        self.inodes
+            .has_overwritten_pages(self.inodes.node(gfid), attrs)
+            && self.handles.is_open(gfid)
+    }
+
+    /// Returns the timeout for the dentry `name`, which referred to `gfid` at `sent_at`.
+    pub(in crate::fs) fn entry_timeout(
+        &self,
+        (parent, name): (Gfid, &[u8]),
+        gfid: Gfid,
+        sent_at: Instant,
+    ) -> FsResult<Duration> {
+        Ok(match self.session_of(parent)?.leased() {
+            Some(mut cache) => {
+                Duration::from_millis(cache.lend_dentry(parent, name, gfid, now_ms()))
+            }
+            None => self
+                .settings
+                .entry_timeout
+                .saturating_sub(sent_at.elapsed()),
+        })
+    }
+
+    pub(in crate::fs) fn lock_name(&self, parent: Gfid, name: &[u8]) -> FsResult<LockedName> {
+        let locked = LockedName(self.session_of(parent)?, LeaseKey::name(parent, name));
+        locked.0.lease_cache().kernel.lock_name(locked.1);
+        Ok(locked)
+    }
+
+    /// Puts the dentry `old`, which the kernel is about to rename, under the key of its new name. If
+    /// that key is not granted, blocks until the dentry has expired.
+    pub(in crate::fs) fn rename_leased_dentry(
+        &self,
+        caller: Caller,
+        old: KernelDentry,
+        (parent, name): (Gfid, &[u8]),
+    ) {
+        let new = KernelDentry {
+            parent,
+            name: name.into(),
+            ..old
+        };
+        let adopt = || {
+            self.session_of(parent)
+                .is_ok_and(|it| it.lease_cache().adopt_dentry(&new, now_ms()))
+        };
+        let lookup = || {
+            op::Op::Lookup(Lookup {
+                parent: Some(parent),
+                name: Bytes::copy_from_slice(name),
+            })
+        };
+        if adopt() || self.read_op(caller, lookup()).is_ok() && adopt() {
+            return;
+        }
+        if let Ok(session) = self.session_of(old.parent) {
+            session.lease_cache().kernel.mark_shared(&old, now_ms());
+        }
+        std::thread::sleep(Duration::from_millis(
+            old.expired_ms().saturating_sub(now_ms()),
+        ));
+    }
+}

@@ -1,0 +1,114 @@
+//! Answers lookups, attribute queries and listings from the sessions' lease caches.
+
+use std::time::Instant;
+
+use mortar_client::lease::facts::Target;
+use mortar_client::lease::{DirTimes, now_ms};
+use mortar_client::session::{CallReply, Session};
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, Lookup, Object, ReadDir, Result as OpResult, op, result};
+
+use crate::cache::{Attrs, NodeId};
+use crate::fs::{Fs, FsResult};
+
+/// The size of a prefetched page of a listing: about 1,000 entries.
+const PREFETCH_BYTES: u32 = 64 << 10;
+
+impl Fs {
+    /// Returns the attributes of `gfid` if they are cached under a lease of the replica set `set`.
+    pub(in crate::fs) fn leased_object(&self, set: SetIndex, gfid: Gfid) -> Option<Object> {
+        let (session, now_ms) = (self.router.session_with(set).ok()?, now_ms());
+        let mut cache = session.leased()?;
+        let object = *cache.attributes(gfid, DirTimes::Recent, now_ms)?;
+        (!cache.claim_renewal(now_ms)).then_some(object)
+    }
+
+    /// Returns an inode's attributes if they can be used without a request, and when they were current.
+    pub(in crate::fs) fn cached_attrs(&self, node: NodeId, gfid: Gfid) -> Option<(Attrs, Instant)> {
+        let set = self.home_of(gfid);
+        if self.router.session_with(set).ok()?.leased().is_none() {
+            let sent_at = self.inodes.sent_at(node)?;
+            return Some((self.inodes.unexpired_attrs(node)?.0, sent_at));
+        }
+        let asked_at = Instant::now();
+        Some((
+            self.inodes
+                .update_attrs(&self.leased_object(set, gfid)?, asked_at)?,
+            asked_at,
+        ))
+    }
+
+    /// Answers `lookup` without a request for the name, if possible. May fetch the directory's listing.
+    pub(in crate::fs) fn leased_lookup(
+        &self,
+        caller: Caller,
+        lookup: &Lookup,
+    ) -> Option<FsResult<(Object, Instant)>> {
+        let parent = lookup.parent?;
+        let Some(target) = self.leased_name(caller, parent, &lookup.name)? else {
+            return Some(Err(FsError::NotFound));
+        };
+        let set = SetIndex::from_home(target.home).unwrap_or_else(|| self.home_of(target.gfid));
+        let asked_at = Instant::now();
+        let Some(object) = self.leased_object(set, target.gfid) else {
+            // A new lookup costs no more for a local object, and locates one that may have migrated.
+            let is_remote = |_: &_| set != self.home_of(parent);
+            self.router
+                .layout()
+                .filter(|it| !it.has_migrated())
+                .filter(is_remote)?;
+            let remote = Object {
+                gfid: Some(target.gfid),
+                elsewhere: true,
+                ..Object::default()
+            };
+            return Some(self.with_full_attrs(caller, &remote, asked_at))
+                .filter(|it| it != &Err(FsError::Stale));
+        };
+        self.router.cache_home(target.gfid, object.home);
+        Some(Ok((object, asked_at)))
+    }
+
+    fn leased_name(&self, caller: Caller, parent: Gfid, name: &[u8]) -> Option<Option<Target>> {
+        let session = self.session_of(parent).ok()?;
+        let (after_hash, after_name) = {
+            let (mut cache, now_ms) = (session.leased()?, now_ms());
+            if let Some(known) = cache.lookup(parent, name, now_ms) {
+                return (!cache.claim_renewal(now_ms)).then_some(known);
+            }
+            cache.count_miss(parent, now_ms)?
+        };
+        let page = ReadDir {
+            gfid: Some(parent),
+            after_hash,
+            after_name,
+            max_bytes: PREFETCH_BYTES,
+            plus: true,
+            named_as: None,
+        };
+        self.read_op(caller, op::Op::Readdir(page)).ok()?;
+        session.leased()?.lookup(parent, name, now_ms())
+    }
+}
+
+/// Answers `ops`, which read the version and pages of a directory, if its listing is cached.
+pub(in crate::fs) fn leased_listing(session: &Session, ops: &[op::Op]) -> Option<CallReply> {
+    let mut reply = CallReply::from_cache(Vec::new());
+    let (mut cache, now_ms) = (session.leased()?, now_ms());
+    for op in ops {
+        let directory =
+            *cache.attributes(mortar_client::routing_target(op)?, DirTimes::Exact, now_ms)?;
+        let ok = match op {
+            op::Op::Getattr(_) => None,
+            op::Op::Readdir(page) => Some(result::Ok::Readdir(cache.page(page, now_ms)?)),
+            _ => return None,
+        };
+        reply.results.push(OpResult {
+            objects: vec![directory],
+            ok,
+            ..OpResult::default()
+        });
+    }
+    (!cache.claim_renewal(now_ms)).then_some(reply)
+}

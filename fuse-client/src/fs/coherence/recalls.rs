@@ -1,0 +1,99 @@
+//! Removes recalled items from the kernel's cache. This bypasses the invalidation queue, in which an
+//! acknowledgement could wait behind the writeback of pages.
+
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
+
+use mortar_client::lease::{KernelAction, KernelTask, now_ms};
+
+use crate::cache::NodeId;
+use crate::fs::Fs;
+
+/// Maximum number of dentry invalidations that wait for the thread. Further dentries time out.
+const DENTRIES_QUEUED_MAX: usize = 64;
+/// Interval at which an inode is invalidated again while the kernel does not know it yet.
+const RETRY_INTERVAL: Duration = Duration::from_micros(200);
+
+/// The notifications that a recall needs.
+pub trait RecallNotifier: std::fmt::Debug + Send + Sync {
+    /// Invalidates an inode's attributes without blocking. Returns whether the kernel has the inode.
+    fn recall_attributes(&self, node: NodeId) -> bool;
+    /// Invalidates a dentry. Blocks while its directory is locked.
+    fn recall_dentry(&self, parent: NodeId, name: &[u8]);
+}
+
+#[derive(Debug)]
+struct DentryRecall {
+    parent: NodeId,
+    name: Box<[u8]>,
+    expired_ms: u64,
+    done: SyncSender<()>,
+}
+
+/// The connection through which recalls reach the kernel.
+#[derive(Debug)]
+pub(in crate::fs) struct Recalls {
+    notifier: Arc<dyn RecallNotifier>,
+    dentries: SyncSender<DentryRecall>,
+}
+
+impl Fs {
+    /// Starts to pass recalls to the kernel through `notifier`.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
+    pub fn start_recalls(&self, notifier: Arc<dyn RecallNotifier>) -> std::io::Result<()> {
+        let (dentries, queue) = sync_channel::<DentryRecall>(DENTRIES_QUEUED_MAX);
+        let notifier = self
+            .recalls
+            .get_or_init(|| Recalls { notifier, dentries })
+            .notifier
+            .clone();
+        std::thread::Builder::new()
+            .name("recalls".to_owned())
+            .spawn(move || {
+                for recall in queue.iter().filter(|it| now_ms() < it.expired_ms) {
+                    notifier.recall_dentry(recall.parent, &recall.name);
+                    // The waiter may have timed out.
+                    let _ = recall.done.send(());
+                }
+            })?;
+        Ok(())
+    }
+
+    /// Blocks until the kernel has carried out `task`, or until the task has expired.
+    pub(in crate::fs) fn run_kernel_task(&self, task: &KernelTask) {
+        let Some(recalls) = self.recalls.get() else {
+            return;
+        };
+        let left = || Duration::from_millis(task.expired_ms.saturating_sub(now_ms()));
+        match &task.action {
+            KernelAction::InvalidateAttributes(gfid) => {
+                let node = self.inodes.node(*gfid);
+                // The kernel may be about to build the inode from an earlier reply.
+                while !recalls.notifier.recall_attributes(node)
+                    && self.inodes.gfid(node).is_ok()
+                    && !left().is_zero()
+                {
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+            }
+            KernelAction::InvalidateDentry(parent, name) => {
+                let (done, finished) = sync_channel(1);
+                let recall = DentryRecall {
+                    parent: self.inodes.node(*parent),
+                    name: name.clone(),
+                    expired_ms: task.expired_ms,
+                    done,
+                };
+                if recalls.dentries.try_send(recall).is_err()
+                    || finished.recv_timeout(left()).is_err()
+                {
+                    std::thread::sleep(left());
+                }
+            }
+            KernelAction::Wait => std::thread::sleep(left()),
+        }
+    }
+}

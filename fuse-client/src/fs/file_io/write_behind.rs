@@ -1,0 +1,257 @@
+//! Buffers changes to the files for which this mount has a write lease.
+//!
+//! | what flushes | the failure that it prevents |
+//! |---|---|
+//! | close and fsync, which also report errors | A container exits, and its output is lost. |
+//! | any other use of the file, including stat | The mtime changes after git has noted it. |
+//! | unlock, rename, link and removal, for all files | A file is published, and its data never comes. |
+
+mod buffer;
+mod flusher;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mortar_client::lease::now_ms;
+use mortar_client::routing_target;
+use mortar_client::session::{Precondition, Session, WaitPolicy};
+use mortar_common::{FsError, Gfid, Signal};
+use mortar_proto::data::{Caller, SetAttr, SetTime, op, set_time};
+
+pub(in crate::fs) use buffer::Change;
+use buffer::FileBuffer;
+
+use crate::cache::{Attrs, NodeId, Timestamp};
+use crate::fs::locking::lock_fence::{Fence, NeededLocks};
+use crate::fs::{Fs, FsResult};
+use crate::options::WriteBehind;
+
+/// Maximum number of files with buffered changes. Each has up to 5 MiB.
+const DIRTY_FILES_MAX: usize = 16;
+/// Interval at which a blocked caller is checked for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The buffered changes of a mount.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct WriteBuffers {
+    /// Locked before a session's lease cache and open table.
+    state: Mutex<State>,
+    due: Signal,
+    taken: Signal,
+    finished: Signal,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    files: HashMap<Gfid, DirtyFile>,
+    last_number: u64,
+    threads: usize,
+    idle_threads: usize,
+}
+
+/// Keeps a file open at the primary, and holds up the recall of its write lease.
+#[derive(Debug)]
+struct DirtyFile {
+    gfid: Gfid,
+    session: Arc<Session>,
+    buffer: FileBuffer,
+}
+
+impl Drop for DirtyFile {
+    fn drop(&mut self) {
+        self.session.lease_cache().mark_clean(self.gfid);
+        self.session.open_state().close(self.gfid);
+    }
+}
+
+impl WriteBuffers {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks until the changes buffered so far for `file`, or for all files, are applied or have failed.
+    pub fn flush(
+        &self,
+        file: Option<Gfid>,
+        waiting: impl Fn(&Session) -> WaitPolicy,
+    ) -> FsResult<()> {
+        let (mut state, mut policy) = (self.lock(), None);
+        let last = state.last_number;
+        let is_awaited = |it: &DirtyFile| {
+            file.is_none_or(|file| file == it.gfid)
+                && it.buffer.batches().any(|batch| batch.number <= last)
+        };
+        for dirty in state.files.values_mut().filter(|it| is_awaited(it)) {
+            dirty.buffer.hurry();
+            self.due.notify_one();
+        }
+        loop {
+            state = self
+                .finished
+                .wait_timeout_while(state, POLL_INTERVAL, |it| it.files.values().any(is_awaited));
+            let Some(session) = state
+                .files
+                .values()
+                .find(|it| is_awaited(it))
+                .map(|it| it.session.clone())
+            else {
+                return Ok(());
+            };
+            drop(state);
+            session.check_wait(policy.get_or_insert_with(|| waiting(&session)))?;
+            state = self.lock();
+        }
+    }
+}
+
+impl Fs {
+    /// Buffers `change` if that is allowed. Returns `false` if the caller must send it.
+    pub(in crate::fs) fn buffer(
+        self: &Arc<Self>,
+        caller: Caller,
+        gfid: Gfid,
+        change: Change<'_>,
+    ) -> FsResult<bool> {
+        if self.settings.write_behind == WriteBehind::Never {
+            return Ok(false);
+        }
+        Fence {
+            fs: self,
+            caller,
+            needs: NeededLocks::OfProcess(&[]),
+        }
+        .check()?;
+        let (session, buffers) = (self.session_of(gfid)?, &self.write_behind);
+        let mut state = buffers.lock();
+        loop {
+            let now_ms = now_ms();
+            state.last_number += 1;
+            let number = state.last_number;
+            let Some(buffer) = self.buffer_of(&mut state, &session, gfid, now_ms) else {
+                return Ok(false);
+            };
+            let is_added = buffer.add(change, number, now_ms);
+            if buffer.is_hurried() {
+                buffers.due.notify_one();
+            }
+            if is_added {
+                return Ok(true);
+            }
+            // This ends when the batch is taken or overdue.
+            state = buffers.taken.wait_timeout(state, POLL_INTERVAL);
+        }
+    }
+
+    fn buffer_of<'a>(
+        self: &Arc<Self>,
+        state: &'a mut State,
+        session: &Arc<Session>,
+        gfid: Gfid,
+        now_ms: u64,
+    ) -> Option<&'a mut FileBuffer> {
+        let has_room = match state.files.get(&gfid) {
+            Some(dirty) => Arc::ptr_eq(&dirty.session, session),
+            None => state.files.len() < DIRTY_FILES_MAX,
+        };
+        let is_overdue = state.files.values().any(|it| it.buffer.is_overdue(now_ms));
+        if !has_room || is_overdue || !session.leased()?.mark_dirty(gfid, now_ms) {
+            return None;
+        }
+        if !state.files.contains_key(&gfid) {
+            if !self.ensure_flusher(state)
+                || session
+                    .open_state()
+                    .begin_open(gfid, &|| Err(FsError::Again))
+                    .is_err()
+            {
+                session.lease_cache().mark_clean(gfid);
+                return None;
+            }
+            state.files.insert(
+                gfid,
+                DirtyFile {
+                    gfid,
+                    session: session.clone(),
+                    buffer: FileBuffer::default(),
+                },
+            );
+        }
+        Some(&mut state.files.get_mut(&gfid)?.buffer)
+    }
+
+    /// Adds a plain chmod, chown or utimens to the buffered writes of an open file. Returns the
+    /// attributes to report, or `None` if the caller must send the change.
+    pub(in crate::fs) fn buffer_attributes(
+        self: &Arc<Self>,
+        caller: Caller,
+        node: NodeId,
+        set: SetAttr,
+    ) -> FsResult<Option<Attrs>> {
+        let gfid = self.inodes.gfid(node)?;
+        let is_plain = set.size.is_none()
+            && !set.drop_capability
+            && set
+                .mode
+                .is_none_or(|mode| mode & (libc::S_ISUID | libc::S_ISGID) == 0)
+            && [set.atime, set.mtime]
+                .into_iter()
+                .flatten()
+                .all(|it| explicit_time(it).is_some());
+        let is_dirty = || self.write_behind.lock().files.contains_key(&gfid);
+        if !is_plain || !is_dirty() || !self.buffer(caller, gfid, Change::Attributes(set))? {
+            return Ok(None);
+        }
+        // A batch updates the inode table before it leaves the buffer.
+        let state = self.write_behind.lock();
+        let Some(mut attrs) = self.inodes.last_attrs(node) else {
+            return Ok(None);
+        };
+        for batch in state
+            .files
+            .get(&gfid)
+            .into_iter()
+            .flat_map(|it| it.buffer.batches())
+        {
+            let set = batch.attributes.unwrap_or_default();
+            attrs.size = batch
+                .extents
+                .iter()
+                .fold(attrs.size, |size, it| size.max(it.offset + it.len));
+            attrs.mode = set
+                .mode
+                .map_or(attrs.mode, |mode| libc::S_IFREG | mode & !libc::S_IFMT);
+            (attrs.uid, attrs.gid) = (set.uid.unwrap_or(attrs.uid), set.gid.unwrap_or(attrs.gid));
+            attrs.atime = set.atime.and_then(explicit_time).unwrap_or(attrs.atime);
+            attrs.mtime = set.mtime.and_then(explicit_time).unwrap_or(attrs.mtime);
+        }
+        Ok(Some(attrs))
+    }
+
+    /// Blocks until the changes buffered for `file` are applied or have failed.
+    pub(in crate::fs) fn flush_writes(&self, caller: Caller, file: Gfid) -> FsResult<()> {
+        self.write_behind
+            .flush(Some(file), |it| it.wait_policy(&caller))
+    }
+
+    /// Flushes the buffered changes that must precede `op`.
+    pub(in crate::fs) fn flush_before(&self, caller: Caller, op: &op::Op) -> FsResult<()> {
+        use op::Op::{CopyRange, Link, ReleaseOwner, Rename, Rmdir, Setlock, Unlink, Update};
+        match op {
+            Update(_) => Ok(()),
+            Link(_) | Unlink(_) | Rmdir(_) | Rename(_) | Setlock(_) | ReleaseOwner(_)
+            | CopyRange(_) => self.write_behind.flush(None, |it| it.wait_policy(&caller)),
+            other => routing_target(other).map_or(Ok(()), |it| self.flush_writes(caller, it)),
+        }
+    }
+}
+
+fn explicit_time(time: SetTime) -> Option<Timestamp> {
+    match time.when? {
+        set_time::When::At(at) => Some(Timestamp {
+            secs: at.secs,
+            nanos: at.nanos,
+        }),
+        set_time::When::Now(_) => None,
+    }
+}

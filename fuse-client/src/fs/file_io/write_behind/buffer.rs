@@ -1,0 +1,192 @@
+//! The buffered changes of one file, and the order in which they may be sent.
+//!
+//! Batches that are in flight together never overlap. So their order does not matter, even if one is
+//! resent after a failover.
+
+use std::collections::BTreeMap;
+
+use mortar_proto::data::{Extent, SetAttr};
+use mortar_proto::{UPDATE_BYTES_MAX, UPDATE_EXTENTS_MAX};
+
+/// The age at which a batch is sent although it is not full.
+const BATCH_AGE_MS: u64 = 10;
+/// The age of a batch from which the mount buffers nothing more.
+const OVERDUE_MS: u64 = BATCH_AGE_MS + 100;
+/// Maximum number of batches of one file in flight.
+pub(super) const IN_FLIGHT_MAX: usize = 4;
+
+/// A change that can be buffered.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::fs) enum Change<'a> {
+    /// An offset, and at most [`UPDATE_BYTES_MAX`] bytes.
+    Write(u64, &'a [u8]),
+    Attributes(SetAttr),
+}
+
+/// The changes of one request.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Batch {
+    pub number: u64,
+    pub extents: Vec<Extent>,
+    pub attributes: Option<SetAttr>,
+    pub data: Vec<u8>,
+    began_ms: u64,
+    due_ms: u64,
+}
+
+impl Batch {
+    fn add(&mut self, change: Change<'_>) -> bool {
+        match change {
+            Change::Write(offset, bytes) => {
+                if self.attributes.is_some()
+                    || self.is_full()
+                    || self.data.len() + bytes.len() > UPDATE_BYTES_MAX
+                {
+                    return false;
+                }
+                let len = bytes.len() as u64;
+                match self.extents.last_mut() {
+                    Some(last) if last.offset + last.len == offset => last.len += len,
+                    _ => self.extents.push(Extent { offset, len }),
+                }
+                self.data.extend_from_slice(bytes);
+            }
+            Change::Attributes(new) => {
+                let old = self.attributes.unwrap_or_default();
+                self.attributes = Some(SetAttr {
+                    mode: new.mode.or(old.mode),
+                    uid: new.uid.or(old.uid),
+                    gid: new.gid.or(old.gid),
+                    atime: new.atime.or(old.atime),
+                    mtime: new.mtime.or(old.mtime),
+                    ..SetAttr::default()
+                });
+            }
+        }
+        true
+    }
+
+    fn is_full(&self) -> bool {
+        self.extents.len() == UPDATE_EXTENTS_MAX || self.data.len() == UPDATE_BYTES_MAX
+    }
+
+    fn conflicts_with(&self, other: &Batch) -> bool {
+        let overlaps = |one: &Extent| {
+            other
+                .extents
+                .iter()
+                .any(|it| it.offset < one.offset + one.len && one.offset < it.offset + it.len)
+        };
+        self.attributes.is_some() || other.attributes.is_some() || self.extents.iter().any(overlaps)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct FileBuffer {
+    open: Option<Batch>,
+    /// By number, without their data.
+    in_flight: BTreeMap<u64, Batch>,
+}
+
+impl FileBuffer {
+    /// Returns `false` if the open batch must be sent first. A new batch gets `number`, which must be
+    /// higher than all earlier ones.
+    pub fn add(&mut self, change: Change<'_>, number: u64, now_ms: u64) -> bool {
+        let new = || Batch {
+            number,
+            began_ms: now_ms,
+            due_ms: now_ms + BATCH_AGE_MS,
+            ..Batch::default()
+        };
+        let batch = self.open.get_or_insert_with(new);
+        let is_added = batch.add(change);
+        if !is_added || batch.is_full() {
+            self.hurry();
+        }
+        is_added
+    }
+
+    /// Makes the open batch due.
+    pub fn hurry(&mut self) {
+        self.open.iter_mut().for_each(|it| it.due_ms = 0);
+    }
+
+    pub fn is_hurried(&self) -> bool {
+        self.open.as_ref().is_some_and(|it| it.due_ms == 0)
+    }
+
+    /// Returns when the open batch is to be sent, unless it must wait for one in flight.
+    pub fn due_ms(&self) -> Option<u64> {
+        let open = self
+            .open
+            .as_ref()
+            .filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)?;
+        self.in_flight
+            .values()
+            .all(|it| !it.conflicts_with(open))
+            .then_some(open.due_ms)
+    }
+
+    /// Returns the open batch if it is to be sent now. It is in flight until [`FileBuffer::finish`].
+    pub fn take_due(&mut self, now_ms: u64) -> Option<Batch> {
+        self.due_ms().filter(|it| *it <= now_ms)?;
+        let batch = self.open.take()?;
+        self.in_flight.insert(
+            batch.number,
+            Batch {
+                data: Vec::new(),
+                extents: batch.extents.clone(),
+                ..batch
+            },
+        );
+        Some(batch)
+    }
+
+    pub fn finish(&mut self, number: u64) {
+        self.in_flight.remove(&number);
+    }
+
+    /// Drops the open batch, because an earlier one has failed.
+    pub fn discard_open(&mut self) {
+        self.open = None;
+    }
+
+    /// Returns the unfinished batches, oldest first.
+    pub fn batches(&self) -> impl Iterator<Item = &Batch> {
+        self.in_flight.values().chain(&self.open)
+    }
+
+    pub fn is_overdue(&self, now_ms: u64) -> bool {
+        self.batches().any(|it| now_ms > it.began_ms + OVERDUE_MS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn send_write(buffer: &mut FileBuffer, offset: u64, number: u64) -> Option<Batch> {
+        assert!(buffer.add(Change::Write(offset, b"data"), number, 0));
+        buffer.take_due(BATCH_AGE_MS)
+    }
+
+    #[test]
+    fn only_disjoint_batches_are_in_flight_together() {
+        let mut buffer = FileBuffer::default();
+        assert!(send_write(&mut buffer, 0, 1).is_some() && send_write(&mut buffer, 4, 2).is_some());
+        assert!(send_write(&mut buffer, 3, 3).is_none());
+        buffer.finish(2);
+        assert_eq!(buffer.due_ms(), None);
+        buffer.finish(1);
+        assert_eq!(buffer.take_due(BATCH_AGE_MS).map(|it| it.number), Some(3));
+    }
+
+    #[test]
+    fn a_write_does_not_overtake_attributes() {
+        let mut buffer = FileBuffer::default();
+        assert!(buffer.add(Change::Attributes(SetAttr::default()), 1, 0));
+        assert!(!buffer.add(Change::Write(0, b"data"), 2, 0));
+        assert!(buffer.take_due(0).is_some());
+        assert!(send_write(&mut buffer, 0, 3).is_none());
+    }
+}

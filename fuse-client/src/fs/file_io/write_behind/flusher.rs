@@ -1,0 +1,132 @@
+//! The threads that send buffered changes. They do not depend on the writing process, which may be
+//! killed after its write(2) has returned.
+
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+use mortar_client::lease::now_ms;
+use mortar_client::session::Idempotency;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, Update, op};
+
+use super::buffer::{Batch, IN_FLIGHT_MAX};
+use super::{DIRTY_FILES_MAX, State};
+use crate::fs::coherence::invalidations::Invalidation;
+use crate::fs::locking::lock_fence::NeededLocks;
+use crate::fs::{Fs, FsResult};
+
+/// Enough for all batches, so that an unavailable replica set does not delay the others.
+const THREADS_MAX: usize = DIRTY_FILES_MAX * IN_FLIGHT_MAX;
+/// A thread exits after it has had no work for this long.
+const IDLE_MS: u64 = 5_000;
+/// Until then it looks for due batches at least this often. So a new batch need not wake it.
+const TICK_MS: u64 = 10;
+
+impl Fs {
+    /// Spawns a thread unless one is idle. Returns whether any is running.
+    pub(super) fn ensure_flusher(self: &Arc<Self>, state: &mut State) -> bool {
+        if state.idle_threads == 0 && state.threads < THREADS_MAX {
+            let (fs, thread) = (
+                self.clone(),
+                std::thread::Builder::new().name("flusher".to_owned()),
+            );
+            if thread.spawn(move || fs.run_flusher()).is_ok() {
+                (state.threads, state.idle_threads) = (state.threads + 1, 1);
+            }
+        }
+        state.threads > 0
+    }
+
+    fn run_flusher(self: &Arc<Self>) {
+        let (mut state, mut worked_ms) = (self.write_behind.lock(), now_ms());
+        while !state.files.is_empty() || now_ms() < worked_ms + IDLE_MS {
+            let now_ms = now_ms();
+            let due = state
+                .files
+                .iter_mut()
+                .find_map(|(file, it)| Some((*file, it.buffer.take_due(now_ms)?)));
+            if let Some((file, batch)) = due {
+                (state, worked_ms) = (self.send_batch(state, file, batch), now_ms);
+            } else {
+                let next_ms = state
+                    .files
+                    .values()
+                    .filter_map(|it| it.buffer.due_ms())
+                    .fold(now_ms + TICK_MS, u64::min);
+                state = self
+                    .write_behind
+                    .due
+                    .wait_timeout(state, Duration::from_millis(next_ms - now_ms));
+            }
+        }
+        (state.threads, state.idle_threads) = (state.threads - 1, state.idle_threads - 1);
+    }
+
+    fn send_batch<'a>(
+        self: &'a Arc<Self>,
+        mut state: MutexGuard<'a, State>,
+        file: Gfid,
+        batch: Batch,
+    ) -> MutexGuard<'a, State> {
+        state.idle_threads -= 1;
+        self.ensure_flusher(&mut state);
+        drop(state);
+        self.write_behind.taken.notify_all();
+        let number = batch.number;
+        let outcome = self
+            .send_update(file, batch)
+            .inspect_err(|error| self.report_lost_writes(file, *error));
+        let mut state = self.write_behind.lock();
+        state.idle_threads += 1;
+        if let Some(dirty) = state.files.get_mut(&file) {
+            dirty.buffer.finish(number);
+            if outcome.is_err() {
+                dirty.buffer.discard_open();
+                self.write_behind.taken.notify_all();
+            }
+            if dirty.buffer.batches().next().is_none() {
+                state.files.remove(&file);
+            }
+        }
+        self.write_behind.finished.notify_all();
+        state
+    }
+
+    fn send_update(&self, file: Gfid, batch: Batch) -> FsResult<()> {
+        let update = op::Op::Update(Update {
+            gfid: Some(file),
+            extents: batch.extents,
+            attributes: batch.attributes,
+        });
+        let (needs, caller) = (NeededLocks::OfHandles(&[]), Caller::default());
+        self.send_ops_fenced(
+            needs,
+            caller,
+            vec![update],
+            &batch.data,
+            Idempotency::Overwrites,
+        )?
+        .take(0)
+        .map(drop)
+    }
+
+    fn report_lost_writes(&self, file: Gfid, error: FsError) {
+        tracing::warn!(
+            %file, %error,
+            "buffered writes are lost, and the file's descriptors now fail: the disk is full, or this \
+             client was unresponsive or lost its session"
+        );
+        for handle in self
+            .handles
+            .files_of(file)
+            .iter()
+            .filter(|it| it.is_writable)
+        {
+            handle.write_error.get_or_init(|| error);
+        }
+        let node = self.inodes.node(file);
+        self.inodes.mark_pages_stale(node);
+        self.invalidations
+            .push(Invalidation::Pages { node, then: None });
+    }
+}

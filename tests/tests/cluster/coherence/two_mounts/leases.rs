@@ -1,0 +1,110 @@
+//! Leases whose holder or primary fails.
+
+use std::os::unix::fs::MetadataExt;
+use std::time::Instant;
+
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+use rustix::process::Signal;
+use tests::cluster::{VOLUME, signal_process};
+
+use super::*;
+
+/// Stops the client of `mount`, runs `work`, and returns the size that stat(2) then reports for `path`.
+/// The call starts while the client is stopped, so that its kernel could answer from the cache.
+fn size_after_stall(mount: &Mount, path: &Path, work: impl FnOnce()) -> u64 {
+    let client = mount.pid();
+    fs::metadata(path).unwrap();
+    signal_process(client, Signal::STOP);
+    work();
+    std::thread::scope(|scope| {
+        scope.spawn(|| signal_process(mount.pid(), Signal::CONT));
+        fs::metadata(path).unwrap().len()
+    })
+}
+
+#[test(timed)]
+fn a_stopped_reader_delays_a_writer_for_one_term() {
+    let pair = Pair::new();
+    let paths = ["a", "b", "c", "d"].map(|name| pair.paths(name));
+    let files = paths
+        .each_ref()
+        .map(|[here, _]| File::create(here).unwrap());
+    paths.iter().for_each(|[_, there]| assert!(there.exists()));
+    let mut took = Duration::ZERO;
+    let size = size_after_stall(&pair.two, &paths[0][1], || {
+        let began = Instant::now();
+        files.iter().for_each(|file| file.set_len(7).unwrap());
+        took = began.elapsed();
+    });
+    tests::report::measurement(&format!(
+        "four changes waited {took:?} for a stopped reader"
+    ));
+    assert_eq!(size, 7);
+    assert!(
+        took < Duration::from_secs(1),
+        "waited more than once: {took:?}"
+    );
+    drop(files);
+    pair.verify_and_unmount();
+}
+
+#[test]
+fn a_failover_neither_outdates_a_cache_nor_detaches_a_bind_mount() {
+    let pair = Pair::new();
+    let ([here, there], [_, covered]) = (pair.paths("file"), pair.paths("covered"));
+    let file = File::create(here).unwrap();
+    fs::write(&covered, "").unwrap();
+    mount_bind("/dev/null", &covered).unwrap();
+    let primary = pair.cluster.primary(VOLUME);
+    let size = size_after_stall(&pair.two, &there, || {
+        primary.kill_brickd();
+        file.set_len(7).unwrap();
+    });
+    assert_eq!(size, 7);
+    assert_ne!(fs::metadata(&covered).unwrap().rdev(), 0);
+    unmount(&covered, UnmountFlags::empty()).unwrap();
+}
+
+#[test]
+fn a_file_opened_without_a_request_survives_its_removal() {
+    let pair = Pair::new();
+    // A new primary frees no file during its grace period.
+    let [probe, _] = pair.paths("probe");
+    wait_until(END_WITHIN, "an unlink frees a closed file at once", || {
+        fs::write(&probe, "").unwrap();
+        let on_brick = File::open(pair.cluster.brick("gfs01").join("probe")).unwrap();
+        fs::remove_file(&probe).unwrap();
+        on_brick.metadata().unwrap().nlink() == 0
+    });
+    let open = |name: &str| {
+        fs::write(pair.one.join(name), name).unwrap();
+        (name.to_owned(), File::open(pair.two.join(name)).unwrap())
+    };
+    let mut files = vec![open("unlinked here")];
+    fs::remove_file(pair.two.join("unlinked here")).unwrap();
+    files.extend([open("replaced here"), open("unlinked there")]);
+    fs::remove_file(pair.one.join("unlinked there")).unwrap();
+    fs::write(pair.two.join("new"), "").unwrap();
+    fs::rename(pair.two.join("new"), pair.two.join("replaced here")).unwrap();
+    files.push(open("unlinked during a stall"));
+    size_after_stall(&pair.two, pair.two.path(), || {
+        fs::remove_file(pair.one.join("unlinked during a stall")).unwrap();
+    });
+    for (name, file) in files {
+        assert_eq!(file.metadata().unwrap().nlink(), 0, "{name}");
+        assert_eq!(std::io::read_to_string(file).unwrap(), name);
+    }
+    pair.verify_and_unmount();
+}
+
+#[test]
+fn a_dentry_that_this_mount_renamed_is_recalled_under_its_new_name() {
+    let pair = Pair::new();
+    let [here, there] = pair.paths("new");
+    fs::write(pair.two.join("old"), "").unwrap();
+    fs::hard_link(pair.two.join("old"), pair.two.join("other link")).unwrap();
+    fs::rename(pair.two.join("old"), &there).unwrap();
+    fs::remove_file(here).unwrap();
+    assert!(!there.exists());
+    pair.verify_and_unmount();
+}

@@ -1,0 +1,130 @@
+//! Buffered writes, on a volume with `performance.write-behind on`.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::time::UNIX_EPOCH;
+
+use rustix::process::Signal;
+use tests::cluster::{VOLUME, signal_process};
+
+use super::*;
+
+/// A call that must flush the file.
+type Barrier<'a> = &'a dyn Fn(&File);
+
+fn on_brick(pair: &Pair, name: &str) -> Vec<u8> {
+    fs::read(pair.cluster.brick("gfs01").join(name)).unwrap()
+}
+
+/// Creates `name` on the first mount. Its content, "old", has not reached the bricks when `then` returns.
+/// `undo` reverts `then` before another attempt.
+fn buffered_file(pair: &Pair, name: &str, then: impl Fn(), undo: impl Fn()) -> File {
+    let mut buffered = None;
+    wait_until(END_WITHIN, "a write is buffered", || {
+        ignore_enoent(fs::remove_file(pair.one.join(name))).unwrap();
+        let file = buffered.insert(File::create(pair.one.join(name)).unwrap());
+        file.write_all(b"old").unwrap();
+        then();
+        let is_buffered = on_brick(pair, name).is_empty();
+        if !is_buffered {
+            undo();
+        }
+        is_buffered
+    });
+    buffered.unwrap()
+}
+
+fn pair_with_write_behind() -> Pair {
+    let pair = Pair::new();
+    pair.cluster
+        .mortar("gfs01", "volume set v01 performance.write-behind on")
+        .ok();
+    pair
+}
+
+#[test]
+fn buffered_changes_are_seen_by_both_mounts_and_flushed_in_time() {
+    let pair = pair_with_write_behind();
+    let buffered = |name| buffered_file(&pair, name, || (), || ());
+    for mount in [&pair.one, &pair.two] {
+        let _file = buffered("read");
+        assert_eq!(fs::read(mount.join("read")).unwrap(), b"old");
+        let file = buffered("stat");
+        file.set_modified(UNIX_EPOCH).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o604))
+            .unwrap();
+        let seen = fs::metadata(mount.join("stat")).unwrap();
+        assert_eq!(
+            (seen.len(), seen.mtime(), seen.mode() & 0o777),
+            (3, 0, 0o604)
+        );
+    }
+    let lock = File::create(pair.one.join("lock")).unwrap();
+    BY_FLOCK(&lock, FlockOperation::LockExclusive).unwrap();
+    let barriers: [(&str, Barrier<'_>); 5] = [
+        ("close", &|file| drop(file.try_clone())),
+        ("fsync", &|file| file.sync_all().unwrap()),
+        ("unlock", &|_| {
+            BY_FLOCK(&lock, FlockOperation::Unlock).unwrap()
+        }),
+        ("rename", &|_| {
+            fs::rename(pair.one.join("read"), pair.one.join("moved")).unwrap()
+        }),
+        ("unlink", &|_| {
+            fs::remove_file(pair.one.join("moved")).unwrap()
+        }),
+    ];
+    for (name, barrier) in barriers {
+        let file = buffered(name);
+        barrier(&file);
+        assert_eq!(on_brick(&pair, name), b"old", "after {name}");
+    }
+    drop(lock);
+    pair.verify_and_unmount();
+}
+
+#[test]
+fn late_writes_of_a_stopped_client_do_not_replace_newer_data() {
+    let pair = pair_with_write_behind();
+    let client = pair.one.pid();
+    let resume = || signal_process(client, Signal::CONT);
+    wait_until(END_WITHIN, "a late write is refused", || {
+        let file = buffered_file(
+            &pair,
+            "file",
+            || signal_process(client, Signal::STOP),
+            resume,
+        );
+        fs::write(pair.two.join("file"), "new").unwrap();
+        resume();
+        let synced = file.sync_all();
+        assert_eq!(on_brick(&pair, "file"), b"new");
+        assert_eq!(fs::read(pair.one.join("file")).unwrap(), b"new");
+        // It succeeds if it was already in flight.
+        synced.is_err_and(|it| it.raw_os_error() == Some(libc::EIO))
+    });
+}
+
+#[test]
+fn overlapping_batches_survive_a_failover() {
+    const BLOCK_BYTES: usize = 100_000;
+    let pair = pair_with_write_behind();
+    let primary = pair.cluster.primary(VOLUME);
+    let file = buffered_file(&pair, "file", || (), || ());
+    let mut expected = vec![0; 31 * BLOCK_BYTES];
+    file.set_len(expected.len() as u64).unwrap();
+    for round in 0..200 {
+        let offset = round * 777_777 % (30 * BLOCK_BYTES);
+        let block = &mut expected[offset..][..BLOCK_BYTES];
+        block.fill(round as u8);
+        file.write_all_at(block, offset as u64).unwrap();
+        if round == 180 {
+            primary.kill_brickd();
+        }
+    }
+    assert!(fs::read(pair.two.join("file")).unwrap() == expected);
+    file.sync_all().unwrap();
+    drop(file);
+
+    primary.start_brickd();
+    pair.cluster.assert_healed_and_equal();
+}

@@ -479,6 +479,11 @@ pub fn is_heal(change: &Change) -> bool {
     }
 }
 
+/// Returns whether `change` is a write that completes no request, so that more usually follow at once.
+pub fn is_batched(change: &Change) -> bool {
+    change.session == 0 && matches!(change.step, Some(Step::Write(_)))
+}
+
 /// The block size at which unreadable data is detected and rewritten.
 pub const BLOCK_BYTES: u64 = 4096;
 

@@ -33,6 +33,12 @@ const INTACT: u64 = 1;
 #[derive(Default)]
 pub(super) struct LossCounter(AtomicU64);
 
+impl LossCounter {
+    pub fn of_new_file() -> Self {
+        LossCounter(AtomicU64::new(INTACT))
+    }
+}
+
 /// Sorted, non-adjacent byte ranges.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub(super) struct LostRanges(pub Vec<Range<u64>>);

@@ -7,10 +7,10 @@
 //! pages that it reads.
 
 use std::ops::Range;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use mortar_common::FsError;
+use mortar_common::{FsError, Signal};
 
 use super::request::{Operation, Request};
 use crate::cache::NodeId;
@@ -23,7 +23,7 @@ const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct BufferedWrites {
     in_flight: Mutex<Vec<FileRange>>,
-    ended: Condvar,
+    ended: Signal,
 }
 
 /// A byte range of a file.
@@ -77,10 +77,9 @@ impl BufferedWrites {
         while in_flight.iter().any(|write| {
             write.node == request.node && write.bytes.start < end && offset < write.bytes.end
         }) {
-            let waited = self.ended.wait_timeout(in_flight, KILL_CHECK_INTERVAL);
-            let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            in_flight = guard;
-            if timeout.timed_out() {
+            let began = Instant::now();
+            in_flight = self.ended.wait_timeout(in_flight, KILL_CHECK_INTERVAL);
+            if began.elapsed() >= KILL_CHECK_INTERVAL {
                 drop(in_flight);
                 if caller_is_dying(request.caller.pid) {
                     return Err(FsError::Interrupted);

@@ -193,6 +193,14 @@ fn decode_token(bytes: &[u8]) -> OpResult {
     }
 }
 
+/// Returns whether all clients now only read the shared names and cells. Keys that keep changing are
+/// never leased, so the changes pause for longer than the primary's cooldown.
+fn is_read_phase() -> bool {
+    const CYCLE_MS: u64 = 4_000;
+    const READ_PHASE_MS: u64 = 1_500;
+    mortar_client::lease::now_ms() % CYCLE_MS < READ_PHASE_MS
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -211,12 +219,4 @@ mod tests {
         assert!(matches!(decode_token(&[0; 4096]), OpResult::Torn(_)));
         assert!(matches!(decode_token(&[]), OpResult::Torn(_)));
     }
-}
-
-/// Returns whether all clients now only read the shared names and cells. Keys that keep changing are
-/// never leased, so the changes pause for longer than the primary's cooldown.
-fn is_read_phase() -> bool {
-    const CYCLE_MS: u64 = 4_000;
-    const READ_PHASE_MS: u64 = 1_500;
-    mortar_client::lease::now_ms() % CYCLE_MS < READ_PHASE_MS
 }

@@ -16,6 +16,7 @@ use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::Target;
 use crate::brick::inner::{Inner, disk_clock_ms};
 use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
+use crate::brick::lost_ranges::LossCounter;
 use crate::brick::xattr::{self, ACL_ACCESS, ACL_DEFAULT};
 
 /// The attributes that a new object receives before it is linked into a directory.
@@ -207,12 +208,9 @@ impl Inner {
             Target::Handle(_) => None,
         };
         let state = new.initial_state(presence);
-        Ok(CachedInode::new(
-            new.gfid,
-            new.file_type(),
-            state,
-            descriptor,
-        ))
+        let mut inode = CachedInode::new(new.gfid, new.file_type(), state, descriptor);
+        inode.losses = LossCounter::of_new_file();
+        Ok(inode)
     }
 
     /// Sets the owner, mode, ACLs, placement policy, gfid xattr and timestamps of a newly created

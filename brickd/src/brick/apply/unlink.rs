@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 
 use mortar_common::Gfid;
 use mortar_proto::data::{RmDirStep, Time, UnlinkStep};
-use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::{ChangeStamp, Occupant, required_gfid};
@@ -107,18 +107,19 @@ impl Inner {
     ) -> Result<(), Errno> {
         let handle = HandleName::of(gfid);
         let _unlinking = self.link_locks.begin_transition(gfid);
-        let is_last = {
+        let (is_last, stat) = {
             let _names = self.link_locks.of(gfid);
+            let stat = self.stat_handle(&handle)?;
             // Two links, the entry and the handle, mean that this is the last entry.
-            let is_last = self.stat_handle(&handle)?.st_nlink <= 2;
+            let is_last = stat.st_nlink <= 2;
             if is_last && last == OnLastUnlink::KeepAsOrphan {
                 self.mark_orphan(&handle)?;
             }
             remove()?;
-            is_last
+            (is_last, stat)
         };
         if is_last && last == OnLastUnlink::Free {
-            return self.free(gfid);
+            return self.free_existing(gfid, &stat);
         }
         let inode = self.cached_inode(gfid)?;
         self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);
@@ -200,9 +201,14 @@ impl Inner {
             }
             Err(error) => return Err(error),
         };
+        self.free_existing(gfid, &stat)
+    }
+
+    fn free_existing(&self, gfid: Gfid, stat: &Stat) -> Result<(), Errno> {
+        let handle = HandleName::of(gfid);
         let blocks = stat.st_blocks.max(0).cast_unsigned() * 512;
         let kept = match blocks <= FREE_WHOLE_BYTES_MAX {
-            true => self.pin_for_reclaim(gfid, &stat),
+            true => self.pin_for_reclaim(gfid, stat),
             false => None,
         };
         self.inode_cache.remove(gfid);

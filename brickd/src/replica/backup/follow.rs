@@ -21,14 +21,14 @@ use tracing::{debug, info};
 
 use crate::brick::BrickError;
 use crate::replica::keys::{KeyQueue, keys_of_step};
-use crate::replica::primary::streams::OrderedChange;
+use crate::replica::primary::streams::{FlushMode, OrderedChange};
 use crate::replica::{Replica, now_ms};
-use crate::steps::{StepKind, kind_of};
+use crate::steps::{StepKind, is_batched, kind_of};
 
 /// Writes larger than this are applied by the apply pool.
 const INLINE_BYTES_MAX: usize = 128 << 10;
 /// Size of the read buffer, which lets one read fetch several small frames.
-const READ_BUFFER_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Buffered acks are flushed when they reach this size.
 const OUTBOX_BYTES_MAX: usize = 8 << 10;
 /// The stream counts as broken if sending an ack blocks for this long.
@@ -271,7 +271,16 @@ impl Replica {
             });
         }
         if here {
-            self.apply_and_ack(&numbered);
+            let is_urgent = numbered.change.step.as_ref().is_none_or(is_waited_for)
+                && !is_batched(&numbered.change);
+            self.apply_and_ack(
+                &numbered,
+                if is_urgent {
+                    FlushMode::Now
+                } else {
+                    FlushMode::Deferred
+                },
+            );
         } else if runs_now {
             self.submit_to_apply_pool(numbered);
         }
@@ -279,11 +288,12 @@ impl Replica {
 
     fn submit_to_apply_pool(self: &Arc<Self>, numbered: Arc<OrderedChange>) {
         let replica = Arc::clone(self);
-        self.apply_pool
-            .submit(Box::new(move || replica.apply_and_ack(&numbered)));
+        self.apply_pool.submit(Box::new(move || {
+            replica.apply_and_ack(&numbered, FlushMode::Now)
+        }));
     }
 
-    fn apply_and_ack(self: &Arc<Self>, numbered: &Arc<OrderedChange>) {
+    fn apply_and_ack(self: &Arc<Self>, numbered: &Arc<OrderedChange>, flush: FlushMode) {
         let number = numbered.change.number;
         let ack = match self.apply_received(numbered) {
             Ok(synced) => {
@@ -324,8 +334,7 @@ impl Replica {
             run
         };
         self.follower.applied.notify_all();
-        let waited_for = numbered.change.step.as_ref().is_none_or(is_waited_for);
-        if waited_for || ack.kind() != AckKind::AckApplied {
+        if flush == FlushMode::Now || ack.kind() != AckKind::AckApplied {
             self.send_ack(ack);
         } else {
             // Sent when the stream goes idle, or with the next ack.

@@ -17,7 +17,7 @@ use super::streams::{FlushMode, OrderedChange, OutgoingStream};
 use crate::brick::BrickError;
 use crate::replica::core::{ChangeAck, Command, NotServing, Role, WaitFor};
 use crate::replica::{Replica, now_ms};
-use crate::steps::is_memory_only;
+use crate::steps::{is_batched, is_memory_only};
 
 /// Identifies the client operation that caused a change. All zero for an internal change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -142,7 +142,6 @@ impl Replica {
         };
         commands.extend(self.send_to_streams(&mut streams, &ordered.to, &sending));
         if wait == WaitFor::Nothing {
-            self.streams.mark_unflushed();
             // No thread waits for this change. Apply it under the order lock, so that it is in the
             // session state sent to a replica that joins right afterwards.
             self.lock_session_state().apply(&numbered.change);
@@ -176,8 +175,12 @@ impl Replica {
             // One request may carry hundreds of such changes. The serving thread flushes at its
             // end.
             WaitFor::Nothing => FlushMode::Deferred,
+            WaitFor::Everyone if is_batched(change) => FlushMode::Deferred,
             WaitFor::Everyone | WaitFor::Heal(_) => FlushMode::Now,
         };
+        if flush == FlushMode::Deferred {
+            self.streams.mark_unflushed();
+        }
         let mut commands = Vec::new();
         for to in targets {
             let Some(stream) = streams.get_mut(to) else {
@@ -212,6 +215,9 @@ impl Replica {
         waiter: &Arc<Waiter>,
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), ChangeError> {
+        if is_batched(&numbered.change) {
+            self.streams.flush();
+        }
         if self.wait_for_stage(waiter, Stage::MayApply) == Stage::Abandoned {
             let core = self.lock_core();
             let is_this_epoch = numbered.change.epoch == Some(core.epoch_ref());

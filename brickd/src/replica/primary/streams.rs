@@ -19,7 +19,7 @@ use tracing::debug;
 use super::ack_reader::AckReader;
 
 /// Size of the write buffer, so that one syscall sends a small frame or several deferred ones.
-const WRITE_BUFFER_BYTES: usize = 16 << 10;
+const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 /// An ordered change with its payload: the unit that is sent, applied, retained and retransmitted.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub enum FlushMode {
     /// Flush immediately.
     Now,
     /// Flush with the next change or at [`Streams::flush`]. For changes whose acks no thread waits
-    /// for.
+    /// for yet.
     Deferred,
 }
 

@@ -120,7 +120,9 @@ impl LeaseCache {
         let Some(reply) = reply else { return };
         for recall in &reply.recalls {
             if recall.number > self.seen {
-                self.recall(recall, now_ms);
+                // A recall of all keys also stands for the recalls that it has replaced.
+                let number = std::mem::replace(&mut self.seen, recall.number) + 1;
+                self.recall(&Recall { number, ..*recall }, now_ms);
                 self.recalls
                     .push_front((recall.number, LeaseKey::of(recall)));
             }

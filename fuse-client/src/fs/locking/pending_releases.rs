@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum wait for pending releases, in case a primary does not reply.
@@ -19,7 +19,7 @@ const DELIVERY_DELAY: Duration = Duration::from_millis(2);
 #[derive(Default)]
 pub struct PendingReleases {
     state: Mutex<State>,
-    completed: Condvar,
+    completed: mortar_common::Signal,
     queue_barrier: OnceLock<QueueBarrier>,
 }
 
@@ -98,8 +98,7 @@ impl PendingReleases {
             if left.is_zero() {
                 return;
             }
-            let waited = self.completed.wait_timeout(state, left);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state = self.completed.wait_timeout(state, left);
         }
     }
 

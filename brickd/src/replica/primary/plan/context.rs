@@ -183,16 +183,7 @@ impl Context<'_> {
         name: &[u8],
         expected: Option<Gfid>,
     ) -> Result<(Gfid, Object), PlanError> {
-        let (gfid, object) = match self.dentry(parent, name)? {
-            Dentry::Local(gfid, object) => (gfid, object),
-            Dentry::Absent => return Err(FsError::NotFound.into()),
-            // Callers that support pointers have handled them before this call.
-            Dentry::Remote(_) => return Err(FsError::CrossDevice.into()),
-        };
-        if expected.is_some_and(|expected| expected != gfid) {
-            return Err(FsError::Stale.into());
-        }
-        Ok((gfid, object))
+        self.dentry(parent, name)?.into_local(expected)
     }
 
     /// Validates the gfid that a client chose for the new object `name` in `parent`. Fails with
@@ -316,5 +307,21 @@ pub(super) fn bytes_allocated(object: &Object, offset: u64, len: u64) -> u64 {
         0
     } else {
         len
+    }
+}
+
+impl Dentry {
+    /// Like [`Context::local_entry`], for a name that has been looked up.
+    pub fn into_local(self, expected: Option<Gfid>) -> Result<(Gfid, Object), PlanError> {
+        let (gfid, object) = match self {
+            Dentry::Local(gfid, object) => (gfid, object),
+            Dentry::Absent => return Err(FsError::NotFound.into()),
+            // Callers that support pointers have handled them before this call.
+            Dentry::Remote(_) => return Err(FsError::CrossDevice.into()),
+        };
+        if expected.is_some_and(|expected| expected != gfid) {
+            return Err(FsError::Stale.into());
+        }
+        Ok((gfid, object))
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
     if let Dentry::Remote(at) = dentry {
         return unlink_pointer(op, &at, parent);
     }
-    let (gfid, object) = context.local_entry(parent, &op.name, op.gfid)?;
+    let (gfid, object) = dentry.into_local(op.gfid)?;
     if is_dir(&object) {
         return Err(FsError::IsDirectory.into());
     }
@@ -99,7 +99,7 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
     if let Dentry::Remote(at) = dentry {
         return rmdir_pointer(op, &at, parent, context);
     }
-    let (gfid, object) = context.local_entry(parent, &op.name, op.gfid)?;
+    let (gfid, object) = dentry.into_local(op.gfid)?;
     if !is_dir(&object) {
         return Err(FsError::NotDirectory.into());
     }

@@ -120,15 +120,16 @@ impl Session {
     ) -> Result<(), FsError> {
         let opens = self.lease_cache().opens.select(filter, now_ms());
         for (id, gfid) in opens {
-            let outcome = match self
-                .open_state
-                .begin_open(gfid, &|| self.check_wait(waiting))?
-            {
-                Registration::AlreadyRegistered => Ok(()),
-                Registration::Needed => self.register_open(gfid, waiting),
-            };
-            self.open_state.close(gfid);
-            outcome?;
+            // A closed handle stays listed until its last reference is dropped.
+            if let Some(registration) = self.open_state.share_open(gfid) {
+                let outcome = match registration {
+                    Registration::AlreadyRegistered => Ok(()),
+                    Registration::Needed => self.register_open(gfid, waiting),
+                };
+                // The handle keeps the registration alive.
+                self.open_state.close(gfid);
+                outcome?;
+            }
             self.lease_cache().opens.remove(id);
         }
         Ok(())

@@ -175,13 +175,19 @@ impl OpenState {
                 state = self.wait_for_release(state, check_cancel)?;
                 continue;
             }
-            held.handles += 1;
-            held.idle_since = None;
-            return Ok(match held.stage {
-                Stage::Registered => Registration::AlreadyRegistered,
-                Stage::Unregistered | Stage::Releasing => Registration::Needed,
-            });
+            return Ok(held.add_handle());
         }
+    }
+
+    /// Like [`OpenState::begin_open`], but returns `None` if the file has no handle. It never waits, so
+    /// the thread that is releasing the file may call it.
+    pub fn share_open(&self, gfid: Gfid) -> Option<Registration> {
+        let mut state = self.lock();
+        state
+            .held
+            .get_mut(&gfid)
+            .filter(|it| it.handles > 0)
+            .map(OpenObject::add_handle)
     }
 
     fn wait_for_release<'a>(
@@ -560,6 +566,15 @@ impl HeldLock {
 }
 
 impl OpenObject {
+    fn add_handle(&mut self) -> Registration {
+        self.handles += 1;
+        self.idle_since = None;
+        match self.stage {
+            Stage::Registered => Registration::AlreadyRegistered,
+            Stage::Unregistered | Stage::Releasing => Registration::Needed,
+        }
+    }
+
     fn releasable(&self) -> bool {
         let is_awaited = self
             .open_expected_until

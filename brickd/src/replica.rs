@@ -383,6 +383,7 @@ impl Replica {
     /// takes over. This replica proposes no successor: in a two-voter pool, that could race with
     /// the other replica's takeover without quorum and cause a split-brain.
     pub fn halt(self: &Arc<Self>) {
+        self.drain_write_leases();
         self.connections.shut(DRAIN_TIMEOUT);
         self.stop.stop();
         self.event(|core, now| core.stop(now));

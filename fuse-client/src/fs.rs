@@ -13,6 +13,7 @@ mod locking;
 mod metadata;
 mod page_cache;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -109,6 +110,9 @@ pub struct Fs {
     listings: ListingCache,
     gfids: GfidGenerator,
     invalidations: Arc<InvalidationQueue>,
+    /// A queue of their own, because a lookup that holds a directory's lock may wait for `invalidations`.
+    dentry_invalidations: Arc<InvalidationQueue>,
+    can_map_direct_files: AtomicBool,
     recalls: OnceLock<coherence::recalls::Recalls>,
     retries: EstaleRetries,
     /// ESTALE retries of renames. Tracked separately, because their lookups are not followed by an
@@ -180,6 +184,8 @@ impl Fs {
             listings: ListingCache::default(),
             gfids: GfidGenerator::default(),
             invalidations: Arc::default(),
+            dentry_invalidations: Arc::default(),
+            can_map_direct_files: AtomicBool::new(false),
             recalls: OnceLock::new(),
             retries: EstaleRetries::default(),
             rename_retries: EstaleRetries::default(),
@@ -219,6 +225,11 @@ impl Fs {
         &self.invalidations
     }
 
+    /// Returns the queue of dentry invalidations, which needs another thread.
+    pub fn dentry_invalidations(&self) -> &Arc<InvalidationQueue> {
+        &self.dentry_invalidations
+    }
+
     /// Returns the tracker of FUSE RELEASE requests (last closes of open files) that are still
     /// being processed.
     pub fn pending_releases(&self) -> &Arc<PendingReleases> {
@@ -254,6 +265,7 @@ impl Fs {
             WaitPolicy::until(Instant::now() + UNMOUNT_FLUSH_TIMEOUT)
         });
         self.invalidations.stop();
+        self.dentry_invalidations.stop();
         self.router.close();
     }
 

@@ -85,6 +85,9 @@ pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Resul
     match started {
         Ok((engine, device)) => {
             unmounter.raise_read_ahead();
+            if matches!(&engine, Engine::Own(own) if own.can_map_direct_files) {
+                fs.allow_direct_reads();
+            }
             Ok(Loop {
                 engine,
                 device,
@@ -145,14 +148,19 @@ impl Loop {
 /// returns the result of `run`.
 fn run_with_invalidator(
     fs: &Fs,
-    kernel: impl KernelCache + Send + 'static,
+    kernel: impl KernelCache + Send + Sync + 'static,
     mut pruner: Pruner,
     run: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
+    let (kernel, dentries) = (Arc::new(kernel), fs.dentry_invalidations().clone());
+    let notifier = kernel.clone();
+    std::thread::Builder::new()
+        .name("dentries".to_owned())
+        .spawn(move || dentries.serve(&*notifier, drop))?;
     let notes = fs.invalidations().clone();
     let thread = std::thread::Builder::new()
         .name("notes".to_owned())
-        .spawn(move || notes.serve(&kernel, |node| pruner.evict(node)))?;
+        .spawn(move || notes.serve(&*kernel, |node| pruner.evict(node)))?;
     let outcome = run();
     fs.stop();
     let _ = thread.join();

@@ -272,7 +272,7 @@ impl World {
                     state.kernel_dentries.remove(&name[..]);
                 }
             }
-            state.cache.kernel.finish(&task);
+            state.cache.kernel.finish(&task, self.now_ms);
         }
         if self.random.random_ratio(1, 10) {
             state.register_opens(OpenFilter::Due, self.now_ms);

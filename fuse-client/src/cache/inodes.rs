@@ -7,6 +7,8 @@
 //! The node ID equals `st_ino`, the low half of the gfid, so no second table is needed. If two
 //! objects share these 64 random bits, the collision is detected and the second one is refused.
 
+pub use pages::ReportedChange;
+
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -114,8 +116,7 @@ struct CachedAttrs {
     expired: bool,
     /// The data counter of the attributes last reported to the kernel.
     reported_counter: Option<u64>,
-    /// The content last reported to the kernel, regardless of this mount's writes.
-    reported: Option<pages::ReportedContent>,
+    reported: Option<pages::Reported>,
 }
 
 impl Inodes {
@@ -317,7 +318,10 @@ impl Inodes {
         let mut shard = self.shard(node);
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
             known.reported_counter = Some(attrs.data_counter);
-            known.reported = Some(pages::ReportedContent::after(known.reported, attrs));
+            // Another thread may have received newer attributes, which would make these look shrunk.
+            if attrs.attr_counter == known.attrs.attr_counter {
+                known.reported = Some(pages::Reported::after(known.reported, attrs));
+            }
         }
     }
 

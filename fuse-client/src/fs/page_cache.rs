@@ -2,5 +2,6 @@
 
 pub(super) mod eof_zero_ranges;
 pub(super) mod failed_direct_write;
+mod foreign_writes;
 pub(super) mod range_changes;
 pub(super) mod range_set;

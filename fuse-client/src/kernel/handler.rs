@@ -16,7 +16,7 @@ use super::request::{Operation, Request};
 use super::root_squash::apply_root_squash;
 use super::stale::StaleFilter;
 use crate::cache::NodeId;
-use crate::fs::invalidations::{Completion, Invalidation, PageRange};
+use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
     NewNode, OpenOutcome, PendingReleases, RangeChangeGuard, WriteOutcome, XattrReply,
@@ -193,30 +193,13 @@ impl Handler {
                 node,
                 then: Box::new(move || response.complete(reply)),
             },
-            InvalidateOnOpen::Pages { data_counter } => {
-                return self.reply_without_pages(node, data_counter, reply, response);
+            InvalidateOnOpen::Pages { data_counter, size } => {
+                return self
+                    .fs
+                    .refresh_pages(node, data_counter, size, || response.complete(reply));
             }
         };
         self.fs.invalidations().push(note);
-    }
-
-    /// Sends `reply` once the kernel has dropped the pages of `node`, whose version is `data_counter`.
-    fn reply_without_pages(
-        &self,
-        node: NodeId,
-        data_counter: u64,
-        reply: Reply,
-        response: impl Responder,
-    ) {
-        let fs = self.fs.clone();
-        let then: Completion = Box::new(move || {
-            fs.record_pages_invalidated(node, data_counter);
-            response.complete(reply);
-        });
-        self.fs.invalidations().push(Invalidation::Pages {
-            node,
-            then: Some(then),
-        });
     }
 
     fn finish_write(
@@ -349,13 +332,6 @@ impl Handler {
     fn dispatch(&self, request: Request<'_>, mut response: impl Responder) {
         let Request { caller, node, op } = request;
         match op {
-            // The kernel sends this before it reads cached pages.
-            Operation::GetAttr { has_handle: true } => match self.other_op(caller, node, &op) {
-                reply @ Reply::Attrs(attrs, _) if self.fs.must_drop_pages(node, &attrs) => {
-                    self.reply_without_pages(node, attrs.data_counter, reply, response)
-                }
-                reply => response.complete(reply),
-            },
             Operation::Open(how) => {
                 self.finish_open(node, self.fs.open(caller, node, how), response)
             }
@@ -429,7 +405,7 @@ impl Handler {
                     .namespace_op(caller, node, op)
                     .or_else(|| self.file_op(caller, node, op))
                     .unwrap_or_else(|| self.other_op(caller, node, op));
-                response.complete(match reply {
+                let reply = match reply {
                     Reply::Error(FsError::Stale) => {
                         Reply::Error(self.fs.deleted_object_error(caller, node))
                     }
@@ -439,7 +415,23 @@ impl Handler {
                         }
                         reply
                     }
-                });
+                };
+                let reported = match (op, &reply) {
+                    (Operation::GetAttr { .. }, Reply::Attrs(attrs, _)) => Some((node, attrs)),
+                    (Operation::Lookup { .. }, Reply::Entry(entry)) => {
+                        Some((entry.node, &entry.attrs))
+                    }
+                    _ => None,
+                };
+                match reported.filter(|(node, attrs)| self.fs.must_refresh_pages(*node, attrs)) {
+                    Some((node, attrs)) => {
+                        self.fs
+                            .refresh_pages(node, attrs.data_counter, Some(attrs.size), || {
+                                response.complete(reply)
+                            })
+                    }
+                    None => response.complete(reply),
+                }
             }
         }
     }

@@ -44,6 +44,8 @@ use responder::PendingReply;
 
 /// The built-in FUSE loop, initialized and ready to run.
 pub struct OwnLoop<S> {
+    /// Whether the kernel has `DIRECT_IO_ALLOW_MMAP`.
+    pub can_map_direct_files: bool,
     first: Arc<Channel>,
     shared: Arc<Shared<S>>,
 }
@@ -70,7 +72,7 @@ impl<S: RequestHandler> OwnLoop<S> {
         listing: ListingAttributes,
     ) -> io::Result<OwnLoop<S>> {
         let first = Arc::new(Channel::new(device));
-        handshake(&first, listing)?;
+        let can_map_direct_files = handshake(&first, listing)? & init::DIRECT_IO_ALLOW_MMAP != 0;
         let shared = Arc::new(Shared {
             handler,
             interrupts: Arc::default(),
@@ -81,7 +83,11 @@ impl<S: RequestHandler> OwnLoop<S> {
         let order = shared.order.clone();
         let releases = shared.handler.pending_releases();
         releases.set_queue_barrier(move || order.wait_for_queued());
-        Ok(OwnLoop { first, shared })
+        Ok(OwnLoop {
+            can_map_direct_files,
+            first,
+            shared,
+        })
     }
 
     /// Returns a handle for sending cache invalidations to the kernel.
@@ -263,7 +269,8 @@ fn append_chunk_of(message: &Message<'_>) -> Option<AppendChunk> {
     }
 }
 
-fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<()> {
+/// Returns the negotiated capabilities.
+fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<u64> {
     let mut buffer = device::receive_buffer();
     loop {
         let len = match channel.receive(&mut buffer)? {
@@ -283,6 +290,8 @@ fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<(
         };
         let out =
             init::negotiate(&offer, listing, crate::fs::page_bytes()).map_err(io::Error::other)?;
-        return channel.send(&encode::init(message.unique, &out));
+        return channel
+            .send(&encode::init(message.unique, &out))
+            .map(|()| out.flags);
     }
 }

@@ -155,7 +155,7 @@ impl SessionTable {
         }
         if let Some(step) = change.step.as_ref().filter(|_| change.session != 0) {
             for effect in step_info(step).effects() {
-                if let Effect::Creates(gfid) | Effect::Writes(gfid, _) = effect {
+                if let Effect::Creates(gfid) | Effect::Changes(gfid) = effect {
                     self.opens.record_write(session, *gfid);
                 }
             }
@@ -325,7 +325,7 @@ impl SessionTable {
         self.opens.sessions_of(file)
     }
 
-    /// Returns the session that last changed the data of `file`, if it has had the file open since.
+    /// Returns the session that last changed `file`, if it has had the file open since.
     pub fn last_writer(&self, file: Gfid) -> Option<SessionId> {
         self.opens.last_writers.get(&file).copied()
     }

@@ -64,6 +64,8 @@ pub struct LeaseCache {
     objects: HashMap<u64, Box<Attributes>>,
     /// By scope.
     directories: HashMap<u64, Box<Directory>>,
+    /// The scopes of the files that no other session has changed since their pages were validated.
+    undisturbed: HashSet<u64>,
     /// The scopes of the `Write` keys.
     writable: HashSet<u64>,
     /// The files that have buffered changes, each with the first recall that waits for them.
@@ -179,6 +181,7 @@ impl LeaseCache {
             let target = directory.as_ref().and_then(|it| it.last_target(key.item));
             self.kernel.recall(recall, target, now_ms);
             self.opens.recall(key, recall.number);
+            self.undisturbed.remove(&key.scope);
             for (_, first) in self
                 .dirty
                 .iter_mut()
@@ -188,7 +191,14 @@ impl LeaseCache {
             }
         }
         match key.kind() {
-            KeyKind::All => (self.objects, self.directories, self.writable) = Default::default(),
+            KeyKind::All => {
+                (
+                    self.objects,
+                    self.directories,
+                    self.writable,
+                    self.undisturbed,
+                ) = Default::default()
+            }
             KeyKind::Object => drop(self.objects.remove(&key.scope)),
             KeyKind::Entries => {
                 self.objects.remove(&key.scope);
@@ -328,6 +338,21 @@ impl LeaseCache {
             .attributes(gfid, DirTimes::Exact, now_ms)
             .filter(is_linked_file)?;
         Some((self.opens.add(gfid, now_ms)?, object))
+    }
+
+    /// Records that the kernel has no pages of `file` that are older than version `data_counter`.
+    pub fn validate_pages(&mut self, file: Gfid, data_counter: u64, now_ms: u64) {
+        if self
+            .attributes(file, DirTimes::Exact, now_ms)
+            .is_some_and(|it| it.data_counter == data_counter)
+        {
+            self.undisturbed.insert(LeaseKey::object(file).scope);
+        }
+    }
+
+    /// Returns whether no reply since [`LeaseCache::validate_pages`] shows another session's change.
+    pub fn is_undisturbed(&self, file: Gfid) -> bool {
+        self.undisturbed.contains(&LeaseKey::object(file).scope)
     }
 
     /// Returns whether a change to `file` may be buffered. If so, no recall of its `Write` key is

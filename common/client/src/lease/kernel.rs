@@ -69,7 +69,7 @@ pub struct KernelTask {
 enum Shared {
     FilesIn(u64),
     DirectoriesIn(u64),
-    /// A rebalance is revoking names, and would wait for each to time out.
+    /// A rebalance is revoking names, or an invalidation was deadlocked. More of either are likely.
     Everything,
 }
 
@@ -213,8 +213,11 @@ impl KernelView {
             .min_by_key(|it| it.recall)
     }
 
-    /// Records that the kernel has carried out `task`.
-    pub fn finish(&mut self, task: &KernelTask) {
+    /// Records that the kernel has carried out `task`, or that it has expired.
+    pub fn finish(&mut self, task: &KernelTask, now_ms: u64) {
+        if matches!(task.action, KernelAction::InvalidateDentry(..)) && now_ms >= task.expired_ms {
+            self.share(Shared::Everything, now_ms);
+        }
         self.tasks.retain(|it| it != task);
     }
 

@@ -91,7 +91,7 @@ impl Session {
         let next = || self.lease_cache().kernel.next_task(now_ms()).cloned();
         while let Some(task) = next() {
             handler.invalidate(&task);
-            self.lease_cache().kernel.finish(&task);
+            self.lease_cache().kernel.finish(&task, now_ms());
         }
     }
 

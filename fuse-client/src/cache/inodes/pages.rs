@@ -2,39 +2,56 @@
 
 use super::{Attrs, Inodes, NodeId, PageCacheState, UNKNOWN, WriteOrigin};
 
-/// A version of a file whose attributes the kernel was given.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ReportedContent {
-    data_counter: u64,
-    size: u64,
-    /// The previous version had the same size.
-    is_overwrite: bool,
+/// How reported attributes differ from the ones before.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReportedChange {
+    /// The same size and permissions.
+    Minor,
+    /// A larger size.
+    Growth,
+    /// A smaller size, or other permissions.
+    Essential,
 }
 
-impl ReportedContent {
+/// The attributes that the kernel was last given.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reported {
+    size: u64,
+    permissions: [u32; 3],
+    change: ReportedChange,
+}
+
+impl Reported {
     pub fn after(last: Option<Self>, attrs: &Attrs) -> Self {
-        let Attrs {
-            data_counter, size, ..
-        } = *attrs;
-        let is_overwrite = last.is_some_and(|it| {
-            it.size == size && (it.is_overwrite || it.data_counter != data_counter)
-        });
-        ReportedContent {
-            data_counter,
+        let (size, permissions) = (attrs.size, [attrs.mode, attrs.uid, attrs.gid]);
+        let change = match last.filter(|it| it.permissions == permissions) {
+            Some(last) if size == last.size => ReportedChange::Minor,
+            Some(last) if size > last.size => ReportedChange::Growth,
+            Some(_) | None => ReportedChange::Essential,
+        };
+        Reported {
             size,
-            is_overwrite,
+            permissions,
+            change,
         }
     }
 }
 
 impl Inodes {
-    /// Returns whether the kernel may have older pages of a file whose size is unchanged in `attrs`.
-    pub fn has_overwritten_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
-        self.shard(node).get(&node).is_some_and(|inode| {
-            let last = inode.cached.as_ref().and_then(|it| it.reported);
-            ![0, attrs.data_counter].contains(&inode.pages_counter)
-                && ReportedContent::after(last, attrs).is_overwrite
-        })
+    /// Returns whether the kernel may have pages of a version other than `data_counter`.
+    pub fn has_other_pages(&self, node: NodeId, data_counter: u64) -> bool {
+        self.shard(node)
+            .get(&node)
+            .is_some_and(|it| ![0, data_counter].contains(&it.pages_counter))
+    }
+
+    /// Returns how the last reported attributes differ from the ones before.
+    pub fn reported_change(&self, node: NodeId) -> ReportedChange {
+        let reported = self
+            .shard(node)
+            .get(&node)
+            .and_then(|it| it.cached.as_ref()?.reported);
+        reported.map_or(ReportedChange::Essential, |it| it.change)
     }
 
     /// Returns whether the kernel's page cache probably still holds the file's content at version
@@ -113,6 +130,10 @@ impl Inodes {
         {
             // The kernel invalidates size and times itself here; on writeback it keeps the size.
             known.reported_counter = None;
+            known
+                .reported
+                .iter_mut()
+                .for_each(|it| it.size = it.size.max(known.attrs.size));
         }
     }
 }

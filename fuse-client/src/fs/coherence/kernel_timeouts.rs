@@ -67,14 +67,6 @@ impl Fs {
         self.session_of(gfid).is_ok_and(|it| it.leased().is_some())
     }
 
-    /// Returns whether an open handle may read pages that are older than `attrs`. A new size is left to
-    /// the kernel, which then drops the pages itself. An invalidation would make it discard that size.
-    pub(in crate::fs) fn has_stale_pages(&self, gfid: Gfid, attrs: &Attrs) -> bool {
-        self.inodes
-            .has_overwritten_pages(self.inodes.node(gfid), attrs)
-            && self.handles.is_open(gfid)
-    }
-
     /// Returns the timeout for the dentry `name`, which referred to `gfid` at `sent_at`.
     pub(in crate::fs) fn entry_timeout(
         &self,

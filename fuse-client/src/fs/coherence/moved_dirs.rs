@@ -148,7 +148,7 @@ impl Fs {
             let _ = done.send(());
         });
         let then = Some(then);
-        self.invalidations
+        self.dentry_invalidations
             .push(Invalidation::Dentry { parent, name, then });
         // If this lookup holds a kernel lock that the invalidation needs, continue without it.
         let _ = dropped.recv_timeout(INVALIDATION_TIMEOUT);

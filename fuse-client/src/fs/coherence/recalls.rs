@@ -21,6 +21,8 @@ pub trait RecallNotifier: std::fmt::Debug + Send + Sync {
     fn recall_attributes(&self, node: NodeId) -> bool;
     /// Invalidates a dentry. Blocks while its directory is locked.
     fn recall_dentry(&self, parent: NodeId, name: &[u8]);
+    /// Stores a byte in the page cache, and extends the inode to include it.
+    fn store_byte(&self, node: NodeId, offset: u64, byte: u8);
 }
 
 #[derive(Debug)]
@@ -34,7 +36,7 @@ struct DentryRecall {
 /// The connection through which recalls reach the kernel.
 #[derive(Debug)]
 pub(in crate::fs) struct Recalls {
-    notifier: Arc<dyn RecallNotifier>,
+    pub notifier: Arc<dyn RecallNotifier>,
     dentries: SyncSender<DentryRecall>,
 }
 

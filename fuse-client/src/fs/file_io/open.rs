@@ -12,6 +12,7 @@ use crate::fs::{
     Fs, FsResult, KillSetId, is_unprivileged, may_have_been_applied, target_object, uninterruptible,
 };
 use crate::options::PageCache;
+use mortar_client::lease::now_ms;
 use mortar_client::session::open_state::Registration;
 use mortar_client::session::{CallReply, Idempotency, Session};
 
@@ -62,12 +63,14 @@ pub enum InvalidateOnOpen {
     Nothing,
     /// The attributes: another client changed the file, so its size may differ.
     Attributes,
-    /// The attributes and pages; call [`Fs::record_pages_invalidated`] afterwards. The kernel would drop the
+    /// The attributes and pages; see [`Fs::refresh_pages`]. The kernel would drop the
     /// pages itself, but only on receiving the reply, and until then another process could be told
     /// that they are valid.
     Pages {
         /// The file's current content version.
         data_counter: u64,
+        /// Its size at that version, if other handles may be reading it.
+        size: Option<u64>,
     },
 }
 
@@ -242,7 +245,13 @@ impl Fs {
         flags: i32,
         prefetched: Option<PrefetchedData>,
     ) -> OpenOutcome {
-        let direct = self.is_direct(flags);
+        let direct =
+            self.is_direct(flags) || self.should_read_directly(session, gfid, attrs, flags);
+        if !self.handles.is_open(gfid) {
+            session
+                .lease_cache()
+                .validate_pages(gfid, attrs.data_counter, now_ms());
+        }
         let cached = match direct && flags & libc::O_ACCMODE == libc::O_WRONLY {
             // The handle cannot read, so the kernel may keep its cached pages for other handles.
             true => PageCacheState::Empty,
@@ -254,6 +263,7 @@ impl Fs {
         let first = match (cached, is_size_stale) {
             _ if truncated => InvalidateOnOpen::Nothing,
             (PageCacheState::Stale, _) => InvalidateOnOpen::Pages {
+                size: self.handles.is_open(gfid).then_some(attrs.size),
                 data_counter: attrs.data_counter,
             },
             (PageCacheState::Empty | PageCacheState::Current, true) => InvalidateOnOpen::Attributes,
@@ -315,7 +325,9 @@ impl Fs {
             outcome?;
         }
         self.flush_writes(caller, file.gfid)?;
-        file.check_writes()?;
+        if file.is_writable {
+            file.check_writes()?;
+        }
         file.check_locks()
     }
 

@@ -20,6 +20,9 @@ use mortar_client::session::Idempotency;
 /// Maximum size of one read from a brick. The kernel is configured not to request more.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
 
+/// Every brick supports files beyond this size, so that no batch fails with EFBIG.
+const BUFFERED_OFFSET_MAX: u64 = 1 << 40;
+
 /// The flags of a WRITE request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WriteFlags {
@@ -176,6 +179,7 @@ impl Fs {
         file.check_locks()?;
         file.check_writes()?;
         let is_plain = !(flags.direct || flags.append || flags.sync)
+            && offset < BUFFERED_OFFSET_MAX
             && (1..=UPDATE_BYTES_MAX).contains(&bytes.len());
         if is_plain && self.buffer(caller, file.gfid, Change::Write(offset, bytes))? {
             return Ok(true);

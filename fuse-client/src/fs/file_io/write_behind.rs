@@ -17,7 +17,7 @@ use mortar_client::lease::now_ms;
 use mortar_client::routing_target;
 use mortar_client::session::{Precondition, Session, WaitPolicy};
 use mortar_common::{FsError, Gfid, Signal};
-use mortar_proto::data::{Caller, SetAttr, SetTime, op, set_time};
+use mortar_proto::data::{Caller, Link, LockType, Rename, SetAttr, SetTime, op, set_time};
 
 pub(in crate::fs) use buffer::Change;
 use buffer::FileBuffer;
@@ -236,12 +236,28 @@ impl Fs {
 
     /// Flushes the buffered changes that must precede `op`.
     pub(in crate::fs) fn flush_before(&self, caller: Caller, op: &op::Op) -> FsResult<()> {
-        use op::Op::{CopyRange, Link, ReleaseOwner, Rename, Rmdir, Setlock, Unlink, Update};
+        let flush =
+            |file: Option<Gfid>| self.write_behind.flush(file, |it| it.wait_policy(&caller));
         match op {
-            Update(_) => Ok(()),
-            Link(_) | Unlink(_) | Rmdir(_) | Rename(_) | Setlock(_) | ReleaseOwner(_)
-            | CopyRange(_) => self.write_behind.flush(None, |it| it.wait_policy(&caller)),
-            other => routing_target(other).map_or(Ok(()), |it| self.flush_writes(caller, it)),
+            op::Op::Update(_) => Ok(()),
+            op::Op::Link(Link { gfid, .. }) | op::Op::Rename(Rename { gfid, .. }) => {
+                flush(None)?;
+                // A file that lacks its data must not be published.
+                let handles = gfid.iter().flat_map(|it| self.handles.files_of(*it));
+                handles
+                    .filter(|it| it.is_writable)
+                    .try_for_each(|it| it.check_writes())
+            }
+            op::Op::Unlink(_) | op::Op::Rmdir(_) | op::Op::ReleaseOwner(_) => flush(None),
+            op::Op::Setlock(set)
+                if set
+                    .lock
+                    .is_some_and(|it| it.r#type() == LockType::LockUnlock) =>
+            {
+                flush(None)
+            }
+            op::Op::CopyRange(copy) => flush(copy.from).and_then(|()| flush(copy.to)),
+            other => routing_target(other).map_or(Ok(()), |it| flush(Some(it))),
         }
     }
 }

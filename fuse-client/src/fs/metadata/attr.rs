@@ -79,13 +79,6 @@ impl Fs {
         report(attrs, sent_at)
     }
 
-    /// Returns whether the kernel must drop the pages of `node` before it reads them under `attrs`.
-    pub fn must_drop_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
-        self.inodes
-            .gfid(node)
-            .is_ok_and(|gfid| self.has_stale_pages(gfid, attrs) && self.uses_leases(gfid))
-    }
-
     /// Changes the attributes of an inode (FUSE SETATTR), and returns the new attributes and their
     /// TTL. Also clears setuid, setgid and file capabilities where Linux requires it, as on chown
     /// or before an unprivileged write.

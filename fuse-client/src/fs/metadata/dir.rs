@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, ReadDir, ReadDirPage, Result as OpResult, op, result};
+use mortar_proto::data::{
+    Caller, GetAttr, Object, ReadDir, ReadDirPage, Result as OpResult, op, result,
+};
 
 use self::page::{DOT, DOT_DOT, Item, START, min_hash_of_cookie};
 use crate::cache::{Attrs, NodeId};
@@ -357,7 +359,13 @@ impl Fs {
             self.dentries.put(dir.gfid, name, gfid);
             return Ok(Some(sink.add(listed)));
         }
-        let Some(object) = &item.entry.object else {
+        // A lookup can wait for stale pages to be dropped.
+        let needs_attributes = self.settings.listing_timeout.is_zero();
+        let is_safe = |it: &&Object| {
+            needs_attributes
+                || Attrs::from_object(it).is_some_and(|it| !self.has_stale_pages(gfid, &it.1))
+        };
+        let Some(object) = item.entry.object.as_ref().filter(is_safe) else {
             return Ok(Some(sink.add(listed)));
         };
         let entry = self.tentative_entry(caller, (dir.gfid, name), object, sent_at)?;

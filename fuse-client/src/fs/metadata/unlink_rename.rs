@@ -301,7 +301,7 @@ impl Fs {
 
     fn queue_dentry_invalidation(&self, (parent, name): (NodeId, &[u8])) {
         let (name, then) = (name.into(), None);
-        self.invalidations
+        self.dentry_invalidations
             .push(Invalidation::Dentry { parent, name, then });
     }
 
@@ -445,7 +445,10 @@ impl Fs {
         };
         if reply.take(0).is_err() {
             // The primary had no record of the open, so the removal was not executed.
-            match self.follow_migration(caller, gfid)? {
+            match self
+                .follow_migration(caller, gfid)
+                .inspect_err(|_| opens.abort_release(&[gfid]))?
+            {
                 Some(_) => opens.abort_release(&[gfid]),
                 None => opens.finish_release(&[gfid]),
             }

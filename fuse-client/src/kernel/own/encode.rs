@@ -189,15 +189,27 @@ pub enum Notification<'a> {
     },
     /// Invalidates the dentry `name` in the directory `parent`.
     InvalidateEntry { parent: NodeId, name: &'a [u8] },
+    /// Stores a byte in the page cache.
+    StoreByte { node: NodeId, offset: u64, byte: u8 },
 }
 
-/// Encodes an inode or dentry invalidation as a FUSE notification.
+/// Encodes a FUSE notification.
 pub fn notification(note: &Notification<'_>) -> Outgoing {
     const INVAL_INODE: i32 = 2;
     const INVAL_ENTRY: i32 = 3;
+    const STORE: i32 = 4;
     let mut head = Vec::with_capacity(FIXED_BYTES_MAX);
     let mut out = Encoder(&mut head);
     let data = match *note {
+        Notification::StoreByte { node, offset, byte } => {
+            out.header(STORE, 0);
+            out.u64(node.0);
+            out.u64(offset);
+            // The length, and padding.
+            out.u32(1);
+            out.u32(0);
+            Bytes::copy_from_slice(&[byte])
+        }
         Notification::InvalidateInode { node, pages } => {
             out.header(INVAL_INODE, 0);
             out.u64(node.0);

@@ -26,7 +26,7 @@ const CACHE_SYMLINKS: u64 = 1 << 23;
 const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
 const SETXATTR_EXT: u64 = 1 << 29;
 const INIT_EXT: u64 = 1 << 30;
-const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
+pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
 
 /// Optional capabilities to request, with their kernel names. WRITEBACK_CACHE must never be among
 /// them: the kernel would keep its own sizes and timestamps and ignore the server's.

@@ -47,6 +47,10 @@ impl RecallNotifier for Notifier {
         self.0.send(&encode::notification(&note)).is_ok()
     }
 
+    fn store_byte(&self, node: NodeId, offset: u64, byte: u8) {
+        self.notify(Notification::StoreByte { node, offset, byte });
+    }
+
     fn recall_dentry(&self, parent: NodeId, name: &[u8]) {
         self.invalidate_dentry(parent, name);
     }

@@ -82,6 +82,11 @@ impl LeaseTable {
             .is_some_and(|it| self.holders[it.index].session != session)
     }
 
+    /// Returns the files that have a write lease.
+    pub fn buffered_files(&self) -> Vec<Gfid> {
+        self.writers.keys().copied().collect()
+    }
+
     /// Returns the table's logical time.
     pub fn stamp(&self) -> Stamp {
         self.changes.now()

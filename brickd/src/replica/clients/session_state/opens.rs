@@ -12,7 +12,7 @@ pub(super) struct Opens {
     sessions: HashMap<SessionId, BTreeSet<Gfid>>,
     /// The number of sessions that have each object open.
     counts: HashMap<Gfid, usize>,
-    /// The session that last changed each file's data, as long as it has the file open.
+    /// The session that last changed each file, as long as it has the file open.
     pub(super) last_writers: HashMap<Gfid, SessionId>,
 }
 

@@ -8,7 +8,7 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Presence, Request};
 
 use crate::options::WriteBehind;
-use crate::replica::clients::lease_table::Stamp;
+use crate::replica::clients::lease_table::{Author, Stamp};
 use crate::replica::{Replica, now_ms};
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
@@ -34,6 +34,13 @@ impl Replica {
         if writes.is_enabled.swap(is_on, Ordering::SeqCst) && !is_on {
             self.revoke_leases();
         }
+    }
+
+    /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
+    pub(in crate::replica) fn drain_write_leases(&self) {
+        self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
+        let files = self.lock_leases().leases.buffered_files();
+        self.recall_writes(&files, Author::default().session);
     }
 
     /// Returns the file that `request` has changed, and whether its further changes can be buffered.
@@ -64,6 +71,8 @@ impl Replica {
             is_enabled
                 && is_plain_op
                 && is_plain_file
+// A merge would end the session, and discard its buffers.
+&& !self.is_standalone()
                 && self.space_left().bytes_left >= FREE_BYTES_MIN,
         ))
     }

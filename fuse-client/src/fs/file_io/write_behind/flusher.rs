@@ -112,16 +112,11 @@ impl Fs {
 
     fn report_lost_writes(&self, file: Gfid, error: FsError) {
         tracing::warn!(
-            %file, %error,
+            inode = file.ino(), %error,
             "buffered writes are lost, and the file's descriptors now fail: the disk is full, or this \
              client was unresponsive or lost its session"
         );
-        for handle in self
-            .handles
-            .files_of(file)
-            .iter()
-            .filter(|it| it.is_writable)
-        {
+        for handle in self.handles.files_of(file) {
             handle.write_error.get_or_init(|| error);
         }
         let node = self.inodes.node(file);

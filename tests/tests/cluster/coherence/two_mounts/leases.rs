@@ -1,6 +1,7 @@
 //! Leases whose holder or primary fails.
 
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
@@ -107,4 +108,81 @@ fn a_dentry_that_this_mount_renamed_is_recalled_under_its_new_name() {
     fs::remove_file(here).unwrap();
     assert!(!there.exists());
     pair.verify_and_unmount();
+}
+
+#[test(busy)]
+fn concurrent_readers_see_every_append_and_no_padding() {
+    const APPENDS: u64 = 1_500;
+    const RECORD: [u8; 8] = *b"1234567\n";
+    let pair = Pair::new();
+    let [here, there] = pair.paths("log");
+    let mut log = File::options()
+        .create(true)
+        .append(true)
+        .open(here)
+        .unwrap();
+    let appended = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                let file = File::open(&there).unwrap();
+                while let count @ ..APPENDS = appended.load(Ordering::SeqCst) {
+                    let mut tail = [0; 64];
+                    let len = file
+                        .read_at(&mut tail, count.saturating_sub(1) * 8)
+                        .unwrap();
+                    assert!(len > 0 || count == 0, "record {count} is missing");
+                    assert!(
+                        tail[..len].chunks(8).all(|it| it == RECORD),
+                        "{:?}",
+                        &tail[..len]
+                    );
+                }
+            });
+        }
+        for count in 1..=APPENDS {
+            log.write_all(&RECORD).unwrap();
+            appended.store(count, Ordering::SeqCst);
+        }
+    });
+}
+
+#[test]
+fn a_mounts_own_changes_do_not_hide_an_overwrite() {
+    let pair = Pair::new();
+    let [here, there] = pair.paths("file");
+    let writer = File::create(here).unwrap();
+    writer.write_all_at(&[1; 8192], 0).unwrap();
+    let (file, mut byte) = (
+        File::options().read(true).write(true).open(there).unwrap(),
+        [0],
+    );
+    file.read_exact_at(&mut byte, 0).unwrap();
+    writer.write_all_at(&[2], 0).unwrap();
+    file.write_all_at(&[3], 8192).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    file.read_exact_at(&mut byte, 0).unwrap();
+    assert_eq!(byte, [2]);
+}
+
+/// The kernel sends RELEASE in the background, so it races with the unlink.
+#[test]
+fn an_unlink_right_after_a_cached_read_returns() {
+    let pair = Pair::new();
+    let workers = ["a", "b", "c", "d"].map(|name| {
+        let directory = pair.one.join(name);
+        fs::create_dir(&directory).unwrap();
+        let path = directory.join("file");
+        std::thread::spawn(move || {
+            for _ in 0..1000 {
+                fs::write(&path, "x").unwrap();
+                assert_eq!(fs::read(&path).unwrap(), b"x");
+                fs::remove_file(&path).unwrap();
+            }
+        })
+    });
+    for worker in workers {
+        wait_until(END_WITHIN, "every unlink returns", || worker.is_finished());
+        worker.join().unwrap();
+    }
 }

@@ -97,6 +97,9 @@ fn late_writes_of_a_stopped_client_do_not_replace_newer_data() {
         fs::write(pair.two.join("file"), "new").unwrap();
         resume();
         let synced = file.sync_all();
+        let published = fs::hard_link(pair.one.join("file"), pair.one.join("link"))
+            .and_then(|()| fs::remove_file(pair.one.join("link")));
+        assert_eq!(published.is_ok(), synced.is_ok());
         assert_eq!(on_brick(&pair, "file"), b"new");
         assert_eq!(fs::read(pair.one.join("file")).unwrap(), b"new");
         // It succeeds if it was already in flight.
@@ -127,4 +130,56 @@ fn overlapping_batches_survive_a_failover() {
 
     primary.start_brickd();
     pair.cluster.assert_healed_and_equal();
+}
+
+#[test]
+fn a_late_chmod_does_not_undo_a_newer_one() {
+    let pair = pair_with_write_behind();
+    let (client, [here, there]) = (pair.one.pid(), pair.paths("file"));
+    let chmod = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    let file = buffered_file(&pair, "file", || (), || ());
+    file.set_permissions(fs::Permissions::from_mode(0o666))
+        .unwrap();
+    signal_process(client, Signal::STOP);
+    chmod(there, 0o600);
+    signal_process(client, Signal::CONT);
+    assert_eq!(fs::metadata(here).unwrap().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn a_clean_stop_waits_for_buffered_writes() {
+    let pair = pair_with_write_behind();
+    drop(buffered_file(&pair, "file", || (), || ()));
+    // A descriptor in this process would be flushed by the exec of `volume start`, and block it.
+    let writer = std::process::Command::new("env")
+        .args([
+            "--default-signal=INT",
+            "LC_ALL=C",
+            "dd",
+            "if=/dev/zero",
+            "bs=1",
+        ])
+        .arg(format!("of={}", pair.one.join("file").display()))
+        .stderr(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    wait_until(END_WITHIN, "dd is writing", || {
+        on_brick(&pair, "file").len() > 1000
+    });
+    for command in ["volume stop v01", "volume start v01"] {
+        pair.cluster.mortar("gfs01", command).ok();
+    }
+    rustix::process::kill_process(rustix::process::Pid::from_child(&writer), Signal::INT).unwrap();
+    let report = String::from_utf8(writer.wait_with_output().unwrap().stderr).unwrap();
+    let (acknowledged, _) = report
+        .lines()
+        .find(|it| it.contains(" copied"))
+        .unwrap()
+        .split_once(' ')
+        .unwrap();
+    let stored = fs::read(pair.two.join("file")).unwrap().len();
+    assert!(
+        stored >= acknowledged.parse().unwrap(),
+        "{stored} bytes after {report}"
+    );
 }

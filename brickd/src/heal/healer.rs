@@ -334,6 +334,12 @@ impl<'a> Healer<'a> {
                 }
                 self.mark_fully_dirty(*gfid, &object)?;
                 self.send_object(*gfid, DirtyState::Sent(0))?;
+            } else if is_reusable(*gfid, file_type(&object))
+                && self
+                    .heal_log()
+                    .with_records(|dirty| dirty.pending_parts(*gfid).attributes)
+            {
+                self.send_object(*gfid, DirtyState::Sent(0))?;
             }
         }
         Ok(())
@@ -372,7 +378,8 @@ impl<'a> Healer<'a> {
             };
             step = with_labels(port.source(), step)?;
             let object = step.object.unwrap_or_default();
-            step.replace = seen.is_some_and(|seen| seen.file_type != file_type(&object));
+            step.replace = is_reusable(gfid, file_type(&object))
+                || seen.is_some_and(|seen| seen.file_type != file_type(&object));
             // Send preallocated ranges only after the data, because healing the data punches its
             // holes.
             if after != DirtyState::NeedsResend && seen.is_some() && !step.replace {
@@ -509,4 +516,11 @@ fn with_keys<T>(
     let mut result = None;
     port.with_keys(keys, &mut || result = work.take().map(|work| work()))?;
     result.unwrap_or(Err(HealError::TargetLost(TargetLost)))
+}
+
+/// Returns whether `gfid` may have been deleted and created again with another target, as happens to
+/// pointers, rename decisions and root aliases. The heal then replaces the symlink, which drops its
+/// entry. So the object must be sent before the entry.
+fn is_reusable(gfid: Gfid, file_type: u32) -> bool {
+    gfid.is_pointer() && file_type == libc::S_IFLNK
 }

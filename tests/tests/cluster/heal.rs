@@ -7,3 +7,4 @@ mod heal_cost;
 mod heal_disabled;
 mod lost_brick;
 mod restored_brick;
+mod reused_gfids;

@@ -29,7 +29,12 @@ impl Inner {
         let object = step.object.as_ref().ok_or(Errno::INVAL)?;
         let gfid = required_gfid(object.gfid)?;
         let inode = match self.cached_inode(gfid) {
-            Ok(inode) if inode.file_type == object.mode & libc::S_IFMT => inode,
+            Ok(inode)
+                if inode.file_type == object.mode & libc::S_IFMT
+                    && self.has_target(&inode, &step.target)? =>
+            {
+                inode
+            }
             Ok(inode) if step.replace => {
                 self.demote_to_stray(&inode)?;
                 self.create_healed_orphan(stamp, object, &step.target)?
@@ -43,9 +48,6 @@ impl Inner {
             rustix::fs::ftruncate(&fd, object.size)?;
             FileLosses::of(&inode, &fd).clear(object.size..u64::MAX)?;
             preallocation::preallocate(&fd, &step.reserved)?;
-        }
-        if inode.file_type == libc::S_IFLNK {
-            self.verify_symlink_target(&inode, &step.target)?;
         }
         let target = self.target(&inode)?;
         self.set_owner(&target, Some(object.uid), Some(object.gid))?;
@@ -158,16 +160,9 @@ impl Inner {
         Ok(self.insert_new(inode))
     }
 
-    /// Verifies that a symlink's target equals `text`, and fails with ESTALE otherwise. A symlink's
-    /// target never changes for a given gfid, so a mismatch means external modification.
-    fn verify_symlink_target(&self, inode: &CachedInode, text: &[u8]) -> Result<(), Errno> {
-        let name = HandleName::of(inode.gfid);
-        let there = rustix::fs::readlinkat(&self.handle, name.c_str(), Vec::new())?;
-        if there.as_bytes() == text {
-            Ok(())
-        } else {
-            Err(Errno::STALE)
-        }
+    /// Returns `false` for a symlink whose target is not `text`.
+    fn has_target(&self, inode: &CachedInode, text: &[u8]) -> Result<bool, Errno> {
+        Ok(inode.file_type != libc::S_IFLNK || self.read_link(inode.gfid)? == text)
     }
 
     fn heal_xattrs(&self, target: &Target, xattrs: &[Xattr]) -> Result<(), Errno> {
@@ -188,7 +183,7 @@ impl Inner {
     }
 
     /// Removes an object from the volume without deleting its data, when a heal finds that its file
-    /// type differs from the source replica's. Strips the object's gfid xattr, gfid handle and
+    /// type or symlink target differs. Strips the object's gfid xattr, gfid handle and
     /// orphan marker. The file stays in place until the heal of its directory entry moves it to
     /// `.mortar/stray`.
     fn demote_to_stray(&self, inode: &CachedInode) -> Result<(), Errno> {

@@ -20,13 +20,14 @@ use mortar_proto::data::{DirEntry, HealObjectStep, Object, ReadDir};
 use super::super::dirty::CompareScope;
 use super::super::dirty_spans::{Span, read_dirty_spans};
 use super::super::footprint::{END_OF_FILE, Footprint, StaleMetadata};
+use super::super::links::EntryBinding;
 use super::super::port::HealError;
 use super::super::query::{
     dirty_spans_query, file_type, if_exists, next_data_on_any_replica, object_sum, orphans_query,
     parse_dirty_spans, parse_seek_reply, sum_query, with_labels,
 };
 use super::entries::first_page;
-use super::{Healer, STATS_PER_REQUEST, TargetObject, TargetStat};
+use super::{Healer, STATS_PER_REQUEST, TargetObject, TargetStat, is_reusable};
 use crate::brick::store::handle_bucket;
 use crate::brick::{BrickError, HealSource};
 
@@ -336,6 +337,7 @@ impl Healer<'_> {
             if source.needs_page() {
                 let page = if_exists(self.port.source().read_dir(&source.next))?;
                 source.fill(page.map_or((Vec::new(), true), |page| (page.entries, page.end)));
+                self.mark_reused_symlinks(gfid, &source.entries)?;
             }
             if target.needs_page() {
                 let page = self.read_dir_on_target(&target.next)?;
@@ -364,6 +366,35 @@ impl Healer<'_> {
             }
             self.heal_entries_if_many(gfid)?;
         }
+    }
+
+    /// Marks the entries whose symlink the heal may have to replace, although its gfid is the same.
+    fn mark_reused_symlinks(
+        &self,
+        parent: Gfid,
+        entries: &VecDeque<DirEntry>,
+    ) -> Result<(), HealError> {
+        let reusable = entries.iter().filter_map(|it| {
+            Some((
+                it.gfid.filter(|gfid| is_reusable(*gfid, it.r#type << 12))?,
+                &it.name,
+            ))
+        });
+        for some in Vec::from_iter(reusable).chunks(STATS_PER_REQUEST) {
+            let stats = self.stat_on_target(&Vec::from_iter(some.iter().map(|it| it.0)))?;
+            for (&(gfid, name), stat) in some.iter().zip(stats) {
+                let step = if_exists(self.port.source().heal_object(gfid))?;
+                if step.zip(stat).is_some_and(|(step, stat)| {
+                    object_sum(&step) != stat.sum || stat.object.nlink == 0
+                }) {
+                    self.heal_log().edit(|dirty, record| {
+                        dirty.mark(Footprint::Object(gfid, StaleMetadata::Attributes), record);
+                        dirty.mark(Footprint::Name(parent, name, EntryBinding::Unknown), record);
+                    })?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn heal_entries_if_many(&mut self, gfid: Gfid) -> Result<(), HealError> {

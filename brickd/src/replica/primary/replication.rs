@@ -8,7 +8,7 @@ use std::time::Duration;
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError};
-use tracing::{debug, error, warn};
+use tracing::{debug, error, info, warn};
 
 use super::ack_reader::{AckReader, AckSocket, ReadTurn, poll_readable};
 use super::pending::{Stage, WaitOutcome, Waiter};
@@ -322,6 +322,10 @@ impl Replica {
                      healed again"
             );
             if is_heal(&numbered.change) {
+                info!(
+                    copy = self.ports.name_of(from),
+                    ack.reason, "heal: the target replica rejected a repair; restarting the heal"
+                );
                 self.heal_driver.fail(from); // The heal restarts from the dirty records, which still exist.
             } else {
                 self.heal_tracker.log_unapplied(from, &numbered.change);

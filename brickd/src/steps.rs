@@ -2,7 +2,7 @@
 //!
 //! Ordering constraints, dirty records for offline replicas, replies to retransmitted requests and
 //! split-brain conflict checks are all derived from it. A new kind of change needs one entry in
-//! [`step_info`], which the compiler enforces.
+//! [`step_info`] and one in [`kind_of`], which the compiler enforces.
 
 use std::ops::Range;
 
@@ -132,76 +132,99 @@ pub struct StepInfo<'a> {
 /// its effects on objects and directory entries, the result reported to the client, and the disk
 /// space that it may need.
 pub fn step_info(step: &Step) -> StepInfo<'_> {
-    let of = StepInfo::new;
+    // It is built in place, because it is large.
+    let mut info = StepInfo {
+        verb: "",
+        kind: kind_of(step),
+        outcome: None,
+        space_needed: DiskSpace::default(),
+        effects: [const { None }; EFFECTS_MAX],
+    };
+    describe(step, &mut info);
+    info
+}
+
+fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
     match step {
-        Step::Create(step) => create(step),
-        Step::Link(step) => of("link", StepKind::Namespace)
+        Step::Create(step) => create(step, info),
+        Step::Link(step) => info
+            .called("link")
             .with_outcome(step.gfid)
             .with_entry(step.parent, &step.name, None, step.gfid)
             .with(step.gfid, Effect::Renames)
             .with(step.shown_in, Effect::TouchesVisibleParent),
-        Step::Unlink(step) => of("unlink", StepKind::Namespace)
+        Step::Unlink(step) => info
+            .called("unlink")
             .with_outcome(step.gfid)
             .with_entry(step.parent, &step.name, step.gfid, None)
             .with(step.gfid, Effect::Unlinks)
             .with(step.shown_in, Effect::TouchesVisibleParent),
-        Step::Rmdir(step) => of("rmdir", StepKind::Namespace)
+        Step::Rmdir(step) => info
+            .called("rmdir")
             .with_outcome(step.gfid)
             .with_entry(step.parent, &step.name, step.gfid, None)
             .with(step.gfid, Effect::Removes),
-        Step::Rename(step) => rename(step),
-        Step::Setattr(step) => set_attr(step),
+        Step::Rename(step) => rename(step, info),
+        Step::Setattr(step) => set_attr(step, info),
         Step::Write(step) => {
             let len = u64::from(step.len);
-            of("write", StepKind::Write { sync: step.sync })
+            info.called("write")
                 .with_write(step.gfid, step.offset, len)
                 .with_space(len, 0)
         }
-        Step::Fallocate(step) => fallocate(step),
-        Step::CopyRange(step) => of("copy_file_range", StepKind::Ranges)
+        Step::Fallocate(step) => fallocate(step, info),
+        Step::CopyRange(step) => info
+            .called("copy_file_range")
             .with(step.from, |from| {
                 Effect::Reads(from, span(step.from_offset, step.len))
             })
             .with_write(step.to, step.to_offset, step.len)
             .with_space(step.len, 0),
-        Step::Setxattr(step) => of("setxattr", StepKind::Attributes)
+        Step::Setxattr(step) => info
+            .called("setxattr")
             .with_outcome(step.gfid)
             .with(step.gfid, Effect::Changes),
-        Step::Removexattr(step) => of("removexattr", StepKind::Attributes)
+        Step::Removexattr(step) => info
+            .called("removexattr")
             .with_outcome(step.gfid)
             .with(step.gfid, Effect::Changes),
-        Step::Fsync(step) => of("fsync", StepKind::Fsync)
+        Step::Fsync(step) => info
+            .called("fsync")
             .with_outcome(step.gfid)
             .with(step.gfid, Effect::Syncs),
-        Step::TakeOver(step) => of("adopt migrated file", StepKind::Attributes)
+        Step::TakeOver(step) => info
+            .called("adopt migrated file")
             .with_outcome(step.object.and_then(|object| object.gfid))
             .with(step.object.and_then(|object| object.gfid), Effect::Changes),
-        Step::Free(step) => of("free", StepKind::Free).with(step.gfid, Effect::Frees),
-        Step::SessionOpen(step) => of("open session", StepKind::Memory)
+        Step::Free(step) => info.called("free").with(step.gfid, Effect::Frees),
+        Step::SessionOpen(step) => info
+            .called("open session")
             .with_outcome(None)
             .and(Effect::Session(SessionId(step.session))),
-        Step::SessionEnd(step) => {
-            of("end session", StepKind::Memory).and(Effect::Session(SessionId(step.session)))
-        }
-        Step::Open(step) => of("open", StepKind::Open)
+        Step::SessionEnd(step) => info
+            .called("end session")
+            .and(Effect::Session(SessionId(step.session))),
+        Step::Open(step) => info
+            .called("open")
             .with_outcome(step.gfid)
             .with(step.gfid, |gfid| {
                 Effect::Opens(SessionId(step.session), gfid)
             }),
-        Step::Release(step) => of("release", StepKind::Open)
+        Step::Release(step) => info
+            .called("release")
             .with_outcome(step.gfid)
             .with(step.gfid, |gfid| {
                 Effect::Closes(SessionId(step.session), gfid)
             }),
         Step::Lock(step) => {
             let session = SessionId(step.lock.map_or(0, |lock| lock.session));
-            of("lock", StepKind::Memory)
+            info.called("lock")
                 .with_outcome(step.gfid)
                 .with(step.gfid, |gfid| Effect::Locks(session, gfid))
         }
         Step::Settled(step) => {
             let lost_name = step.lost_name.as_ref().and_then(|lost| lost.gfid);
-            let mut info = of("settle", StepKind::Memory).with(lost_name, Effect::Needs);
+            let info = info.called("settle").with(lost_name, Effect::Needs);
             info.outcome = Some(StepOutcome {
                 gfid: step.gfid,
                 errno: step.errno,
@@ -209,28 +232,29 @@ pub fn step_info(step: &Step) -> StepInfo<'_> {
             });
             info
         }
-        Step::HealObject(step) => of("heal", StepKind::Heal)
+        Step::HealObject(step) => info
+            .called("heal")
             .with(step.object.and_then(|object| object.gfid), Effect::Changes)
             .with_space(0, INODES_PER_OBJECT),
         Step::HealData(step) => {
             let bytes = if step.hole { 0 } else { step.len };
-            of("heal data of", StepKind::Heal)
+            info.called("heal data of")
                 .with(step.gfid, Effect::Changes)
                 .with_written_range(step.gfid, span(step.offset, step.len))
                 .with_space(bytes, 0)
         }
-        Step::HealName(step) => heal_name(step),
-        Step::Sync(_) => of("sync", StepKind::Sync),
+        Step::HealName(step) => heal_name(step, info),
+        Step::Sync(_) => info.called("sync"),
     }
 }
 
-fn create(step: &CreateStep) -> StepInfo<'_> {
-    let info = StepInfo::new("create", StepKind::Namespace);
+fn create<'a, 'b>(step: &'a CreateStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+    let info = info.called("create");
     let info = match step.name.is_empty() {
         true => info.with(step.parent, Effect::Needs),
         false => info.with_entry(step.parent, &step.name, None, step.gfid),
     };
-    let mut info = info
+    let info = info
         .with(step.gfid, Effect::Creates)
         .with(step.shown_in, Effect::TouchesVisibleParent)
         .with(step.gfid.filter(|_| step.opened_by != 0), |gfid| {
@@ -246,7 +270,7 @@ fn create(step: &CreateStep) -> StepInfo<'_> {
     info
 }
 
-fn rename(step: &RenameStep) -> StepInfo<'_> {
+fn rename<'a, 'b>(step: &'a RenameStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
     let (moved, replaced) = (step.gfid, step.replaced);
     let is_exchange = step.how() == RenameMode::RenameExchange;
     // The whiteout of a pointer is in the directory that clients see.
@@ -256,7 +280,8 @@ fn rename(step: &RenameStep) -> StepInfo<'_> {
         false if visible_parent.is_some() => (None, Effect::Removes),
         false => (step.whiteout, Effect::Removes),
     };
-    let info = StepInfo::new("rename", StepKind::Namespace)
+    let info = info
+        .called("rename")
         .with_outcome(moved)
         .with_entry(step.from_parent, &step.from_name, moved, left)
         .with_entry(step.to_parent, &step.to_name, replaced, moved)
@@ -272,8 +297,9 @@ fn rename(step: &RenameStep) -> StepInfo<'_> {
     }
 }
 
-fn set_attr(step: &SetAttrStep) -> StepInfo<'_> {
-    let info = StepInfo::new("setattr", StepKind::Attributes)
+fn set_attr<'a, 'b>(step: &'a SetAttrStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+    let info = info
+        .called("setattr")
         .with_outcome(step.gfid)
         .with(step.gfid, Effect::Changes)
         .opening(step.open);
@@ -283,8 +309,9 @@ fn set_attr(step: &SetAttrStep) -> StepInfo<'_> {
     }
 }
 
-fn fallocate(step: &FallocateStep) -> StepInfo<'_> {
-    let info = StepInfo::new("fallocate", StepKind::Ranges)
+fn fallocate<'a, 'b>(step: &'a FallocateStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+    let info = info
+        .called("fallocate")
         .with_outcome(step.gfid)
         .with(step.gfid, Effect::Changes);
     if step.lose {
@@ -300,8 +327,9 @@ fn fallocate(step: &FallocateStep) -> StepInfo<'_> {
     }
 }
 
-fn heal_name(step: &HealNameStep) -> StepInfo<'_> {
-    let info = StepInfo::new("heal entry", StepKind::Heal)
+fn heal_name<'a, 'b>(step: &'a HealNameStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+    let info = info
+        .called("heal entry")
         .with_entry(step.parent, &step.name, None, step.gfid)
         .with(step.gfid, Effect::Renames);
     match step.directory {
@@ -314,7 +342,7 @@ impl<'a> StepInfo<'a> {
     /// Returns all effects of the step, such as the entries it changes and the byte ranges it
     /// writes.
     pub fn effects(&self) -> impl Iterator<Item = &Effect<'a>> {
-        self.effects.iter().flatten()
+        self.effects.iter().map_while(Option::as_ref)
     }
 
     /// Returns whether the step creates, removes or replaces an entry in `directory`.
@@ -339,17 +367,12 @@ impl<'a> StepInfo<'a> {
         })
     }
 
-    fn new(verb: &'static str, kind: StepKind) -> Self {
-        StepInfo {
-            verb,
-            kind,
-            outcome: None,
-            space_needed: DiskSpace::default(),
-            effects: [const { None }; EFFECTS_MAX],
-        }
+    fn called(&mut self, verb: &'static str) -> &mut Self {
+        self.verb = verb;
+        self
     }
 
-    fn with_outcome(mut self, gfid: Option<Gfid>) -> Self {
+    fn with_outcome(&mut self, gfid: Option<Gfid>) -> &mut Self {
         self.outcome = Some(StepOutcome {
             gfid,
             ..StepOutcome::default()
@@ -357,7 +380,7 @@ impl<'a> StepInfo<'a> {
         self
     }
 
-    fn and(mut self, effect: Effect<'a>) -> Self {
+    fn and(&mut self, effect: Effect<'a>) -> &mut Self {
         let free = self.effects.iter_mut().find(|slot| slot.is_none());
         debug_assert!(free.is_some(), "EFFECTS_MAX is too small");
         if let Some(free) = free {
@@ -366,7 +389,7 @@ impl<'a> StepInfo<'a> {
         self
     }
 
-    fn with(self, gfid: Option<Gfid>, effect: impl FnOnce(Gfid) -> Effect<'a>) -> Self {
+    fn with(&mut self, gfid: Option<Gfid>, effect: impl FnOnce(Gfid) -> Effect<'a>) -> &mut Self {
         match gfid {
             Some(gfid) => self.and(effect(gfid)),
             None => self,
@@ -374,12 +397,12 @@ impl<'a> StepInfo<'a> {
     }
 
     fn with_entry(
-        self,
+        &mut self,
         parent: Option<Gfid>,
         name: &'a [u8],
         before: Option<Gfid>,
         after: Option<Gfid>,
-    ) -> Self {
+    ) -> &mut Self {
         self.with(parent, |parent| Effect::Name {
             parent,
             name,
@@ -388,22 +411,22 @@ impl<'a> StepInfo<'a> {
         })
     }
 
-    fn opening(self, opens: bool) -> Self {
+    fn opening(&mut self, opens: bool) -> &mut Self {
         match opens {
             true => self.and(Effect::OpensForRequester),
             false => self,
         }
     }
 
-    fn with_written_range(self, gfid: Option<Gfid>, range: Range<u64>) -> Self {
+    fn with_written_range(&mut self, gfid: Option<Gfid>, range: Range<u64>) -> &mut Self {
         match range.is_empty() {
             true => self,
             false => self.with(gfid, |gfid| Effect::Writes(gfid, range)),
         }
     }
 
-    fn with_write(self, gfid: Option<Gfid>, offset: u64, len: u64) -> Self {
-        let mut info = self
+    fn with_write(&mut self, gfid: Option<Gfid>, offset: u64, len: u64) -> &mut Self {
+        let info = self
             .with(gfid, Effect::Changes)
             .with_written_range(gfid, span(offset, len));
         info.outcome = Some(StepOutcome {
@@ -415,7 +438,7 @@ impl<'a> StepInfo<'a> {
         info
     }
 
-    fn with_space(mut self, bytes: u64, objects: u64) -> Self {
+    fn with_space(&mut self, bytes: u64, objects: u64) -> &mut Self {
         self.space_needed = DiskSpace { bytes, objects };
         self
     }
@@ -441,7 +464,24 @@ fn span(offset: u64, len: u64) -> Range<u64> {
 /// Returns the category of the replicated modification `step`, such as namespace change, write or
 /// heal.
 pub fn kind_of(step: &Step) -> StepKind {
-    step_info(step).kind
+    match step {
+        Step::Create(_) | Step::Link(_) | Step::Unlink(_) | Step::Rmdir(_) | Step::Rename(_) => {
+            StepKind::Namespace
+        }
+        Step::Setattr(_) | Step::Setxattr(_) | Step::Removexattr(_) | Step::TakeOver(_) => {
+            StepKind::Attributes
+        }
+        Step::Write(step) => StepKind::Write { sync: step.sync },
+        Step::Fallocate(_) | Step::CopyRange(_) => StepKind::Ranges,
+        Step::Fsync(_) => StepKind::Fsync,
+        Step::Free(_) => StepKind::Free,
+        Step::Open(_) | Step::Release(_) => StepKind::Open,
+        Step::SessionOpen(_) | Step::SessionEnd(_) | Step::Lock(_) | Step::Settled(_) => {
+            StepKind::Memory
+        }
+        Step::HealObject(_) | Step::HealData(_) | Step::HealName(_) => StepKind::Heal,
+        Step::Sync(_) => StepKind::Sync,
+    }
 }
 
 /// Returns whether `step` affects only in-memory state (sessions, opens, locks, reply cache) and

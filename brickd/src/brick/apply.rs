@@ -28,7 +28,7 @@ use super::ballast::BallastUse;
 use super::disk_format::EntryName;
 use super::inner::Inner;
 use super::store::BrickError;
-use crate::steps::{Effect, is_heal, is_memory_only, step_info};
+use crate::steps::{Effect, is_batched, is_heal, is_memory_only, step_info};
 
 /// The timestamp and change number that the primary assigned to a change.
 #[derive(Clone, Copy)]
@@ -51,7 +51,8 @@ impl Inner {
     /// write or of a healed block. The change may not be durable until the next sync.
     ///
     /// Ignores changes to in-memory state, such as locks. Records the change number in
-    /// `.mortar/applied`, except for heals and syncs. A disk error marks the brick as failed.
+    /// `.mortar/applied`, except for heals, syncs and writes that complete no request. A disk error
+    /// marks the brick as failed.
     pub fn apply(&self, change: &Change, payload: &[u8]) -> Result<(), BrickError> {
         let Some(step) = &change.step else {
             return Ok(());
@@ -76,7 +77,7 @@ impl Inner {
             Some(purpose) => self.retry_with_ballast(purpose, apply),
         };
         applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
-        if !is_heal(change) {
+        if !is_heal(change) && !is_batched(change) {
             self.applied.advance(change.number);
         }
         Ok(())

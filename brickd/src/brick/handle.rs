@@ -93,9 +93,12 @@ impl KernelHandle {
     /// Encodes the handle in hex, the form stored as the target of a directory's handle symlink.
     pub fn to_text(&self) -> String {
         let mut text = format!("{:08x}", self.kind.cast_unsigned());
-        for byte in self.bytes.iter().take(self.len as usize) {
-            text.push_str(&format!("{byte:02x}"));
-        }
+        let nibbles = self
+            .bytes
+            .iter()
+            .take(self.len as usize)
+            .flat_map(|byte| [byte >> 4, byte & 15]);
+        text.extend(nibbles.filter_map(|it| char::from_digit(it.into(), 16)));
         text
     }
 

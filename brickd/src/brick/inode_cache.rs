@@ -3,11 +3,11 @@
 //!
 //! Lock order: inode state, then shard. A thread that holds a shard may only try-lock an inode.
 
-use std::collections::{HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use foldhash::{HashMap, HashSet};
 use mortar_common::Gfid;
 use mortar_proto::data::Time;
 

@@ -3,8 +3,9 @@
 //! In a volume with several replica sets, every name is also looked up in its parent's pointer
 //! directory, and most directories have none.
 
-use std::collections::HashSet;
 use std::sync::Mutex;
+
+use foldhash::HashSet;
 
 use super::disk_format::HandleName;
 use super::inode_cache::lock;

@@ -8,10 +8,11 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 
+use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_common::name::PRIVATE_DIR;
 use mortar_common::placement::name_hash;
@@ -63,9 +64,9 @@ impl Default for CacheState {
     fn default() -> Self {
         CacheState {
             bytes_max: SNAPSHOTS_BYTES_MAX,
-            snapshots: HashMap::new(),
+            snapshots: HashMap::default(),
             clock: 0,
-            used: HashMap::new(),
+            used: HashMap::default(),
             bytes: 0,
             idle_before: 0,
         }

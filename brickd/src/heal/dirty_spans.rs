@@ -15,9 +15,10 @@
 //! A full comparison is needed only for a replica that was never in sync, has no span file, or was
 //! rolled back.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
 use tracing::info;
@@ -306,7 +307,7 @@ impl Spans {
     /// Makes space in the brick's full write-intent log by merging its records into fewer ones that
     /// each cover more objects. Rewrites the file at most half full.
     fn widen(&mut self, store: &dyn Store) -> Result<(), BrickError> {
-        let mut spans: HashMap<Span, (u64, u64)> = HashMap::new();
+        let mut spans: HashMap<Span, (u64, u64)> = HashMap::default();
         let mut from: Vec<(Span, u64, u64)> = self
             .spans
             .iter()

@@ -5,8 +5,9 @@
 //! detected only if the snapshot predates its last sync. With a later snapshot it lacks every change
 //! since then, fsynced or not.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
+use foldhash::HashMap;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::Change;
 
@@ -221,7 +222,7 @@ impl UnsyncedChanges {
 
     fn trim(&mut self) {
         let Some(floor) = self.partners.values().min().copied() else {
-            self.objects = HashMap::new();
+            self.objects = HashMap::default();
             self.count = 0;
             return;
         };
@@ -242,7 +243,7 @@ impl UnsyncedChanges {
                     .values()
                     .copied()
                     .fold(object.listing, u64::max);
-                object.names = HashMap::new();
+                object.names = HashMap::default();
             }
         }
         self.count = self.objects.values().map(UnsyncedObject::len).sum();
@@ -262,7 +263,7 @@ impl UnsyncedChanges {
                 .values()
                 .map(last)
                 .fold(self.untracked_up_to, u64::max);
-            self.objects = HashMap::new();
+            self.objects = HashMap::default();
             self.count = 0;
         }
     }

@@ -21,10 +21,10 @@ mod syncs;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use foldhash::{HashMap, HashSet};
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{Change, CopySynced, EpochRef};
 use mortar_proto::registry::{Copy, Epoch};

@@ -1,12 +1,12 @@
 //! Routes a client's operations to the replica sets of a volume. The session with each set is
 //! opened on first use.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use mortar_common::latency::Latencies;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};

@@ -55,10 +55,10 @@ impl Inner {
     pub(super) fn rename(&self, stamp: ChangeStamp, step: &RenameStep) -> Result<(), Errno> {
         let from = RenameEnd::open(self, step.from_parent, &step.from_name)?;
         let to = RenameEnd::open(self, step.to_parent, &step.to_name)?;
-        let moved = match (step.gfid, from.occupant(self)?) {
-            (Some(meant), _) => meant,
-            (None, Occupant::Object(there)) => there,
-            (None, _) => return Err(Errno::NOENT),
+        let moved = match step.gfid {
+            Some(meant) => meant,
+            None if let Occupant::Object(there) = from.occupant(self)? => there,
+            None => return Err(Errno::NOENT),
         };
         match step.how() {
             RenameMode::RenameExchange => self.exchange(&from, &to, moved, step.replaced)?,
@@ -104,8 +104,17 @@ impl Inner {
         to: &RenameEnd,
         moved: Gfid,
     ) -> Result<(), Errno> {
+        let source = from.occupant(self)?;
+        let rename =
+            || self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str());
+        if source == Occupant::Object(moved) && step.replaced.is_none() {
+            match rename() {
+                Err(Errno::EXIST) => {}
+                outcome => return outcome,
+            }
+        }
         let there = to.occupant(self)?;
-        match from.occupant(self)? {
+        match source {
             Occupant::Object(source) if source == moved => {}
             Occupant::Nothing | Occupant::Stray if there == Occupant::Object(moved) => {
                 return step
@@ -126,11 +135,9 @@ impl Inner {
             Occupant::Object(_) => Err(Errno::EXIST),
             Occupant::Stray => {
                 self.move_stray(to.parent, to.dir.as_fd(), &to.name)?;
-                self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
+                rename()
             }
-            Occupant::Nothing => {
-                self.rename_noreplace(&from.dir, from.name.c_str(), &to.dir, to.name.c_str())
-            }
+            Occupant::Nothing => rename(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! The stream's reader thread applies small changes inline. Slow changes, and changes that share a
 //! conflict key with an unfinished one, are acknowledged as held and passed to the apply pool.
 //!
-//! Namespace changes are applied inline too, but are first acknowledged as held, so that the disks
+//! Most disk changes that are applied inline are first acknowledged as held, so that the disks
 //! of the primary and the backup work in parallel.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use crate::brick::BrickError;
 use crate::replica::keys::{KeyQueue, keys_of_step};
 use crate::replica::primary::streams::{FlushMode, OrderedChange};
 use crate::replica::{Replica, now_ms};
-use crate::steps::{StepKind, is_batched, kind_of};
+use crate::steps::{BLOCK_BYTES, StepKind, is_batched, kind_of};
 
 /// Writes larger than this are applied by the apply pool.
 const INLINE_BYTES_MAX: usize = 128 << 10;
@@ -424,9 +424,13 @@ fn is_waited_for(step: &Step) -> bool {
 }
 
 /// Returns whether the backup should acknowledge a change on receipt, so that primary and backup
-/// can apply it in parallel. Only namespace changes are slow enough to be worth the extra ack.
+/// can apply it in parallel. A small write in a batch is not worth the extra ack.
 fn needs_early_ack(numbered: &OrderedChange) -> bool {
-    numbered.change.step.as_ref().map(kind_of) == Some(StepKind::Namespace)
+    let kind = numbered.change.step.as_ref().map(kind_of);
+    matches!(
+        kind,
+        Some(StepKind::Namespace | StepKind::Attributes | StepKind::Write { .. })
+    ) && (!is_batched(&numbered.change) || numbered.payload.len() as u64 > BLOCK_BYTES)
 }
 
 fn is_slow(numbered: &OrderedChange) -> bool {

@@ -4,9 +4,10 @@
 //! so that its writes would go to a file that was renamed. Such a request is refused once with
 //! ESTALE, which makes the kernel repeat the lookup.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use foldhash::HashMap;
 use mortar_client::cached_dentry_target;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;

@@ -14,8 +14,9 @@ mod grants;
 mod holders;
 mod writers;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
+use foldhash::HashMap;
 use mortar_client::lease::{LeaseKey, TERM_MS};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{LeaseRequest, Recall, RecallCause};
@@ -256,7 +257,7 @@ impl LeaseTable {
 
     /// Recalls every key.
     pub fn revoke_all(&mut self) {
-        self.keys = HashMap::new();
+        self.keys = HashMap::default();
         for index in 0..self.holders.len() {
             if self.holders[index].keys > 0 {
                 self.recall_all(index);

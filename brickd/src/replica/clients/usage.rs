@@ -1,11 +1,11 @@
 //! I/O statistics of this replica and those reported by its clients, for `volume status`, `volume
 //! profile` and monitoring.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use mortar_common::SessionId;
 use mortar_common::latency::{Latencies, OperationKind};
 use mortar_proto::control::ClientState;

@@ -1,7 +1,9 @@
 //! A queue in which tickets with conflicting keys run in admission order.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::hash::Hash;
+
+use foldhash::HashMap;
 
 use super::{Key, Keys, Mode};
 
@@ -42,8 +44,8 @@ impl<T> Lane<T> {
 impl<T> Default for KeyQueue<T> {
     fn default() -> Self {
         KeyQueue {
-            tickets: HashMap::new(),
-            lanes: HashMap::new(),
+            tickets: HashMap::default(),
+            lanes: HashMap::default(),
         }
     }
 }

@@ -1,11 +1,11 @@
 //! The primary's write path for one change: number it, replicate it, apply it, and wait until the
 //! client may be sent a reply.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use mortar_common::placement::name_hash;
 use mortar_common::{BrickId, Gfid, SessionId};
 use mortar_proto::data::{Change, CopySynced, LostName, SettledStep, Time, change::Step};

@@ -1,9 +1,9 @@
 //! Wait queue for ordered changes. The thread that ordered a change sleeps here until the core lets
 //! it apply the change, and again until it may reply.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use foldhash::HashMap;
 use mortar_common::Signal;
 
 use super::ack_reader::AckReader;

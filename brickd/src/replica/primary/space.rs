@@ -11,10 +11,11 @@
 mod disk_full;
 mod heal_target;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use mortar_common::BrickId;
 use mortar_common::placement::policy::is_nearly_full;
 use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};

@@ -4,13 +4,14 @@
 //! stream under it, so that changes arrive in order. Lock order: the order lock, then the core's,
 //! then a stream's list of unacknowledged changes.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{Change, CopySynced, Ordered, PageCache};
 use mortar_proto::frame::{self, Kind};

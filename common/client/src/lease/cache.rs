@@ -2,9 +2,10 @@
 //!
 //! The primary limits the keys of a session, and with them the size of this cache.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
+use foldhash::{HashMap, HashSet};
 use mortar_common::Gfid;
 use mortar_proto::data::{
     LeaseReply, LeaseRequest, LeaseStatus, Object, ReadDir, ReadDirPage, Recall, RecallCause,

@@ -1,8 +1,9 @@
 //! The cached names of one directory, and how much of its listing they cover.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use foldhash::{HashMap, HashSet};
 use mortar_common::Gfid;
 use mortar_common::placement::name_hash;
 use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};

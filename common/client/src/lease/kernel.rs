@@ -8,8 +8,7 @@
 //!   Only the timeout ends that deadlock. So the kernel caches no dentries in a *shared* directory:
 //!   one that another mount has changed recently.
 
-use std::collections::HashMap;
-
+use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_proto::data::{Recall, RecallCause};
 
@@ -114,6 +113,13 @@ impl KernelView {
         *last_ms = dentry.until_ms.max(*last_ms);
         self.last_timeout_ms = self.last_timeout_ms.max(dentry.until_ms);
         self.dentries.insert(key, dentry);
+    }
+
+    /// Returns whether the kernel was given the dentry `key`, and may use it beyond `time_ms`.
+    pub fn has_dentry(&self, key: LeaseKey, time_ms: u64) -> bool {
+        self.dentries
+            .get(&key)
+            .is_some_and(|it| time_ms < it.until_ms)
     }
 
     /// Forgets a dentry that the kernel itself removes or moves, and returns it unless it has expired.

@@ -11,11 +11,11 @@ mod suspects;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Signal};
 use mortar_proto::data::{LockKind, Op, Open, op};

@@ -1,7 +1,6 @@
 //! The running and recent changes of each key, which decide whether it may be granted.
 
-use std::collections::HashMap;
-
+use foldhash::HashMap;
 use mortar_client::lease::LeaseKey;
 use mortar_common::SessionId;
 

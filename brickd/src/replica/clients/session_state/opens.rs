@@ -1,7 +1,8 @@
 //! Tracks which sessions have which objects open, with at most one open per session and object.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
+use foldhash::HashMap;
 use mortar_common::{Gfid, SessionId};
 
 /// Maximum number of objects that one session can have open.

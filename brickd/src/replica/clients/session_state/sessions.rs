@@ -1,7 +1,8 @@
 //! Tracks the open client sessions, and the ended ones that remain fenced.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
+use foldhash::HashSet;
 use mortar_common::SessionId;
 use mortar_proto::data::SessionOpen;
 

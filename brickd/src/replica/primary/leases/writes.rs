@@ -49,12 +49,16 @@ impl Replica {
         request: &Request,
         results: &[data::Result],
     ) -> Option<(Gfid, bool)> {
+        let at = request
+            .ops
+            .iter()
+            .rposition(|it| !matches!(it.op, Some(OpKind::Fsync(_))))?;
         let object = results
-            .last()?
+            .get(at)?
             .objects
             .first()
             .filter(|_| self.leases.writes.may_exist())?;
-        let is_plain_op = match request.ops.last()?.op.as_ref()? {
+        let is_plain_op = match request.ops[at].op.as_ref()? {
             OpKind::Write(write) => !write.append && !write.sync,
             OpKind::Open(open) if open.truncate => true,
             OpKind::Create(_) | OpKind::Update(_) | OpKind::Setattr(_) | OpKind::Setxattr(_) => {
@@ -66,13 +70,13 @@ impl Replica {
             == libc::S_IFREG
             && object.presence & (Presence::AclAccess as u32 | Presence::Capability as u32) == 0;
         let is_enabled = self.leases.writes.is_enabled.load(Ordering::SeqCst);
+        // A merge would end the session of a standalone replica, and discard its buffers.
         Some((
             object.gfid?,
             is_enabled
                 && is_plain_op
                 && is_plain_file
-// A merge would end the session, and discard its buffers.
-&& !self.is_standalone()
+                && !self.is_standalone()
                 && self.space_left().bytes_left >= FREE_BYTES_MIN,
         ))
     }

@@ -145,7 +145,9 @@ fn resolve<'a>(op: &'a Rename, context: &Context<'_>) -> Result<ResolvedRename<'
     let to_parent = context.gfid_or_previous(op.to_parent)?;
     check_name(from_parent, &op.from_name)?;
     context.check_new_name(to_parent, &op.to_name)?;
-    context.directory(from_parent)?;
+    if from_parent != to_parent {
+        context.directory(from_parent)?;
+    }
     let to_directory = context.directory(to_parent)?;
     let (gfid, source) = context.local_entry(from_parent, &op.from_name, op.gfid)?;
     let (target, pointer) = match context.dentry(to_parent, &op.to_name)? {

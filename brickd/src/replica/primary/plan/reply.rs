@@ -26,9 +26,10 @@ pub fn build_reply(planned: &Planned, store: &dyn Store) -> Result<Answered, Pla
     let remote = objects.len();
     objects.reserve(planned.touched.len());
     for gfid in &planned.touched {
-        let object = match planned.freed {
-            Some(freed) if freed.gfid == Some(*gfid) => freed,
-            _ => current_attributes(store, *gfid)?,
+        let mut known = planned.freed.iter().chain(&objects[remote..]);
+        let object = match known.find(|it| it.gfid == Some(*gfid)) {
+            Some(object) => *object,
+            None => current_attributes(store, *gfid)?,
         };
         // Overwrite any attributes that another set reported before the step.
         match objects[..remote]

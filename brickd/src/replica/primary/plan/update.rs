@@ -10,6 +10,10 @@ use super::context::bytes_allocated;
 use super::setattr::setattr;
 use super::{Context, PlanError, Planned, Stamp};
 
+/// Maximum size of one step. The primary applies each while the next is still on the wire, so that the
+/// link does not idle between two batches.
+const STEP_BYTES_MAX: u64 = 256 << 10;
+
 pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.file(gfid)?;
@@ -19,18 +23,20 @@ pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, Plan
     }
     let (mut steps, mut bytes) = (Vec::new(), 0);
     for &Extent { offset, len } in &op.extents {
-        if steps.len() == UPDATE_EXTENTS_MAX || !(1..=UPDATE_BYTES_MAX as u64).contains(&len) {
+        if op.extents.len() > UPDATE_EXTENTS_MAX || !(1..=UPDATE_BYTES_MAX as u64).contains(&len) {
             return Err(FsError::Invalid.into());
         }
         if offset.saturating_add(len) > context.file_bytes_max() {
             return Err(FsError::FileTooLarge.into());
         }
         bytes += bytes_allocated(&object, offset, len);
-        steps.push(Step::Write(WriteStep {
-            gfid: Some(gfid),
-            offset,
-            len: len as u32,
-            ..WriteStep::default()
+        steps.extend((0..len).step_by(STEP_BYTES_MAX as usize).map(|at| {
+            Step::Write(WriteStep {
+                gfid: Some(gfid),
+                offset: offset + at,
+                len: (len - at).min(STEP_BYTES_MAX) as u32,
+                ..WriteStep::default()
+            })
         }));
     }
     context.check_space(bytes, 0)?;

@@ -1,9 +1,9 @@
 //! Mutual exclusion per key.
 
-use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::{Mutex, PoisonError};
 
+use foldhash::HashSet;
 use mortar_common::Signal;
 
 /// A mutex per key. Used for session slots, so that a retransmission on another connection waits

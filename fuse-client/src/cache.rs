@@ -11,7 +11,7 @@ mod xattrs;
 
 pub use attrs::{Attrs, Timestamp};
 pub use dentries::DentryCache;
-pub use inodes::{ForgetOutcome, Inodes, PageCacheState, ReportedChange, WriteOrigin};
+pub use inodes::{ForgetOutcome, Inodes, PageCacheState, WriteOrigin};
 pub use xattrs::XattrCache;
 
 /// A FUSE node ID, by which the kernel identifies an inode.

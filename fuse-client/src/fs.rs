@@ -330,7 +330,9 @@ impl Fs {
         effect: Idempotency,
     ) -> FsResult<CallReply> {
         needs.check_handles()?;
+        // A batch of buffered writes would wait for itself.
         ops.iter()
+            .take_while(|op| !matches!(op, op::Op::Update(_)))
             .try_for_each(|op| self.flush_before(caller, op))?;
         if let Some(file) = ops.first().and_then(mortar_client::cached_dentry_target) {
             self.revalidate_dentries(caller, file)?;

@@ -1,9 +1,10 @@
 //! Cache of recently seen directory entries, so that an unlink or rename can name the expected gfid
 //! without a lookup.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
+use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_common::placement::name_hash;
 

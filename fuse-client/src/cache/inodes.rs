@@ -7,13 +7,11 @@
 //! The node ID equals `st_ino`, the low half of the gfid, so no second table is needed. If two
 //! objects share these 64 random bits, the collision is detected and the second one is refused.
 
-pub use pages::ReportedChange;
-
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, Presence};
 
@@ -319,7 +317,7 @@ impl Inodes {
         if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
             known.reported_counter = Some(attrs.data_counter);
             // Another thread may have received newer attributes, which would make these look shrunk.
-            if attrs.attr_counter == known.attrs.attr_counter {
+            if *attrs == known.attrs {
                 known.reported = Some(pages::Reported::after(known.reported, attrs));
             }
         }
@@ -408,7 +406,8 @@ impl Inodes {
             inode.reset_counters();
         }
         if let Some(known) = &inode.cached
-            && attrs.attr_counter < inode.attr_counter
+            // During a write, a brick reports the new size with the old counter.
+ && (attrs.attr_counter, attrs.size) < (inode.attr_counter, known.attrs.size)
             && sent_at <= known.received_at
         {
             // A reordered reply: newer attributes have already arrived.

@@ -2,37 +2,25 @@
 
 use super::{Attrs, Inodes, NodeId, PageCacheState, UNKNOWN, WriteOrigin};
 
-/// How reported attributes differ from the ones before.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReportedChange {
-    /// The same size and permissions.
-    Minor,
-    /// A larger size.
-    Growth,
-    /// A smaller size, or other permissions.
-    Essential,
-}
-
 /// The attributes that the kernel was last given.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reported {
     size: u64,
+    /// The size that the kernel certainly has. It discards a reply that another has overtaken.
+    settled_size: u64,
     permissions: [u32; 3],
-    change: ReportedChange,
+    /// They shrink the file or change its permissions, which no notification can do.
+    is_essential: bool,
 }
 
 impl Reported {
     pub fn after(last: Option<Self>, attrs: &Attrs) -> Self {
         let (size, permissions) = (attrs.size, [attrs.mode, attrs.uid, attrs.gid]);
-        let change = match last.filter(|it| it.permissions == permissions) {
-            Some(last) if size == last.size => ReportedChange::Minor,
-            Some(last) if size > last.size => ReportedChange::Growth,
-            Some(_) | None => ReportedChange::Essential,
-        };
         Reported {
             size,
+            settled_size: last.map_or(size, |it| it.settled_size.min(size)),
             permissions,
-            change,
+            is_essential: last.is_none_or(|it| it.permissions != permissions || size < it.size),
         }
     }
 }
@@ -45,13 +33,41 @@ impl Inodes {
             .is_some_and(|it| ![0, data_counter].contains(&it.pages_counter))
     }
 
-    /// Returns how the last reported attributes differ from the ones before.
-    pub fn reported_change(&self, node: NodeId) -> ReportedChange {
+    /// Returns whether the kernel's pages must be dropped, and its size raised, before it gets `attrs`.
+    pub fn needs_refresh(&self, node: NodeId, attrs: &Attrs) -> bool {
         let reported = self
             .shard(node)
             .get(&node)
             .and_then(|it| it.cached.as_ref()?.reported);
-        reported.map_or(ReportedChange::Essential, |it| it.change)
+        reported
+            .filter(|it| !it.is_essential || it.size != attrs.size)
+            .is_some_and(|it| {
+                // During a write, a brick reports the new size with the old version.
+                it.settled_size < attrs.size || self.has_other_pages(node, attrs.data_counter)
+            })
+    }
+
+    /// Records that the kernel extends the file to `end` after a write. After an append at an outdated
+    /// offset, the file is shorter than that.
+    pub fn record_write_end(&self, node: NodeId, end: u64) {
+        self.update_reported(node, |it| it.size = it.size.max(end));
+    }
+
+    fn update_reported(&self, node: NodeId, update: impl FnOnce(&mut Reported)) {
+        if let Some(it) = self
+            .shard(node)
+            .get_mut(&node)
+            .and_then(|it| it.cached.as_mut()?.reported.as_mut())
+        {
+            update(it);
+        }
+    }
+
+    /// Records that the kernel's size is at least `size`, and that no page has padding below it.
+    pub fn record_size_raised(&self, node: NodeId, size: u64) {
+        self.update_reported(node, |it| {
+            (it.size, it.settled_size) = (it.size.max(size), it.settled_size.max(size))
+        });
     }
 
     /// Returns whether the kernel's page cache probably still holds the file's content at version

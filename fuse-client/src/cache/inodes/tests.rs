@@ -162,3 +162,18 @@ fn pages_are_stale_for_all_callers_until_invalidated() {
     inodes.record_pages_invalidated(node, 7);
     assert_eq!(inodes.validate_pages(node, 7), PageCacheState::Current);
 }
+
+#[test]
+fn every_reader_waits_until_a_new_size_has_been_raised() {
+    let (inodes, node, sent_at) = (table(), NodeId(9), Instant::now());
+    let report = |size| {
+        let (_, attrs) = inodes.add_lookup(&object(9, 1, size), sent_at).unwrap();
+        inodes.record_reported(node, &attrs);
+        inodes.needs_refresh(node, &attrs)
+    };
+    assert!(!report(0));
+    // The last reply was overtaken, and is not a truncate.
+    assert_eq!([16, 16, 8].map(report), [true; 3]);
+    inodes.record_size_raised(node, 16);
+    assert!(!report(16));
+}

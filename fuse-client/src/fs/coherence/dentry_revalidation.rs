@@ -5,10 +5,10 @@
 //! file. So the client records the dentries that it returned to the kernel, and repeats the lookup
 //! before an older one is used.
 
-use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::Caller;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_client::lease::{KernelDentry, LeaseKey, now_ms};
+use mortar_client::lease::{KernelDentry, LeaseKey, TERM_MS, now_ms};
 use mortar_client::session::Session;
 use mortar_common::Gfid;
 use mortar_proto::data::{Caller, Lookup, Object, op};
@@ -83,6 +83,18 @@ impl Fs {
                 .entry_timeout
                 .saturating_sub(sent_at.elapsed()),
         })
+    }
+
+    /// Returns whether the kernel probably needs no lookup of `name` in the near future.
+    pub(in crate::fs) fn kernel_has_dentry(
+        &self,
+        (parent, name): (Gfid, &[u8]),
+        gfid: Gfid,
+    ) -> bool {
+        let (key, soon_ms) = (LeaseKey::name(parent, name), now_ms() + TERM_MS / 5);
+        self.session_of(parent)
+            .is_ok_and(|it| it.lease_cache().kernel.has_dentry(key, soon_ms))
+            && self.inodes.gfid(self.inodes.node(gfid)).is_ok()
     }
 
     pub(in crate::fs) fn lock_name(&self, parent: Gfid, name: &[u8]) -> FsResult<LockedName> {

@@ -9,10 +9,11 @@
 //! While any cross-directory rename is in progress on this host, no lookup moves a dentry. So the
 //! old dentry is also invalidated when the same directory is looked up again.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
 
 use super::invalidations::{Completion, Invalidation};
 use crate::cache::NodeId;

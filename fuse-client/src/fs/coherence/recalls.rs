@@ -21,8 +21,8 @@ pub trait RecallNotifier: std::fmt::Debug + Send + Sync {
     fn recall_attributes(&self, node: NodeId) -> bool;
     /// Invalidates a dentry. Blocks while its directory is locked.
     fn recall_dentry(&self, parent: NodeId, name: &[u8]);
-    /// Stores a byte in the page cache, and extends the inode to include it.
-    fn store_byte(&self, node: NodeId, offset: u64, byte: u8);
+    /// Raises the size of an inode to include the byte at `offset`. Blocks while its page is locked.
+    fn extend_to(&self, node: NodeId, offset: u64);
 }
 
 #[derive(Debug)]

@@ -11,13 +11,13 @@
 //!   the handle (`lock_fence.rs`).
 //! - The file's cached pages are invalidated. Access to a mapping raises SIGBUS.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use mortar_common::{FsError, Gfid};
 
 use crate::cache::NodeId;

@@ -156,6 +156,19 @@ impl Fs {
             self.invalidate_failed_write(caller, node, &file, offset.saturating_add(accepted)..end);
         }
         let len = outcome?;
+        let end = offset.saturating_add(len.into());
+        self.inodes.record_write_end(node, end);
+        if flags.direct
+            && flags.append
+            && self.inodes.last_attrs(node).is_some_and(|it| it.size < end)
+        {
+            // Another mount has truncated the file. An invalidation after this reply could make the
+            // kernel discard the attributes that correct its size.
+            return Ok(WriteOutcome {
+                len,
+                stale_pages: Some(PageRange::ALL),
+            });
+        }
         let had_readers = readers_before.is_some_and(|before| !readers().none_since(before));
         let range = PageRange {
             offset,
@@ -307,21 +320,36 @@ impl Fs {
 
     /// Flushes a file or directory to stable storage on every in-sync replica.
     pub fn fsync(&self, caller: Caller, gfid: Gfid, data_only: bool) -> FsResult<()> {
-        self.change_op(caller, fsync_op(gfid, data_only), Idempotency::Repeatable)
-            .map(|_| ())
+        self.change_op(
+            caller,
+            op::Op::Fsync(fsync_op(gfid, data_only)),
+            Idempotency::Repeatable,
+        )
+        .map(|_| ())
     }
 
     /// Flushes an open file to stable storage on every in-sync replica. Fails once with EIO if
     /// unsynced data may have been lost since the file was opened.
     pub fn fsync_file(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
         let file = self.handles.file(handle)?;
-        let ops = vec![fsync_op(file.gfid, data_only)];
-        let reply = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);
+        let fsync = fsync_op(file.gfid, data_only);
+        let outcome = match self.flush_and_sync(caller, file.gfid, fsync)? {
+            true => file.check_locks(),
+            false => self
+                .send_ops_for_files(
+                    &[&file],
+                    caller,
+                    vec![op::Op::Fsync(fsync)],
+                    &[],
+                    Idempotency::Repeatable,
+                )
+                .and_then(|mut reply| reply.take(0).map(drop)),
+        };
         // Checked after the sync, which covers only the data that survived a concurrent loss.
         file.loss_tracker
             .check(self.session_of(file.gfid)?.loss_count())?;
         file.check_writes()?;
-        reply?.take(0).map(|_| ())
+        outcome
     }
 
     /// Flushes an open directory to stable storage on every in-sync replica. Fails once with EIO if
@@ -335,9 +363,9 @@ impl Fs {
     }
 }
 
-fn fsync_op(gfid: Gfid, data_only: bool) -> op::Op {
-    op::Op::Fsync(Fsync {
+fn fsync_op(gfid: Gfid, data_only: bool) -> Fsync {
+    Fsync {
         gfid: Some(gfid),
         data_only,
-    })
+    }
 }

@@ -9,15 +9,15 @@
 mod buffer;
 mod flusher;
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use mortar_client::lease::now_ms;
 use mortar_client::routing_target;
 use mortar_client::session::{Precondition, Session, WaitPolicy};
 use mortar_common::{FsError, Gfid, Signal};
-use mortar_proto::data::{Caller, Link, LockType, Rename, SetAttr, SetTime, op, set_time};
+use mortar_proto::data::{Caller, Fsync, Link, LockType, Rename, SetAttr, SetTime, op, set_time};
 
 pub(in crate::fs) use buffer::Change;
 use buffer::FileBuffer;
@@ -77,6 +77,9 @@ impl WriteBuffers {
         waiting: impl Fn(&Session) -> WaitPolicy,
     ) -> FsResult<()> {
         let (mut state, mut policy) = (self.lock(), None);
+        if state.files.is_empty() {
+            return Ok(());
+        }
         let last = state.last_number;
         let is_awaited = |it: &DirtyFile| {
             file.is_none_or(|file| file == it.gfid)
@@ -234,12 +237,28 @@ impl Fs {
             .flush(Some(file), |it| it.wait_policy(&caller))
     }
 
+    /// Flushes `file`. Returns whether `op` has succeeded in the same request.
+    pub(in crate::fs) fn flush_and_sync(
+        &self,
+        caller: Caller,
+        file: Gfid,
+        op: Fsync,
+    ) -> FsResult<bool> {
+        let sync = self
+            .write_behind
+            .lock()
+            .files
+            .get_mut(&file)
+            .and_then(|it| it.buffer.add_sync(op));
+        self.flush_writes(caller, file)?;
+        Ok(sync.is_some_and(|it| it.succeeded.get().is_some()))
+    }
+
     /// Flushes the buffered changes that must precede `op`.
     pub(in crate::fs) fn flush_before(&self, caller: Caller, op: &op::Op) -> FsResult<()> {
         let flush =
             |file: Option<Gfid>| self.write_behind.flush(file, |it| it.wait_policy(&caller));
         match op {
-            op::Op::Update(_) => Ok(()),
             op::Op::Link(Link { gfid, .. }) | op::Op::Rename(Rename { gfid, .. }) => {
                 flush(None)?;
                 // A file that lacks its data must not be published.

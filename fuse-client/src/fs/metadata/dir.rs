@@ -361,11 +361,12 @@ impl Fs {
         }
         // A lookup can wait for stale pages to be dropped.
         let needs_attributes = self.settings.listing_timeout.is_zero();
-        let is_safe = |it: &&Object| {
+        let is_wanted = |it: &&Object| {
             needs_attributes
-                || Attrs::from_object(it).is_some_and(|it| !self.has_stale_pages(gfid, &it.1))
+                || !self.kernel_has_dentry((dir.gfid, name), gfid)
+                    && Attrs::from_object(it).is_some_and(|it| !self.has_stale_pages(gfid, &it.1))
         };
-        let Some(object) = item.entry.object.as_ref().filter(is_safe) else {
+        let Some(object) = item.entry.object.as_ref().filter(is_wanted) else {
             return Ok(Some(sink.add(listed)));
         };
         let entry = self.tentative_entry(caller, (dir.gfid, name), object, sent_at)?;

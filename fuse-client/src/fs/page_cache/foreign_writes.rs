@@ -5,18 +5,16 @@
 //! unchanged. So before the client reports a new version, it drops the pages and then raises the size.
 //!
 //! Both notifications make the kernel discard the reply itself. A reply that shrinks the file or changes
-//! its permissions therefore goes first, and the pages are dropped at the next one. So does a reply that
-//! extends a file which is open for writing here.
+//! its permissions therefore goes first, and the pages are dropped at the next one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mortar_client::lease::{DirTimes, now_ms};
-use mortar_client::session::{Idempotency, Session};
+use mortar_client::session::Session;
 use mortar_common::Gfid;
-use mortar_proto::data::{Caller, Read, op};
 
-use crate::cache::{Attrs, NodeId, ReportedChange};
+use crate::cache::{Attrs, NodeId};
 use crate::fs::Fs;
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::OpenPurpose;
@@ -45,23 +43,10 @@ impl Fs {
 
     /// Returns whether [`Fs::refresh_pages`] must precede the reply that reports `attrs`.
     pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
-        let Some(gfid) = self
-            .inodes
+        self.inodes
             .gfid(node)
-            .ok()
-            .filter(|it| self.is_open_and_disturbed(*it))
-        else {
-            return false;
-        };
-        match self.inodes.reported_change(node) {
-            ReportedChange::Minor => self.inodes.has_other_pages(node, attrs.data_counter),
-            ReportedChange::Growth if !self.has_local_writer(gfid) => {
-                // During a write, a brick reports the new size with the old version.
-                self.inodes.mark_pages_stale(node);
-                true
-            }
-            ReportedChange::Growth | ReportedChange::Essential => false,
-        }
+            .is_ok_and(|it| self.is_open_and_disturbed(it))
+            && self.inodes.needs_refresh(node, attrs)
     }
 
     /// Drops the kernel's pages of `node`, which is at version `data_counter`, and raises its size to
@@ -78,7 +63,7 @@ impl Fs {
             if let Ok(gfid) = fs.inodes.gfid(node)
                 && fs.uses_leases(gfid)
             {
-                size.and_then(|size| fs.raise_size(gfid, size));
+                size.into_iter().for_each(|size| fs.raise_size(node, size));
                 fs.session_of(gfid).iter().for_each(|it| {
                     it.lease_cache()
                         .validate_pages(gfid, data_counter, now_ms())
@@ -93,30 +78,16 @@ impl Fs {
         });
     }
 
-    /// Stores the file's last byte in the page cache, because no other notification raises the size.
-    /// Runs on the invalidation thread, so that it cannot overtake a later refresh.
-    fn raise_size(&self, gfid: Gfid, size: u64) -> Option<()> {
-        // The byte could replace one that a local writer has just stored.
-        let offset = size
-            .checked_sub(1)
-            .filter(|_| !self.has_local_writer(gfid))?;
-        let read = op::Op::Read(Read {
-            gfid: Some(gfid),
-            offset,
-            len: 1,
-        });
-        let reply = self
-            .send_ops(Caller::default(), vec![read], &[], Idempotency::Read)
-            .ok()?;
-        let byte = *reply
-            .payload
-            .first()
-            .filter(|_| !self.has_local_writer(gfid))?;
-        self.recalls
-            .get()?
-            .notifier
-            .store_byte(self.inodes.node(gfid), offset, byte);
-        Some(())
+    fn raise_size(&self, node: NodeId, size: u64) {
+        // The file may have been truncated meanwhile.
+        let size = self
+            .inodes
+            .last_attrs(node)
+            .map_or(size, |it| it.size.min(size));
+        if let (Some(recalls), Some(last)) = (self.recalls.get(), size.checked_sub(1)) {
+            recalls.notifier.extend_to(node, last);
+            self.inodes.record_size_raised(node, size);
+        }
     }
 
     /// Records that the kernel can map files that are open for direct I/O.

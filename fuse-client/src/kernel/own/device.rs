@@ -90,6 +90,21 @@ impl Channel {
         }
     }
 
+    /// Writes `message` such that the kernel fails with EFAULT when it reaches the data.
+    pub fn send_with_unreadable_data(&self, message: &Outgoing) {
+        let part = |base: *const u8, iov_len| libc::iovec {
+            iov_base: base.cast_mut().cast(),
+            iov_len,
+        };
+        let parts = [
+            part(message.head.as_ptr(), message.head.len()),
+            part(std::ptr::null(), message.data.len()),
+        ];
+        // SAFETY: `parts` and the head outlive the call. The kernel only reads them, and checks the
+        // null pointer.
+        unsafe { libc::writev(self.device.as_raw_fd(), parts.as_ptr(), 2) };
+    }
+
     /// Writes one reply or notification to /dev/fuse.
     ///
     /// # Errors

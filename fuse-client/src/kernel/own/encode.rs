@@ -189,8 +189,8 @@ pub enum Notification<'a> {
     },
     /// Invalidates the dentry `name` in the directory `parent`.
     InvalidateEntry { parent: NodeId, name: &'a [u8] },
-    /// Stores a byte in the page cache.
-    StoreByte { node: NodeId, offset: u64, byte: u8 },
+    /// Stores a zero in the page cache.
+    StoreByte { node: NodeId, offset: u64 },
 }
 
 /// Encodes a FUSE notification.
@@ -201,14 +201,14 @@ pub fn notification(note: &Notification<'_>) -> Outgoing {
     let mut head = Vec::with_capacity(FIXED_BYTES_MAX);
     let mut out = Encoder(&mut head);
     let data = match *note {
-        Notification::StoreByte { node, offset, byte } => {
+        Notification::StoreByte { node, offset } => {
             out.header(STORE, 0);
             out.u64(node.0);
             out.u64(offset);
             // The length, and padding.
             out.u32(1);
             out.u32(0);
-            Bytes::copy_from_slice(&[byte])
+            Bytes::from_static(&[0])
         }
         Notification::InvalidateInode { node, pages } => {
             out.header(INVAL_INODE, 0);

@@ -47,8 +47,14 @@ impl RecallNotifier for Notifier {
         self.0.send(&encode::notification(&note)).is_ok()
     }
 
-    fn store_byte(&self, node: NodeId, offset: u64, byte: u8) {
-        self.notify(Notification::StoreByte { node, offset, byte });
+    /// Only STORE raises a size, and it does so before it copies the data. That copy is made to fail,
+    /// because any byte could replace one that a local writer has just stored.
+    fn extend_to(&self, node: NodeId, offset: u64) {
+        self.0
+            .send_with_unreadable_data(&encode::notification(&Notification::StoreByte {
+                node,
+                offset,
+            }));
     }
 
     fn recall_dentry(&self, parent: NodeId, name: &[u8]) {

@@ -127,6 +127,19 @@ fn assert_request_table(sets: usize) {
     work.assert_batched("64 scattered writes", 1, |_| {
         (0..64).for_each(|at| file.write_all_at(&[7; 4096], at << 13).unwrap())
     });
+    let log = File::create(work.dir.join("log")).unwrap();
+    let changes = work.changes("append and fsync", |_| {
+        (&log)
+            .write_all(&[7; 4096])
+            .and_then(|()| log.sync_all())
+            .unwrap()
+    });
+    // On a busy machine, a batch can be due before the fsync arrives.
+    let combined = changes.iter().filter(|it| *it == "Update+Fsync").count();
+    assert!(
+        combined > FILES / 2 && changes.len() <= 2 * FILES - combined,
+        "{changes:?}"
+    );
 }
 
 #[test]

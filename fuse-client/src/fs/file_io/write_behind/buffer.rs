@@ -4,8 +4,9 @@
 //! resent after a failover.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
-use mortar_proto::data::{Extent, SetAttr};
+use mortar_proto::data::{Extent, Fsync, SetAttr};
 use mortar_proto::{UPDATE_BYTES_MAX, UPDATE_EXTENTS_MAX};
 
 /// The age at which a batch is sent although it is not full.
@@ -23,6 +24,13 @@ pub(in crate::fs) enum Change<'a> {
     Attributes(SetAttr),
 }
 
+/// An fsync that shares the request of a batch.
+#[derive(Debug)]
+pub(super) struct BatchSync {
+    pub op: Fsync,
+    pub succeeded: OnceLock<()>,
+}
+
 /// The changes of one request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Batch {
@@ -30,6 +38,7 @@ pub(super) struct Batch {
     pub extents: Vec<Extent>,
     pub attributes: Option<SetAttr>,
     pub data: Vec<u8>,
+    pub sync: Option<Arc<BatchSync>>,
     began_ms: u64,
     due_ms: u64,
 }
@@ -106,6 +115,23 @@ impl FileBuffer {
         is_added
     }
 
+    /// Adds `op` to the open batch, if that has all unfinished changes.
+    pub fn add_sync(&mut self, op: Fsync) -> Option<Arc<BatchSync>> {
+        let batch = self
+            .open
+            .as_mut()
+            .filter(|it| it.sync.is_none() && self.in_flight.is_empty())?;
+        Some(
+            batch
+                .sync
+                .insert(Arc::new(BatchSync {
+                    op,
+                    succeeded: OnceLock::new(),
+                }))
+                .clone(),
+        )
+    }
+
     /// Makes the open batch due.
     pub fn hurry(&mut self) {
         self.open.iter_mut().for_each(|it| it.due_ms = 0);
@@ -135,6 +161,7 @@ impl FileBuffer {
             batch.number,
             Batch {
                 data: Vec::new(),
+                sync: None,
                 extents: batch.extents.clone(),
                 ..batch
             },
@@ -179,6 +206,17 @@ mod tests {
         assert_eq!(buffer.due_ms(), None);
         buffer.finish(1);
         assert_eq!(buffer.take_due(BATCH_AGE_MS).map(|it| it.number), Some(3));
+    }
+
+    #[test]
+    fn an_fsync_does_not_overtake_a_batch() {
+        let mut buffer = FileBuffer::default();
+        assert!(
+            send_write(&mut buffer, 0, 1).is_some() && buffer.add(Change::Write(4, b"data"), 2, 0)
+        );
+        assert!(buffer.add_sync(Fsync::default()).is_none());
+        buffer.finish(1);
+        assert!(buffer.add_sync(Fsync::default()).is_some());
     }
 
     #[test]

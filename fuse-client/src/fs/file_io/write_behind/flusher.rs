@@ -99,15 +99,14 @@ impl Fs {
             attributes: batch.attributes,
         });
         let (needs, caller) = (NeededLocks::OfHandles(&[]), Caller::default());
-        self.send_ops_fenced(
-            needs,
-            caller,
-            vec![update],
-            &batch.data,
-            Idempotency::Overwrites,
-        )?
-        .take(0)
-        .map(drop)
+        let mut ops = vec![update];
+        ops.extend(batch.sync.as_ref().map(|it| op::Op::Fsync(it.op)));
+        let mut reply =
+            self.send_ops_fenced(needs, caller, ops, &batch.data, Idempotency::Overwrites)?;
+        if let Some(sync) = batch.sync.filter(|_| reply.take(1).is_ok()) {
+            sync.succeeded.get_or_init(|| ());
+        }
+        reply.take(0).map(drop)
     }
 
     fn report_lost_writes(&self, file: Gfid, error: FsError) {

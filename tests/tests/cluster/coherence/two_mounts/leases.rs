@@ -1,5 +1,6 @@
 //! Leases whose holder or primary fails.
 
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -112,10 +113,15 @@ fn a_dentry_that_this_mount_renamed_is_recalled_under_its_new_name() {
 
 #[test(busy)]
 fn concurrent_readers_see_every_append_and_no_padding() {
-    const APPENDS: u64 = 1_500;
-    const RECORD: [u8; 8] = *b"1234567\n";
     let pair = Pair::new();
-    let [here, there] = pair.paths("log");
+    follow_appends(&pair, "read-only", File::options().read(true));
+    follow_appends(&pair, "read-write", File::options().read(true).write(true));
+}
+
+fn follow_appends(pair: &Pair, name: &str, options: &fs::OpenOptions) {
+    const APPENDS: u64 = 1_000;
+    const RECORD: [u8; 8] = *b"1234567\n";
+    let [here, there] = pair.paths(name);
     let mut log = File::options()
         .create(true)
         .append(true)
@@ -125,7 +131,7 @@ fn concurrent_readers_see_every_append_and_no_padding() {
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
-                let file = File::open(&there).unwrap();
+                let file = options.open(&there).unwrap();
                 while let count @ ..APPENDS = appended.load(Ordering::SeqCst) {
                     let mut tail = [0; 64];
                     let len = file
@@ -145,6 +151,27 @@ fn concurrent_readers_see_every_append_and_no_padding() {
             appended.store(count, Ordering::SeqCst);
         }
     });
+}
+
+#[test(also(WriteBehind))]
+fn a_mounts_own_writes_do_not_hide_a_truncate() {
+    let pair = Pair::new();
+    let [here, there] = pair.paths("file");
+    let truncate = |len| {
+        File::options()
+            .write(true)
+            .open(&there)
+            .and_then(|it| it.set_len(len))
+            .unwrap()
+    };
+    let mut file = File::create_new(&here).unwrap();
+    file.write_all(&[1; 2000]).unwrap();
+    truncate(1000);
+    assert_eq!(file.seek(SeekFrom::End(0)).unwrap(), 1000);
+    let mut log = File::options().append(true).open(&here).unwrap();
+    truncate(500);
+    log.write_all(&[2; 600]).unwrap();
+    assert_eq!(file.seek(SeekFrom::End(0)).unwrap(), 1100);
 }
 
 #[test]

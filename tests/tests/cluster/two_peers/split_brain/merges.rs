@@ -227,7 +227,7 @@ fn data_synced_after_a_standalone_restart_is_not_lost() {
 /// got no reply is retried on the side that is still reachable; both sides then have that change,
 /// which is not a conflict. A client of the fenced side blocks until its changes are merged, and
 /// then continues with its open files.
-#[test(busy)]
+#[test(also(WriteBehind), busy)]
 fn continuous_writers_see_no_errors_across_split_brain_and_merge() {
     /// Minimum number of rounds before, during and after the partition.
     const ROUNDS: usize = 50;

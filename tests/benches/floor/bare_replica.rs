@@ -1,21 +1,25 @@
-//! Replicas that only make the system calls with which a brick changes its disk.
+//! Replicas that only make the system calls that a brick cannot do without: they look up the name, change
+//! the disk, record the change's number, and read the attributes for the reply.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use rustix::fs::{
-    AtFlags, Mode, OFlags, XattrFlags, fsetxattr, linkat, mkdirat, openat, renameat, symlinkat,
-    unlinkat,
+    AtFlags, Mode, OFlags, XattrFlags, fsetxattr, linkat, mkdirat, openat, renameat, statat,
+    symlinkat, unlinkat,
 };
 use tests::cluster::Cluster;
 
+use crate::role::Role;
+
 pub const BLOCK: [u8; 4096] = [7; 4096];
 
-/// A change is this byte, an inode number or offset, and the block of a write. `Write` and `SetAttr`
+/// A change is this byte, an inode number or offset, and the block of a write. The last three
 /// apply to the newest file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Change {
@@ -25,18 +29,21 @@ pub enum Change {
     Unlink,
     Write,
     SetAttr,
+    Fsync,
 }
 
-const CHANGES: [Change; 6] = [
+const CHANGES: [Change; 7] = [
     Change::Create,
     Change::MkDir,
     Change::Rename,
     Change::Unlink,
     Change::Write,
     Change::SetAttr,
+    Change::Fsync,
 ];
 
-/// Starts a backup and a primary, and returns a client's connection to the primary.
+/// Starts a backup and a primary, and returns a client's connection to the primary. Both exit when
+/// it is closed.
 pub fn start_pair(cluster: &Cluster, name: &str) -> TcpStream {
     let start = |server: &str, client: &str, backup: Option<TcpStream>| -> io::Result<TcpStream> {
         let host = cluster.host(server);
@@ -51,7 +58,13 @@ pub fn start_pair(cluster: &Cluster, name: &str) -> TcpStream {
         [&connection, &served]
             .iter()
             .try_for_each(|it| it.set_nodelay(true))?;
-        std::thread::spawn(move || serve(&served, backup, &dir).expect("apply a change"));
+        match backup {
+            Some(backup) => Role::Primary
+                .command(&dir, served)?
+                .stdout(OwnedFd::from(backup))
+                .spawn()?,
+            None => Role::Backup.command(&dir, served)?.spawn()?,
+        };
         Ok(connection)
     };
     start("gfs02", "gfs01", None)
@@ -60,8 +73,13 @@ pub fn start_pair(cluster: &Cluster, name: &str) -> TcpStream {
 }
 
 /// Like a primary, applies changes once the backup has them, and replies once it has applied them.
-fn serve(mut connection: &TcpStream, mut backup: Option<TcpStream>, dir: &Path) -> io::Result<()> {
+pub fn serve(
+    mut connection: &TcpStream,
+    mut backup: Option<TcpStream>,
+    dir: &Path,
+) -> io::Result<()> {
     fs::create_dir(dir.join("handle"))?;
+    let applied = File::create(dir.join("applied"))?;
     let (dir, mut input) = (File::open(dir)?, BufReader::new(connection));
     let (mut file, mut len, mut frame) = (dir.try_clone()?, [0; 4], Vec::new());
     while input.read_exact(&mut len).is_ok() {
@@ -69,27 +87,45 @@ fn serve(mut connection: &TcpStream, mut backup: Option<TcpStream>, dir: &Path) 
         frame[..4].copy_from_slice(&len);
         input.read_exact(&mut frame[4..])?;
         match &mut backup {
-            Some(backup) => backup
-                .write_all(&frame)
-                .and_then(|()| backup.read_exact(&mut [0]))?,
+            Some(backup) => {
+                changes(&frame).for_each(|(change, number)| look_up(change, number, &dir));
+                backup.write_all(&frame)?;
+                backup.read_exact(&mut [0])?;
+            }
             None => connection.write_all(&[0])?,
         }
-        let mut rest = &frame[4..];
-        while let Some(([kind, number @ ..], after)) = rest.split_first_chunk::<9>() {
-            let change = CHANGES[usize::from(*kind)];
-            apply(change, u64::from_le_bytes(*number), &dir, &mut file)?;
-            rest = &after[if change == Change::Write {
-                BLOCK.len()
-            } else {
-                0
-            }..];
+        changes(&frame).try_for_each(|(change, number)| apply(change, number, &dir, &mut file))?;
+        applied.write_all_at(&BLOCK[..16], 0)?;
+        if let Some(backup) = &mut backup {
+            dir.metadata().and(file.metadata())?;
+            backup.read_exact(&mut [0])?;
         }
-        backup
-            .iter_mut()
-            .try_for_each(|it| it.read_exact(&mut [0]))?;
         connection.write_all(&[0])?;
     }
     Ok(())
+}
+
+fn changes(frame: &[u8]) -> impl Iterator<Item = (Change, u64)> {
+    let mut rest = &frame[4..];
+    std::iter::from_fn(move || {
+        let ([kind, number @ ..], after) = rest.split_first_chunk::<9>()?;
+        let change = CHANGES[usize::from(*kind)];
+        rest = &after[usize::from(change == Change::Write) * BLOCK.len()..];
+        Some((change, u64::from_le_bytes(*number)))
+    })
+}
+
+/// A primary must know the outcome of a change before it replicates it.
+fn look_up(change: Change, number: u64, dir: &File) {
+    let suffixes: &[&str] = match change {
+        Change::Create | Change::MkDir => &[""],
+        Change::Rename => &["", ".new"],
+        Change::Unlink => &[".new"],
+        Change::Write | Change::SetAttr | Change::Fsync => &[],
+    };
+    for suffix in suffixes {
+        let _ = statat(dir, format!("{number}{suffix}"), AtFlags::empty());
+    }
 }
 
 fn apply(change: Change, number: u64, dir: &File, file: &mut File) -> io::Result<()> {
@@ -122,6 +158,7 @@ fn apply(change: Change, number: u64, dir: &File, file: &mut File) -> io::Result
         Change::Unlink => [renamed, handle]
             .iter()
             .try_for_each(|it| unlinkat(dir, it, AtFlags::empty()))?,
+        Change::Fsync => file.sync_all()?,
         Change::Write => file.write_all_at(&BLOCK, number)?,
         Change::SetAttr => fchown(&*file, Some(1), Some(1)).and_then(|()| set_attributes(file))?,
     }

@@ -3,47 +3,65 @@
 
 mod bare_fs;
 mod bare_replica;
+mod role;
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, PermissionsExt, fchown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use tests::cluster::Cluster;
+use tests::cluster::{Cluster, wait_until};
 
-use bare_fs::BareFs;
 use bare_replica::BLOCK;
+use role::Role;
 
 const ROUNDS: usize = 15;
 const FILES: usize = 200;
 
-/// A name, the number of paths per round, and the work for one path.
-type Row = (&'static str, usize, fn(&Path) -> std::io::Result<()>);
+/// How a row's work is run in each round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Run {
+    Once,
+    PerFile,
+    /// After two untimed passes.
+    Warm,
+}
 
-const WRITE_THROUGH: [Row; 5] = [
-    ("create, 4 KiB, close", FILES, |path| fs::write(path, BLOCK)),
-    ("rename", FILES, |path| {
+/// A name, and the work for one path.
+type Row = (&'static str, Run, fn(&Path) -> std::io::Result<()>);
+
+const WRITE_THROUGH: [Row; 6] = [
+    ("create, 4 KiB, close", Run::PerFile, |path| {
+        fs::write(path, BLOCK)
+    }),
+    ("open, read, close, warm", Run::Warm, |path| {
+        File::open(path)?.read_exact_at(&mut [0; BLOCK.len()], 0)
+    }),
+    ("rename", Run::PerFile, |path| {
         fs::rename(path, path.with_extension("new"))
     }),
-    ("lookup", FILES, |path| fs::exists(path).map(drop)),
-    ("unlink", FILES, |path| {
+    ("stat of a missing name", Run::PerFile, |path| {
+        fs::exists(path).map(drop)
+    }),
+    ("unlink", Run::PerFile, |path| {
         fs::remove_file(path.with_extension("new"))
     }),
-    ("mkdir", FILES, |path| fs::create_dir(path)),
+    ("mkdir", Run::PerFile, |path| fs::create_dir(path)),
 ];
 
 const WRITE_BEHIND: [Row; 2] = [
-    ("the calls of tar x, 12 KiB", FILES, |path| {
+    ("the calls of tar x, 12 KiB", Run::PerFile, |path| {
         let mut file = File::create(path.with_extension("tar"))?;
         (0..3).try_for_each(|_| file.write_all(&BLOCK))?;
         file.set_modified(UNIX_EPOCH)?;
         fchown(&file, Some(1), Some(1))?;
         file.set_permissions(Permissions::from_mode(0o640))
     }),
-    ("1,000 scattered writes", 1, |path| {
+    ("2,000 random writes, fsync", Run::Once, |path| {
         let file = File::create(path.with_extension("large"))?;
-        (0..1_000).try_for_each(|at| file.write_all_at(&BLOCK, at * 7_919 % 30_000 * 4_096))
+        (0..2_000).try_for_each(|at| file.write_all_at(&BLOCK, at * 7_919 % 30_000 * 4_096))?;
+        file.sync_all()
     }),
 ];
 
@@ -57,17 +75,30 @@ fn compare(cluster: &Cluster, write_behind: &str, rows: &[Row]) {
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let roots = [cluster.scratch_dir(write_behind), mount.join(write_behind)];
     fs::create_dir(&roots[1]).expect("create the directory");
-    let batch_max = if write_behind == "on" { 64 } else { 1 };
-    let bare = BareFs::new(bare_replica::start_pair(cluster, write_behind), batch_max);
-    let bare =
-        fuser::spawn_mount(bare, &roots[0], &fuser::Config::default()).expect("mount the floor");
+    let role = if write_behind == "on" {
+        Role::BufferingClient
+    } else {
+        Role::Client
+    };
+    let bare = role.command(&roots[0], bare_replica::start_pair(cluster, write_behind));
+    let mut bare = bare.and_then(|mut it| it.spawn()).expect("start the floor");
+    wait_until(Duration::from_secs(10), "the floor is mounted", || {
+        roots[0].metadata().is_ok_and(|it| it.ino() == 1)
+    });
     let mut times = vec![[Vec::new(), Vec::new()]; rows.len()];
     for round in 0..ROUNDS {
-        for ((name, paths, work), times) in rows.iter().zip(&mut times) {
+        for ((name, run, work), times) in rows.iter().zip(&mut times) {
             for (root, times) in roots.iter().zip(times) {
+                let paths = if *run == Run::Once { 1 } else { FILES };
+                let pass = || {
+                    (0..paths).for_each(|it| work(&root.join(format!("{round}-{it}"))).expect(name))
+                };
+                if *run == Run::Warm {
+                    (0..2).for_each(|_| pass());
+                }
                 let began = Instant::now();
-                (0..*paths).for_each(|it| work(&root.join(format!("{round}-{it}"))).expect(name));
-                times.push(began.elapsed() / *paths as u32);
+                pass();
+                times.push(began.elapsed() / paths as u32);
             }
         }
     }
@@ -76,14 +107,21 @@ fn compare(cluster: &Cluster, write_behind: &str, rows: &[Row]) {
         let [floor, mortar] = times.map(|mut it| *it.select_nth_unstable(ROUNDS / 2).1);
         let share = floor.div_duration_f64(mortar);
         println!(
-            "  {name:28} floor {floor:>9.1?}   Mortar {mortar:>9.1?}   floor / Mortar {share:.2}"
+            "  {name:28} floor {floor:>9.2?}   Mortar {mortar:>9.2?}   floor / Mortar {share:.2}"
         );
     }
-    bare.umount_and_join().expect("unmount the floor");
+    rustix::mount::unmount(&roots[0], rustix::mount::UnmountFlags::empty())
+        .expect("unmount the floor");
+    bare.wait().expect("reap the floor");
     mount.unmount();
 }
 
 fn main() {
+    if let [_, role, dir] = &Vec::from_iter(std::env::args())[..]
+        && let Some(role) = Role::from_argument(role)
+    {
+        return role.run(Path::new(dir)).expect("serve the floor");
+    }
     let cluster = Cluster::two_hosts();
     compare(&cluster, "off", &WRITE_THROUGH);
     compare(&cluster, "on", &WRITE_BEHIND);

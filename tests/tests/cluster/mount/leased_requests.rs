@@ -127,6 +127,7 @@ fn assert_request_table(sets: usize) {
     work.assert_batched("64 scattered writes", 1, |_| {
         (0..64).for_each(|at| file.write_all_at(&[7; 4096], at << 13).unwrap())
     });
+    drop(file);
     let log = File::create(work.dir.join("log")).unwrap();
     let changes = work.changes("append and fsync", |_| {
         (&log)

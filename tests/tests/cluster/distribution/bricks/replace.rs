@@ -35,6 +35,9 @@ fn replace(cluster: &Cluster, volume: &str, via_host: &str, old: &str, new: &str
 /// Asserts that the volume consists of exactly `bricks`, and that they are healed and identical.
 fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
     cluster.wait_healed(VOLUME);
+    wait_until(TIMEOUT, "the replaced brick has left the volume", || {
+        cluster.volume(VOLUME).bricks.len() == 2
+    });
     let info = cluster
         .any_peer()
         .mortar(&format!("volume info {VOLUME}"))
@@ -42,7 +45,6 @@ fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
     for brick in bricks {
         assert!(info.contains(&format!(": {brick}\n")), "{brick}: {info}");
     }
-    assert_eq!(cluster.volume(VOLUME).bricks.len(), 2, "{info}");
     writer.while_paused(|| assert_bricks_equal(&brick_dir(bricks[0]), &brick_dir(bricks[1])));
     cluster.assert_volume_check_clean(VOLUME);
     writer.wait_for_progress();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::check::{ClientInterval, ErrorCause, ErrorWindow};
 use super::clients::Client;
 use super::history::{History, Time};
-use super::plan::{AfterGroup, Fault, FaultGroup, Plan, TimedFault};
+use super::plan::{AfterGroup, Fault, FaultGroup, PeerRole, Plan, TimedFault};
 use crate::cluster::{Cluster, VOLUME};
 
 use injection::ActiveFault;
@@ -177,7 +177,7 @@ impl<'a> Nemesis<'a> {
                 self.wait_for_progress(&format!("during the fault: {}", one.fault), &[]);
             }
             if let Some(hold) = holds[at].take() {
-                self.clear(hold);
+                self.clear(hold, roles);
             }
         }
     }
@@ -208,7 +208,7 @@ impl<'a> Nemesis<'a> {
         with_bricks.iter().any(|one| one.name == host)
     }
 
-    fn clear(&mut self, hold: ActiveFault) {
+    fn clear(&mut self, hold: ActiveFault, roles: &Roles) {
         let (from, fault) = (hold.from, hold.fault);
         if let Err(why) = injection::clear(self.cluster, self.clients, &hold) {
             self.report
@@ -217,7 +217,10 @@ impl<'a> Nemesis<'a> {
         }
         let to = self.history.now();
         self.report.log.push(format!("{to} … cleared"));
-        let Some(client) = fault.client().map(|at| self.clients[at].id) else {
+        let silenced = self
+            .disrupted
+            .silenced_client(fault, roles.host(PeerRole::Primary));
+        let Some(client) = silenced.map(|at| self.clients[at].id) else {
             return;
         };
         let span = ClientInterval {
@@ -339,6 +342,16 @@ impl DisruptedReplicas {
         }
     }
 
+    /// Returns the client that `fault` may have kept from reaching `primary`. A client that is only
+    /// partitioned from that host reaches it through another replica, unless that is disrupted too.
+    fn silenced_client(&self, fault: Fault, primary: &str) -> Option<usize> {
+        let has_lost_relay = self.pairs > 0 || self.hosts.iter().any(|host| host != primary);
+        match fault {
+            Fault::CutClientFromPrimary(client) => has_lost_relay.then_some(client),
+            _ => fault.client(),
+        }
+    }
+
     /// Returns whether more than one replica was disrupted, so that every replica holding the
     /// sessions may have lost them.
     fn may_have_lost_sessions(&self) -> bool {
@@ -362,5 +375,21 @@ fn label_of(group: &FaultGroup, roles: &Roles) -> String {
         (None, 1) => "two concurrent faults".to_owned(),
         (None, 2) => "fault during a heal".to_owned(),
         (None, _) => "faults during two successive heals".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_cut_from_the_primary_is_silenced_only_without_a_relay() {
+        let cut = Fault::CutClientFromPrimary(1);
+        let mut disrupted = DisruptedReplicas::default();
+        assert_eq!(disrupted.silenced_client(cut, "gfs01"), None);
+        disrupted.add(Fault::Kill(PeerRole::Primary), vec!["gfs01".to_owned()]);
+        assert_eq!(disrupted.silenced_client(cut, "gfs01"), None);
+        disrupted.add(Fault::Kill(PeerRole::Backup), vec!["gfs02".to_owned()]);
+        assert_eq!(disrupted.silenced_client(cut, "gfs01"), Some(1));
     }
 }

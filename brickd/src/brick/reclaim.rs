@@ -21,8 +21,9 @@ use super::inode_cache::lock;
 
 /// Maximum queue length. Beyond it, the unlinking thread frees the object itself.
 const QUEUE_MAX: usize = 256;
-/// Time that the thread waits after its wakeup, to batch further objects.
-const BATCH_DELAY: Duration = Duration::from_millis(2);
+/// Time that the thread waits after its wakeup, to batch further objects. A wakeup costs as much
+/// as freeing two small files.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// An unlinked object that an open descriptor keeps allocated.
 pub(super) struct PinnedInode {

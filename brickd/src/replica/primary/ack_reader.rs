@@ -7,14 +7,14 @@
 //! not wake it. With two backups, the stream threads read all acks.
 
 use std::collections::VecDeque;
-use std::io::BufReader;
+use std::io::{self, BufRead, BufReader, Read};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mortar_common::{BrickId, Signal};
 use mortar_proto::frame::FrameError;
-use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::event::{PollFd, PollFlags};
 
 use super::pending::{Stage, Waiter};
 use super::streams::UnackedChanges;
@@ -23,14 +23,50 @@ use super::streams::UnackedChanges;
 const READ_BUFFER_BYTES: usize = 8 << 10;
 /// The stream thread takes over reading after no request thread has read for this long.
 const IDLE_BEFORE_TAKEOVER: Duration = Duration::from_millis(5);
-/// Poll timeout, after which a reading request thread rechecks whether its wait is over.
-const READ_TICK: Timespec = Timespec {
-    tv_sec: 0,
-    tv_nsec: 50_000_000,
-};
+/// Receive timeout, after which a reading request thread rechecks whether its wait is over.
+const READ_TICK: Duration = Duration::from_millis(50);
 
-/// The buffered socket from which acks are read.
-pub type AckSocket = BufReader<TcpStream>;
+/// The buffered socket from which acks are read. Its reads block without a timeout.
+pub struct AckSocket(BufReader<TcpStream>);
+
+impl AckSocket {
+    /// Wraps a connection whose handshake has completed.
+    ///
+    /// # Errors
+    /// Fails if the receive timeout cannot be set.
+    pub fn new(connection: TcpStream) -> io::Result<Self> {
+        connection.set_read_timeout(Some(READ_TICK))?;
+        let reader = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
+        Ok(AckSocket(reader))
+    }
+
+    /// Returns whether an ack or EOF can be read, after waiting for up to [`READ_TICK`]. This takes
+    /// one system call fewer than a poll and a read.
+    ///
+    /// # Errors
+    /// The error of the read.
+    pub fn wait_readable(&mut self) -> io::Result<bool> {
+        use io::ErrorKind::{Interrupted, WouldBlock};
+        match self.0.fill_buf() {
+            Ok(_) => Ok(true),
+            Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Read for AckSocket {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while !self.wait_readable()? {
+            // An idle stream must not wake its thread at every tick.
+            match rustix::event::poll(&mut [PollFd::new(self.0.get_ref(), PollFlags::IN)], None) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.0.read(into)
+    }
+}
 
 /// The read side of one connection to a backup, shared by the threads that wait for its acks. Its
 /// lock is taken before a waiter's lock.
@@ -70,15 +106,14 @@ pub enum ReadTurn {
 }
 
 impl AckReader {
-    /// Creates the shared reader for the acks that backup `from` sends on `connection`, whose
-    /// handshake has completed. `unacked` is the list of changes that the backup has yet to
-    /// acknowledge.
-    pub fn new(from: BrickId, connection: TcpStream, unacked: UnackedChanges) -> Self {
+    /// Creates the shared reader for the acks that backup `from` sends on `socket`. `unacked` is
+    /// the list of changes that the backup has yet to acknowledge.
+    pub fn new(from: BrickId, socket: AckSocket, unacked: UnackedChanges) -> Self {
         AckReader {
             from,
             unacked,
             state: Mutex::new(State {
-                socket: SocketState::Free(BufReader::with_capacity(READ_BUFFER_BYTES, connection)),
+                socket: SocketState::Free(socket),
                 followers: VecDeque::new(),
                 read_attempts: 0,
             }),
@@ -179,23 +214,6 @@ impl State {
     }
 }
 
-/// Returns whether an ack (or EOF) can be read, polling the socket for up to `READ_TICK` if the
-/// buffer is empty.
-///
-/// # Errors
-/// Fails if `poll` fails.
-pub fn poll_readable(reader: &AckSocket) -> Result<bool, FrameError> {
-    if !reader.buffer().is_empty() {
-        return Ok(true);
-    }
-    let mut fds = [PollFd::new(reader.get_ref(), PollFlags::IN)];
-    match rustix::event::poll(&mut fds, Some(&READ_TICK)) {
-        Ok(count) => Ok(count > 0),
-        Err(rustix::io::Errno::INTR) => Ok(false),
-        Err(error) => Err(FrameError::Io(error.into())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -204,7 +222,7 @@ mod tests {
     fn answers() -> (AckReader, TcpStream) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let far = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let near = listener.accept().unwrap().0;
+        let near = AckSocket::new(listener.accept().unwrap().0).unwrap();
         (
             AckReader::new(BrickId(2), near, UnackedChanges::default()),
             far,
@@ -254,6 +272,17 @@ mod tests {
     }
 
     #[test]
+    fn read_outlasts_the_receive_timeout() {
+        let (answers, mut far) = answers();
+        let (mut reader, _) = answers.acquire_when_idle(0).unwrap();
+        std::thread::spawn(move || {
+            std::thread::sleep(READ_TICK * 3);
+            io::Write::write_all(&mut far, b"late").unwrap();
+        });
+        assert_eq!(io::read_to_string(&mut reader).unwrap(), "late");
+    }
+
+    #[test]
     fn stream_thread_backs_off_while_requests_read() {
         let (answers, far) = answers();
         let (reader, read_attempts) = answers.acquire_when_idle(0).unwrap();
@@ -265,11 +294,11 @@ mod tests {
         ));
         answers.release(reader);
         let began = std::time::Instant::now();
-        let (reader, read_attempts) = answers.acquire_when_idle(read_attempts).unwrap();
+        let (mut reader, read_attempts) = answers.acquire_when_idle(read_attempts).unwrap();
         assert!(began.elapsed() >= IDLE_BEFORE_TAKEOVER);
-        assert!(!poll_readable(&reader).unwrap());
+        assert!(!reader.wait_readable().unwrap());
         drop(far);
-        assert!(poll_readable(&reader).unwrap());
+        assert!(reader.wait_readable().unwrap());
         answers.mark_broken(FrameError::Closed);
         assert!(matches!(
             answers.acquire_or_follow(&waiter, Stage::MayApply),

@@ -10,7 +10,7 @@ use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError};
 use tracing::{debug, error, info, warn};
 
-use super::ack_reader::{AckReader, AckSocket, ReadTurn, poll_readable};
+use super::ack_reader::{AckReader, AckSocket, ReadTurn};
 use super::pending::{Stage, WaitOutcome, Waiter};
 use super::streams::{OrderedChange, OutgoingStream, StreamSerial, UnackedChanges, lock_unacked};
 use crate::brick::DeletionCheck;
@@ -133,7 +133,7 @@ impl Replica {
         }
         self.heal_tracker.learn_page_cache(&answer);
         connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
-        let reading_end = connection.try_clone()?;
+        let reading_end = AckSocket::new(connection.try_clone()?)?;
         let ends = (connection, reading_end);
         let Some((acks, commands)) = self.attach_stream(to, serial, ends, &answer) else {
             return Ok(());
@@ -171,7 +171,7 @@ impl Replica {
         &self,
         to: BrickId,
         serial: StreamSerial,
-        (connection, reading_end): (TcpStream, TcpStream),
+        (connection, reading_end): (TcpStream, AckSocket),
         answer: &Hello,
     ) -> Option<(Arc<AckReader>, Vec<crate::replica::core::Command>)> {
         let mut streams = self.streams.lock();
@@ -248,13 +248,11 @@ impl Replica {
         stage: Stage,
     ) {
         while waiter.reached(stage).is_none() {
-            let read = poll_readable(&reader).and_then(|readable| {
-                if readable {
-                    self.process_ack(acks, &mut reader)
-                } else {
-                    Ok(())
-                }
-            });
+            let read = match reader.wait_readable() {
+                Ok(true) => self.process_ack(acks, &mut reader),
+                Ok(false) => Ok(()),
+                Err(error) => Err(error.into()),
+            };
             if let Err(error) = read {
                 return acks.mark_broken(error);
             }

@@ -32,6 +32,7 @@ mod service;
 mod shrink;
 mod state_reason;
 mod status;
+mod volume_options;
 mod volumes;
 
 use std::collections::BTreeSet;

@@ -65,6 +65,7 @@ use inner::{Inner, ObjectLocks, Wake, disk_clock_ms};
 use inode_cache::{InodeCache, lock};
 use link_locks::LinkLocks;
 use negative_cache::MissingHandles;
+pub use prepare::xattr_room;
 use reclaim::ReclaimQueue;
 use records::Records;
 pub use reserve::{Reserve, SpaceClass, free_space_of};

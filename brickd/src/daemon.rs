@@ -7,7 +7,7 @@ mod listen;
 mod lock;
 mod relay;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +46,8 @@ pub struct Config {
         long,
         env = "MORTAR_LISTEN",
         default_value = "0.0.0.0:24017",
-        value_name = "IP:PORT"
+        value_name = "IP[:PORT]",
+        value_parser = listen_address
     )]
     pub listen: SocketAddr,
     /// Host name or address that other peers use to reach this peer [default: the name given to
@@ -87,7 +88,7 @@ impl Config {
     }
 
     fn advertised(&self) -> Result<(String, u16), DaemonError> {
-        let Some(text) = &self.advertise else {
+        let Some(text) = self.advertise.as_deref().map(str::trim) else {
             return Ok((default_host(self.listen), self.listen.port()));
         };
         match text.rsplit_once(':') {
@@ -97,9 +98,17 @@ impl Config {
                 })?;
                 Ok((host.to_owned(), port))
             }
-            _ => Ok((text.clone(), self.listen.port())),
+            _ => Ok((text.to_owned(), self.listen.port())),
         }
     }
+}
+
+fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let text = text.trim();
+    let without_port = text.trim_matches(['[', ']']).parse::<IpAddr>();
+    text.parse()
+        .or(without_port.map(|address| SocketAddr::new(address, DEFAULT_PORT)))
+        .map_err(|_| "expected an IP address and optionally a port, such as 0.0.0.0 or [::]:24017")
 }
 
 /// Reasons why brickd fails to start. The messages are shown to the administrator.

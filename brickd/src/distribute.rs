@@ -15,9 +15,11 @@ mod link_count;
 mod placement_hints;
 mod ports;
 mod quarantine;
+mod read_only;
 mod rebalance;
 mod serve;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -60,6 +62,7 @@ pub struct Distributor {
     aliases: AliasSchedule,
     quarantine: Quarantine,
     rebalancer: Rebalancer,
+    is_read_only: AtomicBool,
     /// The origin of the clock that [`core`] reads.
     started: Instant,
     timer: Once,
@@ -82,6 +85,7 @@ impl Distributor {
             aliases: AliasSchedule::default(),
             quarantine: Quarantine::default(),
             rebalancer: Rebalancer::default(),
+            is_read_only: AtomicBool::new(false),
             started: Instant::now(),
             timer: Once::new(),
         })

@@ -41,7 +41,7 @@ use self::admission::DenialLog;
 use self::definitions::DefinitionStatus;
 use self::peer_addresses::PeerAddresses;
 use self::settings::{
-    brick_identity, layout_of, rebalance_of, reserve_from_options, set_migration_of,
+    brick_identity, layout_of, limits_of, rebalance_of, reserve_from_options, set_migration_of,
 };
 use self::shared_disks::OpenBrick;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
@@ -340,7 +340,7 @@ impl BrickHost {
             match running {
                 Some(distributor) => {
                     let replica = distributor.replica();
-                    replica.set_limits(volume.limits.unwrap_or_default());
+                    replica.set_limits(limits_of(volume, self.registry.min_peer_level()));
                     self.set_options(volume, replica);
                     self.store_before_layout(volume, brick, distributor.layout_version());
                     distributor.set_generations(&volume.sets);
@@ -349,6 +349,7 @@ impl BrickHost {
                     distributor.set_epochs_of_volume(epochs.map(|epoch| epoch.number).sum());
                     distributor.set_rebalance(rebalance_of(volume, replica.setting().set));
                     distributor.set_default_placement(Options::of(volume).placement);
+                    distributor.set_access(Options::of(volume).access);
                     replica.set_brick_move(set_migration_of(volume, replica.setting().set));
                     let setting = replica.setting();
                     if let Some(set) = self.view_of_set(view, volume, setting.set, setting.me) {
@@ -438,7 +439,7 @@ impl BrickHost {
         let ports = ports::SetPorts::new(self, &setting);
         let replica = Replica::start(
             setting,
-            volume.limits.unwrap_or_default(),
+            limits_of(volume, self.registry.min_peer_level()),
             store,
             ports.clone(),
             self.view_of_set(view, volume, set.index, id),
@@ -448,6 +449,7 @@ impl BrickHost {
         distributor.set_generations(&volume.sets);
         distributor.set_layout(layout_of(volume), volume.layout_version);
         distributor.set_default_placement(Options::of(volume).placement);
+        distributor.set_access(Options::of(volume).access);
         self.lock_running().insert(id, distributor);
     }
 

@@ -1,59 +1,30 @@
 //! Volume options: the table behind `volume set`, `get`, `reset` and `set help`, and the typed
 //! values that the rest of Mortar reads.
 
+mod gluster;
 mod hosts;
+mod names;
+mod spec;
 mod throttle;
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::registry::Volume;
+use mortar_proto::wire;
 
 use crate::split::decide::{FavoriteChildPolicy, SplitUnit};
 
 pub use hosts::{HostList, MountAccess};
+pub use names::{Assignment, assign, find, stored_key};
+pub use spec::{Kind, Spec};
 pub use throttle::{ClientActivity, RebalanceThrottle};
 
 /// The error for an unknown option or an invalid value: a message for the administrator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidOption(pub String);
-
-/// The value type of an option.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Whole seconds.
-    Seconds,
-    /// Whole percent.
-    Percent,
-    /// Bytes. Accepts `64MiB`, `64MB` and `64M`, all as binary units, like GlusterFS.
-    Bytes,
-    /// A plain number.
-    Count,
-    /// `on` or `off` (also enable, disable, yes, no, true, false, 1, 0).
-    Switch,
-    /// One of the listed keywords. The numeric value is its index in the list.
-    Keyword(&'static [&'static str]),
-    /// A list of hosts in [`HostList`] syntax.
-    Hosts,
-}
-
-/// The definition of one option. Numbers are in the unit of its kind.
-#[derive(Clone, Copy, Debug)]
-pub struct Spec {
-    /// The full option name, such as `network.ping-timeout`.
-    pub key: &'static str,
-    /// The value type.
-    pub kind: Kind,
-    /// Lowest value allowed.
-    pub min: u64,
-    /// Highest value allowed.
-    pub max: u64,
-    /// The default value, as it is printed.
-    pub default: &'static str,
-    /// The description that `volume set help` prints.
-    pub description: &'static str,
-}
 
 const PING_TIMEOUT: Spec = Spec {
     key: "network.ping-timeout",
@@ -215,6 +186,28 @@ const ROOT_SQUASH: Spec = Spec {
     description: "Map root on clients to the user nobody (65534). The pool's own hosts are exempt.",
 };
 
+const READ_ONLY: Spec = Spec {
+    key: "features.read-only",
+    kind: Kind::Switch,
+    min: 0,
+    max: 1,
+    default: "off",
+    description: "Refuse all changes by clients with EROFS. Heals and rebalances continue.",
+};
+const OWNER_UID: Spec = Spec {
+    key: "storage.owner-uid",
+    kind: Kind::Count,
+    min: 0,
+    max: u32::MAX as u64 - 1,
+    default: "0",
+    description: "Owner of the root directory. Applied when it is set, and by 'volume start'.",
+};
+const OWNER_GID: Spec = Spec {
+    key: "storage.owner-gid",
+    description: "Group of the root directory. Applied when it is set, and by 'volume start'.",
+    ..OWNER_UID
+};
+
 /// All volume options, in the order in which `volume set help` lists them.
 pub const TABLE: &[Spec] = &[
     PING_TIMEOUT,
@@ -234,14 +227,42 @@ pub const TABLE: &[Spec] = &[
     AUTH_ALLOW,
     AUTH_REJECT,
     ROOT_SQUASH,
+    READ_ONLY,
+    OWNER_UID,
+    OWNER_GID,
 ];
 
-/// The access-control options. Older peers would ignore them, so they can be set only when every
-/// peer supports them.
-pub const ACCESS_KEYS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
+/// The access-control options.
+const ACCESS_KEYS: [&str; 2] = [AUTH_ALLOW.key, AUTH_REJECT.key];
 
-/// The name of the root squash option, which older clients would ignore.
-pub const ROOT_SQUASH_KEY: &str = ROOT_SQUASH.key;
+/// Returns the pool level at which `key` may be set to `value`. Older peers would ignore or
+/// misread it.
+pub fn level_of(key: &str, value: &str) -> u32 {
+    match key {
+        key if key == ROOT_SQUASH.key => wire::LEVEL_SERVICES,
+        key if key == READ_ONLY.key => wire::LEVEL_OPTIONS,
+        key if ACCESS_KEYS.contains(&key) => HostList::level_of(value),
+        _ => 0,
+    }
+}
+
+/// The owner and group that the root directory is to have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RootOwner {
+    /// `storage.owner-uid`.
+    pub uid: Option<u32>,
+    /// `storage.owner-gid`.
+    pub gid: Option<u32>,
+}
+
+impl RootOwner {
+    /// Reads the stored `options`. Returns `None` if they set neither.
+    pub fn of(options: &HashMap<String, String>) -> Option<Self> {
+        let id = |spec: &Spec| u32::try_from(spec.parse(options.get(spec.key)?).ok()?).ok();
+        let (uid, gid) = (id(&OWNER_UID), id(&OWNER_GID));
+        uid.or(gid).map(|_| RootOwner { uid, gid })
+    }
+}
 
 /// Returns whether `server.root-squash` is on, which maps root on clients to the user `nobody`.
 pub fn squashes_root(volume: &Volume) -> bool {
@@ -269,6 +290,15 @@ pub enum WriteBehind {
     Off,
 }
 
+/// Whether clients may change a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// They may.
+    ReadWrite,
+    /// Changes fail with EROFS.
+    ReadOnly,
+}
+
 /// The typed option values of a volume. An option that is unset, or whose value from a newer
 /// release cannot be parsed, has its default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -293,7 +323,9 @@ pub struct Options {
     pub rebalance_file_bytes_min: u64,
     /// `client.io-timeout`; `None` waits indefinitely.
     pub io_timeout_ms: Option<u64>,
-    /// `performance.write-behind`.
+    /// `features.read-only`.
+    pub access: Access,
+    /// `performance.write-behind`; off on a read-only volume.
     pub write_behind: WriteBehind,
     /// `client.inode-limit`.
     pub inode_limit: u64,
@@ -337,8 +369,12 @@ impl Options {
             },
             rebalance_file_bytes_min: value(&REBAL_MIN_FILE_SIZE),
             io_timeout_ms: (io_timeout_secs > 0).then_some(io_timeout_secs * 1000),
-            write_behind: match value(&WRITE_BEHIND) {
-                1 => WriteBehind::On,
+            access: match value(&READ_ONLY) {
+                1 => Access::ReadOnly,
+                _ => Access::ReadWrite,
+            },
+            write_behind: match (value(&WRITE_BEHIND), value(&READ_ONLY)) {
+                (1, 0) => WriteBehind::On,
                 _ => WriteBehind::Off,
             },
             inode_limit: value(&INODE_LIMIT),
@@ -372,169 +408,6 @@ pub fn value(volume: &Volume, spec: &Spec) -> u64 {
         .and_then(|text| spec.parse(text).ok());
     set.or_else(|| spec.parse(spec.default).ok())
         .unwrap_or(spec.min)
-}
-
-/// Looks up a volume option by its full name, or by the part after the dot if that is unambiguous.
-///
-/// # Errors
-/// Fails for an unknown option. The message suggests a similar name, if there is one.
-pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
-    if let Some(spec) = TABLE.iter().find(|spec| spec.key == key) {
-        return Ok(spec);
-    }
-    let mut short = TABLE.iter().filter(|spec| spec.short() == key);
-    if let (Some(spec), None) = (short.next(), short.next()) {
-        return Ok(spec);
-    }
-    let guess = nearest(key).map_or_else(
-        || "See 'mortar volume set help'.".to_owned(),
-        |near| format!("Did you mean {near}?"),
-    );
-    Err(InvalidOption(format!(
-        "option : {} does not exist. {guess}",
-        key.escape_debug()
-    )))
-}
-
-impl Spec {
-    /// Parses and range-checks a value of this option. Returns the number in the option's unit, 1
-    /// or 0 for a switch, the index of a keyword, or 0 for a valid host list.
-    ///
-    /// # Errors
-    /// Fails for an invalid value, stating what is allowed.
-    pub fn parse(&self, text: &str) -> Result<u64, InvalidOption> {
-        let read = match self.kind {
-            Kind::Seconds => number(text, &[("s", 1), ("sec", 1), ("min", 60)]),
-            Kind::Percent => number(text, &[("%", 1)]),
-            Kind::Bytes => number(text, BYTE_UNITS),
-            Kind::Count => number(text, &[]),
-            Kind::Switch => mortar_common::boolean::parse(text).map(u64::from),
-            Kind::Keyword(words) => {
-                let at = words.iter().position(|word| *word == text.trim());
-                at.map(|at| at as u64)
-            }
-            Kind::Hosts => {
-                HostList::parse_strict(text)?;
-                Some(0)
-            }
-        };
-        match read {
-            Some(value) if (self.min..=self.max).contains(&value) => Ok(value),
-            _ => Err(InvalidOption(format!(
-                "'{}' is not a valid value for {}: expected {}",
-                text.escape_debug(),
-                self.key,
-                self.range()
-            ))),
-        }
-    }
-
-    /// Returns a description of the option's allowed values for help and error messages, such as "1
-    /// to 60 seconds".
-    pub fn range(&self) -> String {
-        match self.kind {
-            Kind::Switch => "on or off".to_owned(),
-            Kind::Keyword(words) => words.join(", "),
-            Kind::Hosts => hosts::SYNTAX.to_owned(),
-            Kind::Bytes => format!("{} to {} bytes", bytes_text(self.min), bytes_text(self.max)),
-            _ => format!("{} to {}{}", self.min, self.max, self.unit_suffix()),
-        }
-    }
-
-    /// Returns the name of the option's unit for display, such as "seconds".
-    pub fn unit(&self) -> &'static str {
-        match self.kind {
-            Kind::Seconds => "seconds",
-            Kind::Percent => "percent",
-            Kind::Bytes => "bytes",
-            Kind::Count => "number",
-            Kind::Switch => "on/off",
-            Kind::Keyword(_) => "word",
-            Kind::Hosts => "hosts",
-        }
-    }
-
-    fn unit_suffix(&self) -> &'static str {
-        match self.kind {
-            Kind::Seconds => " seconds",
-            Kind::Percent => " percent",
-            Kind::Bytes | Kind::Count | Kind::Switch | Kind::Keyword(_) | Kind::Hosts => "",
-        }
-    }
-
-    fn short(&self) -> &'static str {
-        self.key
-            .split_once('.')
-            .map_or(self.key, |(_, short)| short)
-    }
-}
-
-const BYTE_UNITS: &[(&str, u64)] = &[
-    ("B", 1),
-    ("KB", 1 << 10),
-    ("KiB", 1 << 10),
-    ("K", 1 << 10),
-    ("MB", 1 << 20),
-    ("MiB", 1 << 20),
-    ("M", 1 << 20),
-    ("GB", 1 << 30),
-    ("GiB", 1 << 30),
-    ("G", 1 << 30),
-];
-
-fn number(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim();
-    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let unit = text[digits.len()..].trim();
-    let factor = if unit.is_empty() {
-        1
-    } else {
-        units
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(unit))?
-            .1
-    };
-    digits.parse::<u64>().ok()?.checked_mul(factor)
-}
-
-fn bytes_text(bytes: u64) -> String {
-    if bytes.is_multiple_of(1 << 30) {
-        format!("{}GiB", bytes >> 30)
-    } else {
-        format!("{}MiB", bytes >> 20)
-    }
-}
-
-/// Returns the volume option name most similar to the mistyped `key`, as a suggestion. Compares
-/// `key` with each name both with and without its prefix (such as `cluster.`). Returns `None` if no
-/// name is similar enough or `key` is very long.
-fn nearest(key: &str) -> Option<&'static str> {
-    /// Longer names get no suggestion, because the cost grows with the length.
-    const GUESSED_BYTES_MAX: usize = 64;
-    if key.len() > GUESSED_BYTES_MAX {
-        return None;
-    }
-    let near = |spec: &Spec| edit_distance(key, spec.key).min(edit_distance(key, spec.short()) + 1);
-    let best = TABLE.iter().min_by_key(|spec| near(spec))?;
-    (near(best) <= 3 + key.len() / 4).then_some(best.key)
-}
-
-/// Returns the Levenshtein distance between two strings, compared byte by byte.
-fn edit_distance(one: &str, other: &str) -> usize {
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (at, left) in one.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = at + 1;
-        for (col, right) in other.bytes().enumerate() {
-            let replaced = diagonal + usize::from(left != right);
-            diagonal = row[col + 1];
-            row[col + 1] = replaced.min(diagonal + 1).min(row[col] + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]

@@ -384,7 +384,8 @@ impl Replica {
     /// the other replica's takeover without quorum and cause a split-brain.
     pub fn halt(self: &Arc<Self>) {
         self.drain_write_leases();
-        self.connections.shut(DRAIN_TIMEOUT);
+        self.connections
+            .shut(DRAIN_TIMEOUT, || self.callbacks.wake_all());
         self.stop.stop();
         self.event(|core, now| core.stop(now));
         self.streams.close_all();

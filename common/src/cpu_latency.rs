@@ -42,7 +42,7 @@ impl FromStr for CpuLatency {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text {
+        match crate::values::keyword(text).as_str() {
             "low" => Ok(CpuLatency::Low),
             "any" => Ok(CpuLatency::Any),
             _ => Err(format!(

@@ -4,7 +4,6 @@
 //! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidGenerator`]
 //! and [`cpu_latency`].
 
-pub mod boolean;
 pub mod cancellation;
 pub mod cpu_latency;
 pub mod directory_move;
@@ -21,6 +20,7 @@ pub mod placement;
 pub mod pointer;
 pub mod private;
 pub mod signal;
+pub mod values;
 
 pub use cancellation::StillWanted;
 pub use cpu_latency::CpuLatency;

@@ -13,6 +13,44 @@ use signal_hook::consts::SIGHUP;
 use signal_hook::iterator::Signals;
 use tracing_subscriber::EnvFilter;
 
+/// The beginnings of the log targets that a filter may name without a level.
+const TARGETS: [&str; 7] = [
+    "brickd", "mortar", "fuse", "openraft", "h2", "hyper", "tonic",
+];
+
+/// Returns the level that `word` names, in Mortar's or GlusterFS's terms.
+pub fn level_named(word: &str) -> Option<&'static str> {
+    Some(match crate::values::keyword(word).as_str() {
+        "off" | "none" | "0" => "off",
+        "error" | "critical" | "1" => "error",
+        "warn" | "warning" | "2" => "warn",
+        "info" | "3" => "info",
+        "debug" | "4" => "debug",
+        "trace" | "5" => "trace",
+        _ => return None,
+    })
+}
+
+/// Converts `level` to the syntax of tracing-subscriber. That would take a misspelled level for a
+/// target, and log nothing.
+fn filter_of(level: &str) -> Result<String, String> {
+    let directives = level.split(',').map(str::trim).map(|directive| {
+        let is_target = TARGETS.iter().any(|it| directive.starts_with(it));
+        match (level_named(directive), directive.rsplit_once('=')) {
+            (Some(level), _) => Ok(level.to_owned()),
+            (None, Some((target, level))) => {
+                Ok(format!("{target}={}", level_named(level).unwrap_or(level)))
+            }
+            (None, None) if is_target || directive.is_empty() => Ok(directive.to_owned()),
+            (None, None) => Err(format!(
+                "'{}' is not a log level: use error, warn, info, debug or trace",
+                directive.escape_debug()
+            )),
+        }
+    });
+    Ok(directives.collect::<Result<Vec<_>, _>>()?.join(","))
+}
+
 /// Initializes logging to `file`, or to standard error if `None`, and spawns a thread that reopens
 /// the file on SIGHUP. Call it once, after the last fork.
 ///
@@ -26,7 +64,7 @@ pub fn start(level: &str, file: Option<&Path>) -> Result<(), String> {
     // openraft warns about every late message, and h2 about a peer that resumes after a freeze and
     // cancels many calls at once. The registry logs the important cases itself. Naming either crate
     // in `level` enables it again.
-    let filter = EnvFilter::try_new(format!("openraft=off,h2=error,{level}"))
+    let filter = EnvFilter::try_new(format!("openraft=off,h2=error,{}", filter_of(level)?))
         .map_err(|error| format!("'{level}' is not a valid log level: {error}"))?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -101,6 +139,18 @@ mod tests {
     use std::io::Write;
 
     use super::*;
+
+    #[test]
+    fn levels_are_translated_and_typos_refused() {
+        assert_eq!(filter_of("WARNING\r").unwrap(), "warn");
+        let filter = filter_of("None,brickd::heal=WARNING,openraft");
+        assert_eq!(filter.unwrap(), "off,brickd::heal=warn,openraft");
+        assert!(
+            filter_of("wraning")
+                .unwrap_err()
+                .contains("use error, warn")
+        );
+    }
 
     #[test]
     fn rotated_log_is_recreated_on_reopen() {

@@ -22,6 +22,7 @@ mod buffered_writes;
 mod convert;
 mod fuser;
 mod handler;
+mod inode_numbers;
 mod mounting;
 mod own;
 mod prune;
@@ -29,6 +30,7 @@ mod reply;
 mod request;
 mod root_squash;
 mod stale;
+mod write_protection;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -74,7 +76,7 @@ enum Engine {
 /// Fails if the loop cannot be initialized. The volume is then unmounted.
 pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Loop, LoopError> {
     let Mounted { device, unmounter } = mounted;
-    let handler = Handler::new(fs.clone());
+    let handler = Handler::new(fs.clone(), options);
     let started = device.try_clone().and_then(|duplicate| {
         let engine = match options.fuse_loop {
             FuseLoop::Own => Engine::Own(OwnLoop::start(device, handler, options.listing)?),

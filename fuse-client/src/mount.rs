@@ -4,6 +4,7 @@ mod daemon;
 mod remount;
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::namespace::Namespace;
 use crate::options::{Action, CommandLine, FuseLoop, INODE_LIMIT, MountOptions};
 use mortar_client::router::Router;
 use mortar_client::session::MountInfo;
-use mortar_client::view::{Host, ViewWatch, Volume, VolumeView};
+use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch, Volume, VolumeView};
 
 /// Exit status for an invalid command line, as in mount(8).
 const EXIT_USAGE: u8 = 1;
@@ -30,6 +31,9 @@ const EXIT_FAILED: u8 = 32;
 const SIGNAL_GRACE: Duration = Duration::from_secs(3);
 /// Default log directory of a daemonized mount.
 const LOG_DIR: &str = "/var/log/mortar";
+/// The default OOM score adjustment. Killing the client would break every process that uses the
+/// mount. At -1000, even a leaking client could not be killed.
+const OOM_SCORE: i16 = -999;
 
 /// Runs `mount.mortar` with this process's command-line arguments and returns its exit status.
 pub fn main() -> ExitCode {
@@ -72,6 +76,7 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             return EXIT_USAGE.into();
         }
     };
+    options.warnings.iter().for_each(|it| print_notice(it));
     let outcome = if line.fake {
         Ok(())
     } else if options.action == Action::Remount {
@@ -97,6 +102,7 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     start_log(options)?;
     cpu_latency::set_policy(options.cpu_latency);
+    adjust_oom_score(options.oom_score);
     let (router, volume) = open_volume(options)?;
     let names_timeout = match options.fuse_loop {
         FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
@@ -150,6 +156,40 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
     outcome
 }
 
+/// Prints a line that does not end the mount.
+fn print_notice(text: &str) {
+    // The terminal may be gone.
+    let _ = writeln!(std::io::stderr(), "mount.mortar: {text}");
+}
+
+/// Lowering the score needs CAP_SYS_RESOURCE, which containers usually lack.
+fn adjust_oom_score(given: Option<i16>) {
+    let score = given.unwrap_or(OOM_SCORE);
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", score.to_string()) {
+        let problem = format!("cannot set oom-score-adj={score} without CAP_SYS_RESOURCE: {error}");
+        tracing::info!("{problem}");
+        if given.is_some() {
+            print_notice(&problem);
+        }
+    }
+}
+
+/// Waits for the first registry view. After a power failure, a client may boot before its servers.
+fn wait_for_pool(view: &ViewWatch, timeout: Duration) -> Result<Volume, String> {
+    // With a timeout of 0, a healthy pool could not be mounted.
+    let timeout = timeout.max(Duration::from_secs(1));
+    let left = timeout.saturating_sub(FIRST_VIEW_TIMEOUT);
+    view.wait_first(timeout - left).or_else(|problem| {
+        if !left.is_zero() {
+            let seconds = timeout.as_secs();
+            print_notice(&format!(
+                "{problem}; retrying for up to {seconds} s (mount-timeout)"
+            ));
+        }
+        view.wait_first(left)
+    })
+}
+
 fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>), String> {
     let name = &options.volume;
     let hosts = options
@@ -163,7 +203,7 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
     let view = ViewWatch::start(name, hosts).map_err(|error| {
         format!("cannot spawn the thread that watches the cluster configuration: {error}")
     })?;
-    let volume = match view.wait_first()? {
+    let volume = match wait_for_pool(&view, options.mount_timeout)? {
         Volume::Absent => {
             return Err(format!(
                 "Volume {name} does not exist in the pool of {}; list the volumes with 'mortar \

@@ -1,18 +1,25 @@
 //! Parses and validates the command line and the `-o` mount options.
 
+mod ignored;
+mod syntax;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
 use mortar_client::session::Caching;
-use mortar_common::CpuLatency;
-use mortar_common::name::volume_name_error;
+use mortar_common::{CpuLatency, values};
 use rustix::mount::MountFlags;
+
+use syntax::{
+    ParseError, check_transport, parse_fuse_loop, parse_log_level, parse_number, parse_oom_score,
+    parse_seconds, parse_spec, parse_subdir, parse_switch, split_options,
+};
 
 /// Default TCP port of brickd.
 pub const DEFAULT_PORT: u16 = 24017;
-/// Upper bound for all timeout options: one day.
-const TIMEOUT_SECS_MAX: f64 = 86_400.0;
+/// How long a mount waits by default for a host that is still booting.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default number of inodes that the kernel may cache before the client evicts some.
 pub const INODE_LIMIT: usize = 500_000;
 
@@ -20,6 +27,7 @@ const OPTIONS_HELP: &str = "\
 Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   backup-volfile-servers=H2:H3  fallback hosts if the first is unreachable
   port=N                        TCP port of brickd [24017]
+  mount-timeout=SECONDS         how long to wait for the first host to respond [30]
   attribute-timeout=SECONDS     cache attributes for a fixed time, without leases
   entry-timeout=SECONDS         the same for directory entries
   negative-timeout=SECONDS      how long negative lookups are cached [0]
@@ -33,10 +41,14 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   cpu-latency=low|any           low: keep this host's CPUs out of deep idle states while
                                 the mount is busy, which uses more power [low]
   root-squash                   map root on this host to the user nobody (65534)
+  worm                          create files, but overwrite, rename and remove nothing
+  enable-ino32                  report 32-bit inode numbers, which are not unique
+  context=LABEL                 SELinux label of all files; also fs-, def- and rootcontext
+  oom-score-adj=N               OOM score adjustment of the client, -1000 to 1000 [-999]
   log-level=LEVEL               error, warn, info, debug, trace [info]
   log-file=FILE                 [/var/log/mortar/MOUNTPOINT.log]
   remount                       change ro, noatime, nosuid, nodev, noexec, sync, dirsync of a mount
-GlusterFS's other mount options are accepted and have no effect.";
+GlusterFS's other mount options are accepted and have no effect; a warning names those that matter.";
 
 /// The command line that mount(8) passes to a helper: `mount.mortar SPEC DIR [-fnsv] [-o OPTIONS]`.
 #[derive(Parser, Debug)]
@@ -150,6 +162,24 @@ pub enum WriteBehind {
     Never,
 }
 
+/// Which changes a mount allows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WritePolicy {
+    /// All changes.
+    Any,
+    /// Write once, read many (`worm`): a file is written only by the open that creates it.
+    Once,
+}
+
+/// The width of the inode numbers that applications see.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum InodeWidth {
+    /// Unique numbers.
+    Bits64,
+    /// For programs without large file support (`enable-ino32`).
+    Bits32,
+}
+
 /// The validated configuration of a mount.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MountOptions {
@@ -203,6 +233,18 @@ pub struct MountOptions {
     pub cpu_latency: CpuLatency,
     /// Whether to map root to `nobody` (`root-squash`).
     pub root_squash: RootSquash,
+    /// How long to wait for the first host to respond (`mount-timeout`).
+    pub mount_timeout: Duration,
+    /// Which changes are allowed (`worm`).
+    pub write_policy: WritePolicy,
+    /// The width of inode numbers (`enable-ino32`).
+    pub inode_width: InodeWidth,
+    /// The SELinux options for mount(2), such as `context="…"`.
+    pub contexts: Vec<String>,
+    /// The client's OOM score adjustment, if one is given (`oom-score-adj`).
+    pub oom_score: Option<i16>,
+    /// One sentence for each option that is ignored although it would change behaviour.
+    pub warnings: Vec<String>,
 }
 
 impl MountOptions {
@@ -253,8 +295,14 @@ impl MountOptions {
             fuse_loop: FuseLoop::Own,
             cpu_latency: CpuLatency::Low,
             root_squash: RootSquash::VolumeDefault,
+            mount_timeout: MOUNT_TIMEOUT,
+            write_policy: WritePolicy::Any,
+            inode_width: InodeWidth::Bits64,
+            contexts: Vec::new(),
+            oom_score: None,
+            warnings: Vec::new(),
         };
-        for option in line.options.iter().flat_map(|list| list.split(',')) {
+        for option in line.options.iter().flat_map(|list| split_options(list)) {
             match options.apply(option) {
                 Ok(()) => {}
                 Err(ParseError::Unknown) if line.sloppy => {}
@@ -267,6 +315,12 @@ impl MountOptions {
                 Err(ParseError::Value(message)) => return Err(OptionError(message)),
             }
         }
+        if (options.inode_width, options.fuse_loop) == (InodeWidth::Bits32, FuseLoop::Fuser) {
+            // fuser uses the inode number as the node ID.
+            options.inode_width = InodeWidth::Bits64;
+            let warning = "the mount option 'enable-ino32' is ignored: it needs fuse-loop=own";
+            options.warnings.push(warning.to_owned());
+        }
         Ok(options)
     }
 
@@ -275,7 +329,7 @@ impl MountOptions {
             Some((key, value)) => (key, Some(value)),
             None => (option, None),
         };
-        if self.apply_flag(key) || is_ignored(key) {
+        if self.apply_flag(key) || ignored::is_harmless(key) {
             return Ok(());
         }
         let required_value = || {
@@ -313,15 +367,16 @@ impl MountOptions {
             }
             "subdir-mount" => self.subdir = parse_subdir(required_value()?)?,
             "direct-io-mode" => {
-                self.page_cache = match required_value()? {
-                    "enable" | "on" | "yes" | "true" => PageCache::Bypassed,
-                    _ => PageCache::Used,
+                // GlusterFS also knows `auto`.
+                self.page_cache = match values::switch(required_value()?) {
+                    Some(true) => PageCache::Bypassed,
+                    Some(false) | None => PageCache::Used,
                 };
             }
             "use-readdirp" => {
-                self.listing = match required_value()? {
-                    "no" | "off" | "false" | "disable" | "0" => ListingAttributes::Never,
-                    _ => ListingAttributes::Auto,
+                self.listing = match values::switch(required_value()?) {
+                    Some(false) => ListingAttributes::Never,
+                    Some(true) | None => ListingAttributes::Auto,
                 };
             }
             "fuse-loop" => self.fuse_loop = parse_fuse_loop(required_value()?)?,
@@ -345,9 +400,29 @@ impl MountOptions {
                     false => WriteBehind::Never,
                 }
             }
+            "mount-timeout" => self.mount_timeout = parse_seconds(key, required_value()?)?,
+            "worm" => {
+                self.write_policy = match parse_switch(key, value)? {
+                    true => WritePolicy::Once,
+                    false => WritePolicy::Any,
+                }
+            }
+            "enable-ino32" => {
+                self.inode_width = match parse_switch(key, value)? {
+                    true => InodeWidth::Bits32,
+                    false => InodeWidth::Bits64,
+                }
+            }
+            "context" | "fscontext" | "defcontext" | "rootcontext" => {
+                let label = required_value()?.trim_matches('"');
+                self.contexts.push(format!("{key}=\"{label}\""));
+            }
+            "oom-score-adj" => self.oom_score = Some(parse_oom_score(key, required_value()?)?),
             "foreground" => self.foreground = true,
             "remount" => self.action = Action::Remount,
-            _ => return Err(ParseError::Unknown),
+            _ => self
+                .warnings
+                .push(ignored::warning_for(key).ok_or(ParseError::Unknown)?),
         }
         Ok(())
     }
@@ -388,138 +463,6 @@ fn namespace_file(argument: &str) -> PathBuf {
         Ok(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
         Err(_) => PathBuf::from(argument),
     }
-}
-
-enum ParseError {
-    Unknown,
-    Value(String),
-}
-
-/// Returns whether the mount option `key` is accepted but ignored. Such options are meant for
-/// mount(8), systemd or GlusterFS, or are always in effect: the kernel always checks permissions
-/// for every user, and ACLs are always enabled.
-fn is_ignored(key: &str) -> bool {
-    const IGNORED: &str = "defaults auto noauto user nouser users owner group _netdev nofail \
-        comment relatime norelatime strictatime nostrictatime lazytime nolazytime silent loud \
-        mand nomand iversion noiversion allow_other default_permissions user_id group_id max_read acl noacl \
-        fetch-attempts fopen-keep-cache gid-timeout background-qlen congestion-threshold \
-        kernel-writeback-cache auto-invalidation reader-thread-count event-history selinux \
-        resolve-gids process-name volume-name volfile-max-fetch-attempts inode-table-size \
-        invalidate-limit attr-times-granularity oom-score-adj global-threading thin-client \
-        enable-ino32 mem-accounting fuse-mountopts xlator-option no-root-squash dump-fuse \
-        volume-id worm aux-gfid-mount";
-    key.is_empty()
-        || IGNORED.split_whitespace().any(|ignored| ignored == key)
-        || ["x-", "X-", "halo-"]
-            .iter()
-            .any(|prefix| key.starts_with(prefix))
-}
-
-type Spec = (Vec<String>, String, Vec<Vec<u8>>);
-
-fn parse_spec(spec: &str) -> Result<Spec, OptionError> {
-    let wrong = || {
-        OptionError(format!(
-            "invalid volume specification '{spec}': expected HOST[,HOST]:/VOLUME[/SUBDIR]"
-        ))
-    };
-    let (hosts, path) = match spec.split_once(":/") {
-        Some(parts) => parts,
-        None => spec.rsplit_once(':').ok_or_else(wrong)?,
-    };
-    let hosts: Vec<String> = hosts
-        .split(',')
-        .map(|host| host.trim().trim_matches(['[', ']']).to_owned())
-        .collect();
-    if hosts
-        .iter()
-        .any(|host| host.is_empty() || host.contains(['/', ' ']))
-    {
-        return Err(wrong());
-    }
-    let (volume, subdir) = path.split_once('/').unwrap_or((path, ""));
-    if let Some(refusal) = volume_name_error(volume) {
-        return Err(OptionError(format!("{refusal} (in '{spec}')")));
-    }
-    let subdir = parse_subdir(subdir).map_err(|refused| match refused {
-        ParseError::Value(message) => OptionError(message),
-        ParseError::Unknown => wrong(),
-    })?;
-    Ok((hosts, volume.to_owned(), subdir))
-}
-
-fn parse_subdir(text: &str) -> Result<Vec<Vec<u8>>, ParseError> {
-    let mut components = Vec::new();
-    for component in text
-        .split('/')
-        .filter(|part| !part.is_empty() && *part != ".")
-    {
-        mortar_common::name::check_entry_name(component.as_bytes()).map_err(|_| {
-            ParseError::Value(format!(
-                "invalid subdirectory '{text}': every path component must be a valid file name \
-                 other than '..'"
-            ))
-        })?;
-        components.push(component.as_bytes().to_vec());
-    }
-    Ok(components)
-}
-
-fn parse_number<T: std::str::FromStr>(key: &str, value: &str) -> Result<T, ParseError> {
-    value.parse().map_err(|_| {
-        ParseError::Value(format!(
-            "'{value}' is not a number in the valid range of the mount option {key}"
-        ))
-    })
-}
-
-fn parse_seconds(key: &str, value: &str) -> Result<Duration, ParseError> {
-    let seconds: f64 = parse_number(key, value)?;
-    if !(0.0..=TIMEOUT_SECS_MAX).contains(&seconds) {
-        return Err(ParseError::Value(format!(
-            "the mount option {key} is {value} s; it must be between 0 and {TIMEOUT_SECS_MAX} s"
-        )));
-    }
-    Ok(Duration::from_secs_f64(seconds))
-}
-
-fn check_transport(value: &str) -> Result<(), ParseError> {
-    match value {
-        "tcp" | "socket" => Ok(()),
-        _ => Err(ParseError::Value(format!(
-            "the transport '{value}' is not supported; use tcp"
-        ))),
-    }
-}
-
-fn parse_fuse_loop(value: &str) -> Result<FuseLoop, ParseError> {
-    match value {
-        "own" => Ok(FuseLoop::Own),
-        "fuser" => Ok(FuseLoop::Fuser),
-        _ => Err(ParseError::Value(format!(
-            "invalid value '{value}' for the mount option fuse-loop; use own or fuser"
-        ))),
-    }
-}
-
-fn parse_log_level(value: &str) -> Result<String, ParseError> {
-    let level = value.to_ascii_lowercase();
-    Ok(match level.as_str() {
-        "error" | "warn" | "info" | "debug" | "trace" | "off" => level,
-        "warning" => "warn".to_owned(),
-        "critical" => "error".to_owned(),
-        "none" => "off".to_owned(),
-        _ => {
-            return Err(ParseError::Value(format!(
-                "'{value}' is not a log level; use error, warn, info, debug or trace"
-            )));
-        }
-    })
-}
-
-fn parse_switch(key: &str, value: Option<&str>) -> Result<bool, ParseError> {
-    let is_on = value.map_or(Some(true), mortar_common::boolean::parse);
-    is_on.ok_or_else(|| ParseError::Value(format!("the mount option '{key}' must be on or off")))
 }
 
 #[cfg(test)]

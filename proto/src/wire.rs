@@ -27,9 +27,9 @@ pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
 /// reporting the level. The later ones are [`LEVEL_PLACEMENT`], [`LEVEL_COPIES`], [`LEVEL_SETS`],
 /// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
-/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`], [`LEVEL_MIGRATIONS`] and
-/// [`LEVEL_LEASES`].
-pub const LEVEL: u32 = LEVEL_LEASES;
+/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`], [`LEVEL_MIGRATIONS`],
+/// [`LEVEL_LEASES`] and [`LEVEL_OPTIONS`].
+pub const LEVEL: u32 = LEVEL_OPTIONS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -64,6 +64,9 @@ pub const LEVEL_REMOTE_ENTRIES: u32 = 12;
 pub const LEVEL_MIGRATIONS: u32 = 14;
 /// Primaries grant leases, because every possible successor waits for them to end.
 pub const LEVEL_LEASES: u32 = 15;
+/// Primaries enforce `features.read-only`, host lists may have any wildcard pattern or a negation,
+/// and xattrs may fill most of an ext4 block.
+pub const LEVEL_OPTIONS: u32 = 16;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

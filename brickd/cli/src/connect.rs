@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use mortar_proto::control::Empty;
 use mortar_proto::control::admin_client::AdminClient;
+use mortar_proto::registry::View;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use super::Failure;
+use super::gluster::xml::Element;
 use super::grammar::{Global, host_and_port};
 use super::prompt::Prompter;
 use brickd::admin::MESSAGE_BYTES_MAX;
@@ -84,6 +87,23 @@ impl<'a> Session<'a> {
     /// Returns the handler for confirmation prompts, as selected by `--mode`.
     pub fn prompter(&self) -> Prompter {
         Prompter::new(self.global.mode)
+    }
+
+    /// Returns the registry's state as the brickd knows it.
+    pub async fn view(&self) -> Result<View, Failure> {
+        self.call(self.client().await?.get_view(Empty {})).await
+    }
+
+    /// With `--xml`, fetches the registry's state for the ids of the peers, and returns what `build`
+    /// makes of it.
+    pub async fn xml(
+        &self,
+        build: impl FnOnce(&View) -> Element,
+    ) -> Result<Option<Element>, Failure> {
+        Ok(match self.global.xml {
+            true => Some(build(&self.view().await?)),
+            false => None,
+        })
     }
 
     /// Connects to brickd and returns a client for its admin service.

@@ -15,6 +15,32 @@ pub(super) fn status_word(volume: &Volume) -> &'static str {
     }
 }
 
+/// Returns the volume's type in gluster's wording.
+pub(super) fn type_word(volume: &Volume) -> &'static str {
+    match (volume.replica, volume.sets.len()) {
+        (0 | 1, _) => "Distribute",
+        (_, 0 | 1) => "Replicate",
+        (_, _) => "Distributed-Replicate",
+    }
+}
+
+/// Formats the id of a rebalance or a drain as the UUID that gluster prints for a task.
+pub(super) fn format_task_id(id: u64) -> String {
+    mortar_common::Gfid { hi: 0, lo: id }.to_string()
+}
+
+/// Escapes control characters, so that `text` stays on one line.
+pub(super) fn escape_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c.is_control() {
+            true => escaped.extend(c.escape_default()),
+            false => escaped.push(c),
+        }
+    }
+    escaped
+}
+
 /// Formats a byte count as gluster does: binary units with one decimal, such as `1.5KB`.
 pub(super) fn format_bytes(bytes: u64) -> String {
     let units = [(50, "PB"), (40, "TB"), (30, "GB"), (20, "MB"), (10, "KB")];

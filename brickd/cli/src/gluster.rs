@@ -1,145 +1,38 @@
-//! GlusterFS commands and flags that Mortar does not support, each with an alternative.
-//!
-//! Consulted only after clap has rejected a command line, so an entry cannot shadow a Mortar
-//! command.
+//! Compatibility with the tools that drive GlusterFS's CLI: its program name, its text and its XML.
 
-use super::Failure;
+pub mod schema;
+mod unsupported;
+pub mod xml;
 
-/// Flags that take the next argument as their value.
-const FLAGS_WITH_VALUE: [&str; 5] = ["--mode", "--host", "--remote-host", "--socket", "--timeout"];
-/// Minimum length of an abbreviation of a command in [`COMMANDS`].
-const PREFIX_LEN_MIN: usize = 3;
+pub use unsupported::explain_unsupported;
 
-struct UnsupportedCommand {
-    group: Option<&'static str>,
-    command: &'static str,
-    alternative: &'static str,
+/// The first line of `gluster --version`. Tools compare it with the oldest release that they
+/// support. It names the release whose output Mortar reproduces.
+pub const VERSION: &str = "glusterfs 10.3";
+
+/// The wording of text output, selected by the name under which the program is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// GlusterFS's output, with additions for people.
+    Mortar,
+    /// Only the lines that GlusterFS prints. Notes go to standard error.
+    Gluster,
 }
 
-const fn volume(command: &'static str, alternative: &'static str) -> UnsupportedCommand {
-    UnsupportedCommand {
-        group: Some("volume"),
-        command,
-        alternative,
-    }
-}
-
-const fn top_level(command: &'static str, alternative: &'static str) -> UnsupportedCommand {
-    UnsupportedCommand {
-        group: None,
-        command,
-        alternative,
-    }
-}
-
-const COMMANDS: [UnsupportedCommand; 15] = [
-    volume("top", "'mortar top NAME' shows the activity of each client"),
-    volume(
-        "quota",
-        "a volume is limited only by the size of its bricks' file systems, which 'mortar volume \
-         status NAME detail' shows",
-    ),
-    volume(
-        "inode-quota",
-        "a volume is limited only by the inode count of its bricks' file systems, which 'mortar \
-         volume status NAME detail' shows",
-    ),
-    volume(
-        "bitrot",
-        "scrubs run automatically at the interval set by the option features.scrub-freq; 'mortar \
-         volume heal NAME full' starts one now",
-    ),
-    volume(
-        "clear-locks",
-        "a lock is released when its process exits or its client disconnects; 'mortar volume \
-         status NAME clients' lists the clients",
-    ),
-    volume(
-        "statedump",
-        "to inspect a volume, use 'mortar volume status NAME detail', 'mortar registry status' \
-         and the logs",
-    ),
-    volume(
-        "log",
-        "to rotate logs, use logrotate: brickd and mounts reopen their log files on SIGHUP",
-    ),
-    volume(
-        "barrier",
-        "to take a backup, copy the files from a mount, or stop the volume and copy a brick",
-    ),
-    volume(
-        "sync",
-        "all peers share one registry, so there is nothing to synchronise; 'mortar registry \
-         status' shows which peers lag behind",
-    ),
-    volume(
-        "geo-replication",
-        "to copy a volume to another site, run rsync on a mount",
-    ),
-    top_level(
-        "snapshot",
-        "to preserve the current state of a volume, copy its files from a mount",
-    ),
-    top_level(
-        "get-state",
-        "'mortar --json volume info', 'mortar --json volume status' and 'mortar --json peer \
-         status' print the state in machine-readable form",
-    ),
-    top_level(
-        "nfs-ganesha",
-        "export a mounted volume with the host's NFS server or Samba",
-    ),
-    top_level(
-        "global",
-        "options are set per volume; 'mortar volume set help' lists them",
-    ),
-    top_level("system::", "'mortar help' lists the commands"),
-];
-
-/// Returns an error that suggests an alternative if `arguments` use a GlusterFS command or flag
-/// that Mortar does not support, otherwise `None`.
-pub fn explain_unsupported(arguments: &[String]) -> Option<Failure> {
-    if arguments.iter().any(|word| word == "--xml") {
-        return Some(Failure(
-            "Mortar has no '--xml' flag: use '--json', which prints one JSON object".to_owned(),
-        ));
-    }
-    let words = positional_arguments(arguments);
-    let (group, command) = match words[..] {
-        [group, command, ..] if is_abbreviation(group, "volume", 1) => (Some("volume"), command),
-        [command, ..] => (None, command),
-        [] => return None,
-    };
-    let mut candidates = COMMANDS.iter().filter(|missing| {
-        missing.group == group && is_abbreviation(command, missing.command, PREFIX_LEN_MIN)
-    });
-    let missing = candidates.next()?;
-    let name = match missing.group {
-        Some(group) => format!("{group} {}", missing.command),
-        None => missing.command.to_owned(),
-    };
-    candidates.next().is_none().then(|| {
-        Failure(format!(
-            "Mortar has no command '{name}': {}",
-            missing.alternative
-        ))
-    })
-}
-
-fn is_abbreviation(word: &str, of: &str, length_min: usize) -> bool {
-    word == of || word.len() >= length_min && of.starts_with(word)
-}
-
-/// Returns the positional arguments, skipping long flags and their values.
-fn positional_arguments(arguments: &[String]) -> Vec<&str> {
-    let mut words = Vec::new();
-    let mut rest = arguments.iter();
-    while let Some(word) = rest.next() {
-        if FLAGS_WITH_VALUE.contains(&word.as_str()) {
-            rest.next();
-        } else if !word.starts_with("--") {
-            words.push(word.as_str());
+impl Dialect {
+    /// Returns the dialect of this process.
+    pub fn current() -> Self {
+        match crate::local_commands::is_called("gluster") {
+            true => Dialect::Gluster,
+            false => Dialect::Mortar,
         }
     }
-    words
+
+    /// Appends the line `note` to the report `text`, or prints it to standard error.
+    pub fn add_note(self, text: &mut String, note: &str) {
+        match self {
+            Dialect::Mortar => text.extend([note, "\n"]),
+            Dialect::Gluster => crate::print_status(note.trim()),
+        }
+    }
 }

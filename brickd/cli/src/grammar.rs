@@ -15,6 +15,8 @@ const DEFAULT_GROUP: &str = "all";
 /// another peer, and the registry must elect a leader.
 const TTL_MIN: Duration = Duration::from_secs(5);
 const TTL_MAX: Duration = Duration::from_secs(86_400);
+/// A longer duration could overflow a deadline.
+const TIME_SECS_MAX: u64 = u32::MAX as u64 * 3600;
 
 /// Administers a pool of Mortar peers and its volumes.
 #[derive(Clone, Debug, Parser)]
@@ -44,9 +46,12 @@ pub struct Global {
     /// Print one JSON object instead of text
     #[arg(long, global = true)]
     pub json: bool,
+    /// Print XML in GlusterFS's schema instead of text
+    #[arg(long, global = true, conflicts_with = "json")]
+    pub xml: bool,
     /// Confirmation prompts: answer yes to all (script), or prompt even if standard input is not a
     /// terminal (interactive)
-    #[arg(long, global = true, value_enum)]
+    #[arg(long, global = true, value_enum, ignore_case = true)]
     pub mode: Option<Mode>,
     /// Connect to the brickd on HOST over the network, instead of to the local one
     #[arg(
@@ -547,18 +552,9 @@ pub fn host_and_port(host: &str) -> String {
     }
 }
 
-/// Parses a duration such as `20s`, `5m` or `2h`. A bare number means seconds.
 fn time(text: &str) -> Result<Duration, String> {
-    let (digits, seconds) = match text.chars().last() {
-        Some('s') => (&text[..text.len() - 1], 1),
-        Some('m') => (&text[..text.len() - 1], 60),
-        Some('h') => (&text[..text.len() - 1], 3600),
-        _ => (text, 1),
-    };
-    let number = digits.parse::<u32>().ok();
-    let number = number.filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = number.ok_or("expected a whole number with the unit s, m or h, such as 20s")?;
-    Ok(Duration::from_secs(u64::from(number) * seconds))
+    let time = mortar_common::values::duration(text).filter(|it| it.as_secs() <= TIME_SECS_MAX);
+    time.ok_or_else(|| "expected a duration such as 20s, 5m or 1.5h".to_owned())
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {

@@ -6,7 +6,8 @@ use mortar_proto::control::{BrickHeal, HealAction, HealEntry, VolumeHealReply, V
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::format::brick_name;
+use super::format::{brick_name, escape_controls};
+use super::gluster::{Dialect, schema};
 use super::prompt::Prompter;
 use super::query::check_name;
 use super::set_headings::SetHeadings;
@@ -56,7 +57,10 @@ pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Resul
             "volume heal: {name}: failed: {}",
             done.message
         ))),
-        action => Ok(Report::new(report(&name, action, &reply), to_json(&reply))),
+        action => {
+            let xml = session.xml(|view| schema::heal_info(view, &reply, action));
+            Ok(Report::new(report(&name, action, &reply), to_json(&reply)).with_xml(xml.await?))
+        }
     }
 }
 
@@ -71,7 +75,7 @@ fn launch_report(
     }
     let mut text = format!("{what} successful \nUse heal info commands to check status.\n");
     if !done.message.is_empty() {
-        let _ = writeln!(text, "Note: {}", done.message);
+        Dialect::current().add_note(&mut text, &format!("Note: {}", done.message));
     }
     Ok(Report::message(text))
 }
@@ -101,7 +105,7 @@ fn report(name: &str, action: HealAction, reply: &VolumeHealReply) -> String {
         );
     }
     if let Some(note) = note(reply) {
-        let _ = writeln!(text, "Note: {note}\n");
+        Dialect::current().add_note(&mut text, &format!("Note: {note}\n"));
     }
     let mut sets = SetHeadings::new(reply.bricks.iter().map(|brick| brick.set));
     for brick in &reply.bricks {
@@ -135,11 +139,8 @@ fn info(text: &mut String, brick: &BrickHeal) {
         let _ = writeln!(text, "{} {}", entry_label(entry), entry_suffix(entry));
     }
     if brick.total > brick.entries.len() as u64 && is_connected(brick) {
-        let _ = writeln!(
-            text,
-            "... and {} more",
-            brick.total - brick.entries.len() as u64
-        );
+        let more = brick.total - brick.entries.len() as u64;
+        Dialect::current().add_note(text, &format!("... and {more} more"));
     }
     let _ = writeln!(text, "Status: {}", brick.status);
     let _ = writeln!(
@@ -150,15 +151,21 @@ fn info(text: &mut String, brick: &BrickHeal) {
     progress(text, brick);
 }
 
+/// Returns the number of entries that are neither in split-brain nor being healed.
+pub(super) fn pending_count(brick: &BrickHeal) -> u64 {
+    brick
+        .total
+        .saturating_sub(brick.split_brain + brick.healing)
+}
+
 fn summary(text: &mut String, brick: &BrickHeal) {
-    let special = brick.split_brain + brick.healing;
     let _ = write!(
         text,
         "Status: {}\nTotal Number of entries: {}\nNumber of entries in heal pending: {}\n\
          Number of entries in split-brain: {}\nNumber of entries possibly healing: {}\n",
         brick.status,
         format_count(brick, brick.total),
-        format_count(brick, brick.total.saturating_sub(special)),
+        format_count(brick, pending_count(brick)),
         format_count(brick, brick.split_brain),
         format_count(brick, brick.healing),
     );
@@ -167,7 +174,7 @@ fn summary(text: &mut String, brick: &BrickHeal) {
 
 fn split_brain(text: &mut String, brick: &BrickHeal) {
     for entry in brick.entries.iter().filter(|entry| entry.split_brain) {
-        let _ = writeln!(text, "{} {}", entry_label(entry), split_brain_suffix(entry));
+        let _ = writeln!(text, "{} {}", entry_label(entry), reason_suffix(entry));
     }
     let _ = writeln!(text, "Status: {}", brick.status);
     let count = format_count(brick, brick.split_brain);
@@ -177,7 +184,7 @@ fn split_brain(text: &mut String, brick: &BrickHeal) {
 /// Appends the brick's "Bytes to heal" line to `text`, with progress and remaining time if a heal
 /// is running. Appends nothing if the brick is disconnected or has nothing to heal.
 fn progress(text: &mut String, brick: &BrickHeal) {
-    if !is_connected(brick) {
+    if !is_connected(brick) || Dialect::current() == Dialect::Gluster {
         return;
     }
     match (brick.bytes_pending, brick.bytes_healed, brick.seconds_left) {
@@ -197,37 +204,28 @@ fn progress(text: &mut String, brick: &BrickHeal) {
 
 /// Formats a heal entry as its path, or as `<gfid:…>` if the path is unknown. Control characters
 /// are escaped to keep the entry on one line.
-fn entry_label(entry: &HealEntry) -> String {
+pub(super) fn entry_label(entry: &HealEntry) -> String {
     if entry.path.is_empty() {
         return format!("<gfid:{}>", entry.gfid);
     }
-    let mut path = String::with_capacity(entry.path.len());
-    for c in entry.path.chars() {
-        match c.is_control() {
-            true => path.extend(c.escape_default()),
-            false => path.push(c),
-        }
-    }
-    path
+    escape_controls(&entry.path)
 }
 
 fn entry_suffix(entry: &HealEntry) -> String {
     if entry.split_brain {
         return "- Is in split-brain".to_owned();
     }
-    match (entry.healing, entry.why.as_str()) {
-        (true, _) => "- Possibly undergoing heal".to_owned(),
-        (false, "") => String::new(),
-        (false, why) => format!("- {why}"),
+    match entry.healing {
+        true => "- Possibly undergoing heal".to_owned(),
+        false => reason_suffix(entry),
     }
 }
 
-/// Formats the text printed after a file's path in `heal info split-brain`: a dash and the brick's
-/// description of the conflict. Returns an empty string if the brick gave no description.
-fn split_brain_suffix(entry: &HealEntry) -> String {
-    match entry.why.as_str() {
-        "" => String::new(),
-        why => format!("- {why}"),
+/// Formats the brick's reason for listing an entry, if it gave one and the dialect has it.
+fn reason_suffix(entry: &HealEntry) -> String {
+    match (entry.why.as_str(), Dialect::current()) {
+        ("", _) | (_, Dialect::Gluster) => String::new(),
+        (why, Dialect::Mortar) => format!("- {why}"),
     }
 }
 
@@ -236,7 +234,7 @@ fn is_connected(brick: &BrickHeal) -> bool {
 }
 
 /// Formats an entry `count` for a heal report, or `-` if the brick is disconnected.
-fn format_count(brick: &BrickHeal, count: u64) -> String {
+pub(super) fn format_count(brick: &BrickHeal, count: u64) -> String {
     if is_connected(brick) {
         count.to_string()
     } else {

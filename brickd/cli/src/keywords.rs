@@ -1,6 +1,7 @@
 //! Parsers for gluster's keyword arguments, which follow the volume name.
 
 use mortar_common::name::volume_name_error;
+use mortar_common::values;
 use mortar_proto::control::{
     HealAction, RemoveBrickStep, ResetBrickStep, VolumeAddBrickRequest, VolumeCreateRequest,
     VolumeHealRequest, VolumeRemoveBrickRequest, VolumeResetBrickRequest,
@@ -57,7 +58,7 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
                     Failure(format!("replica count must be a number, not '{count}'"))
                 })?;
             }
-            "transport" => value("transport")?.clone_into(&mut transport),
+            "transport" => transport = values::keyword(value("transport")?),
             "arbiter" | "thin-arbiter" => {
                 return Err(Failure(format!(
                     "'{word}' is not needed in Mortar: a third peer without a brick acts as a \

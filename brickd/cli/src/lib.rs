@@ -5,6 +5,7 @@
 //! Every command returns a [`Report`] (text and JSON) or a [`Failure`] (one sentence on standard
 //! error), and this module prints the result. The exit status is 0 only on success.
 //!
+//! With `--xml`, a command prints the element that GlusterFS would, or else its text in `output`.
 //! With `--json`, each command prints one object. It has `ok`, and also `message` if `ok` is false
 //! or the command reports nothing else. The other fields are documented with each command's code.
 
@@ -32,18 +33,23 @@ mod salvage;
 mod set_headings;
 mod top;
 mod volume;
+mod volume_options;
 mod volume_status;
 
+use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use clap::error::ErrorKind;
 use mortar_common::nss;
 use mortar_proto::control::Done;
 use serde_json::{Value, json};
 
 use connect::Session;
+use gluster::Dialect;
+use gluster::xml::{self, Element};
 use grammar::{BrickCommand, Cli, Command, Global, MemberCommand};
 
 /// The output of a command, as text and as JSON.
@@ -51,8 +57,27 @@ use grammar::{BrickCommand, Cli, Command, Global, MemberCommand};
 pub struct Report {
     text: String,
     json: Value,
+    xml: Option<Element>,
     verdict: Verdict,
     next: Next,
+}
+
+/// The form of a command's output.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Format {
+    Text,
+    Json,
+    Xml,
+}
+
+impl Format {
+    fn from_flags(json: bool, xml: bool) -> Self {
+        match (json, xml) {
+            (true, _) => Format::Json,
+            (false, true) => Format::Xml,
+            (false, false) => Format::Text,
+        }
+    }
 }
 
 /// Whether another report follows.
@@ -88,6 +113,7 @@ impl Report {
         Report {
             json: json!({ "message": text.trim_end() }),
             text,
+            xml: None,
             verdict: Verdict::Good,
             next: Next::End,
         }
@@ -98,6 +124,7 @@ impl Report {
         Report {
             text,
             json,
+            xml: None,
             verdict: Verdict::Good,
             next: Next::End,
         }
@@ -109,6 +136,29 @@ impl Report {
         Report {
             verdict: Verdict::Bad,
             ..self
+        }
+    }
+
+    /// Sets the form that `--xml` prints.
+    fn with_xml(self, xml: impl Into<Option<Element>>) -> Self {
+        Report {
+            xml: xml.into(),
+            ..self
+        }
+    }
+
+    fn render(self, format: Format) -> String {
+        let is_good = self.verdict == Verdict::Good;
+        match format {
+            Format::Text => self.text,
+            Format::Json => render_json(self.json, is_good),
+            Format::Xml => {
+                let text = self.text.trim_end();
+                let body = self
+                    .xml
+                    .unwrap_or_else(|| Element::with_text("output", text));
+                xml::document((!is_good).then_some(text), body)
+            }
         }
     }
 
@@ -132,32 +182,28 @@ pub fn main() -> ExitCode {
     if local_commands::is_mount_helper() {
         return fuse_client::mount::main();
     }
-    let cli = match Cli::try_parse() {
+    let cli = match Cli::try_parse_from(without_trailing_cr(std::env::args_os().collect())) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };
     if let Command::Mount(mount) = &cli.command {
         return local_commands::mount(mount); // Forks, so it must run before any thread starts.
     }
-    let json = cli.global.json;
+    let format = Format::from_flags(cli.global.json, cli.global.xml);
     match claims::run_holding_claim(&cli) {
         Some(Ok(status)) => return status,
-        Some(Err(failure)) => return fail(&failure, json),
+        Some(Err(failure)) => return fail(&failure, format),
         None => {}
     }
     loop {
         let report = match run(cli.clone()) {
             Ok(report) => report,
-            Err(failure) => return fail(&failure, json),
+            Err(failure) => return fail(&failure, format),
         };
         let is_good = report.verdict == Verdict::Good;
-        let text = if json {
-            render_json(report.json, is_good)
-        } else {
-            report.text
-        };
-        let printed = print(&mut std::io::stdout(), &text);
-        if report.next == Next::End || printed.is_err() {
+        let next = report.next;
+        let printed = print(&mut std::io::stdout(), &report.render(format));
+        if next == Next::End || printed.is_err() {
             return if is_good {
                 exit_code(&printed)
             } else {
@@ -166,6 +212,23 @@ pub fn main() -> ExitCode {
         }
         std::thread::sleep(WATCH_INTERVAL);
     }
+}
+
+/// Removes the carriage return that a script with Windows line endings leaves on its last argument.
+/// An absolute path keeps it, and so do the arguments of another program.
+fn without_trailing_cr(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let is_own = !arguments.iter().any(|it| it == "--");
+    let last = arguments
+        .last()
+        .and_then(|it| it.to_str()?.strip_suffix('\r'));
+    if let Some(word) = last
+        .filter(|it| is_own && !it.starts_with('/'))
+        .map(OsString::from)
+    {
+        arguments.pop();
+        arguments.extend(Some(word).filter(|it| !it.is_empty()));
+    }
+    arguments
 }
 
 /// Prints a status message to standard error while a command is running.
@@ -184,11 +247,11 @@ fn print_progress(message: &str) {
     }
 }
 
-fn fail(failure: &Failure, json: bool) -> ExitCode {
+fn fail(failure: &Failure, format: Format) -> ExitCode {
     // Write errors are ignored: the command fails anyway.
-    if json {
-        let object = render_json(json!({ "message": failure.0 }), false);
-        let _ = print(&mut std::io::stdout(), &object);
+    if format != Format::Text {
+        let report = Report::message(&failure.0).unhealthy();
+        let _ = print(&mut std::io::stdout(), &report.render(format));
     }
     let _ = print(&mut std::io::stderr(), &failure.0);
     ExitCode::FAILURE
@@ -203,7 +266,14 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
         .collect();
     match gluster::explain_unsupported(&arguments) {
         Some(failure) if error.use_stderr() => {
-            fail(&failure, arguments.iter().any(|word| word == "--json"))
+            let has = |flag: &str| arguments.iter().any(|word| word == flag);
+            fail(&failure, Format::from_flags(has("--json"), has("--xml")))
+        }
+        _ if error.kind() == ErrorKind::DisplayVersion
+            && Dialect::current() == Dialect::Gluster =>
+        {
+            let text = format!("{}\nThis is the interface of {error}", gluster::VERSION);
+            exit_code(&print(&mut std::io::stdout(), &text))
         }
         _ => error.exit(),
     }

@@ -20,9 +20,13 @@ const REMOUNT_HELPER: &str = "mount.fuse.mortar";
 /// Returns whether this program was invoked as a mount(8) helper, through a link named
 /// `mount.mortar` or `mount.fuse.mortar`.
 pub fn is_mount_helper() -> bool {
+    is_called(HELPER) || is_called(REMOUNT_HELPER)
+}
+
+/// Returns whether this program was invoked under the file name `name`.
+pub fn is_called(name: &str) -> bool {
     let called = std::env::args_os().next().unwrap_or_default();
-    let name = Path::new(&called).file_name();
-    name.is_some_and(|name| name == HELPER || name == REMOUNT_HELPER)
+    Path::new(&called).file_name().is_some_and(|it| it == name)
 }
 
 /// Mounts a volume by running the `mount.mortar` entry point in this process, and returns its exit

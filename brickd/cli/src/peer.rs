@@ -9,6 +9,7 @@ use mortar_proto::control::{
 use serde_json::{Value, json};
 
 use super::connect::Session;
+use super::gluster::schema;
 use super::grammar::{PeerCommand, PoolCommand};
 use super::keywords::{self, Force};
 use super::{Failure, Report, report_outcome};
@@ -40,7 +41,8 @@ pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, 
         }
         PeerCommand::Status => {
             let reply = status(session).await?;
-            Ok(Report::new(status_text(&reply), to_json(&reply)))
+            let xml = schema::peers(reply.peers.iter().filter(|state| !state.local));
+            Ok(Report::new(status_text(&reply), to_json(&reply)).with_xml(xml))
         }
     }
 }
@@ -50,11 +52,11 @@ pub async fn pool(command: PoolCommand, session: &Session<'_>) -> Result<Report,
     match command {
         PoolCommand::List => {
             let reply = status(session).await?;
-            Ok(Report::new(pool_text(&reply), to_json(&reply)))
+            let xml = schema::peers(reply.peers.iter());
+            Ok(Report::new(pool_text(&reply), to_json(&reply)).with_xml(xml))
         }
         PoolCommand::AdminAllow { hosts } if hosts.is_empty() => {
-            let mut client = session.client().await?;
-            let view = session.call(client.get_view(Empty {})).await?;
+            let view = session.view().await?;
             let text = match &view.admin_allow[..] {
                 [] => "all".to_owned(),
                 hosts => hosts.join(" "),

@@ -1,5 +1,6 @@
 //! `mortar volume rebalance VOLUME start|status|pause|stop`.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,11 +11,13 @@ use mortar_proto::registry::{RebalanceStatus, Volume};
 use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::format::{brick_name, format_bytes, format_hms};
+use super::format::{brick_name, format_bytes, format_hms, format_task_id};
+use super::gluster::{Dialect, schema};
 use super::query::check_name;
 use super::{Failure, Next, Report, report_outcome};
 
-const IN_PROGRESS: &str = "in progress";
+pub(super) const IN_PROGRESS: &str = "in progress";
+pub(super) const COMPLETED: &str = "completed";
 
 /// Runs `mortar volume rebalance`: starts, pauses or stops the rebalance of volume `name`, or shows
 /// its status. With `watch`, the status repeats while the rebalance is in progress.
@@ -89,8 +92,13 @@ async fn show_status(name: String, watch: bool, session: &Session<'_>) -> Result
         true => Next::Again,
         false => Next::End,
     };
-    let report = Report::new(text(volume, &reply), to_json(volume, &reply));
-    Ok(report.with_next(next))
+    let text = match Dialect::current() {
+        Dialect::Mortar => text(volume, &reply),
+        Dialect::Gluster => gluster_text(volume, &reply),
+    };
+    let xml = session.xml(|view| schema::rebalance_status(view, volume, &reply));
+    let report = Report::new(text, to_json(volume, &reply));
+    Ok(report.with_xml(xml.await?).with_next(next))
 }
 
 /// Iterates over the bricks that report rebalance statistics (the primary of each replica set),
@@ -106,7 +114,7 @@ fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
     match volume.rebalance.unwrap_or_default().status() {
         RebalanceStatus::RebalanceStopped => "stopped",
         RebalanceStatus::RebalancePaused => "paused",
-        RebalanceStatus::RebalanceRuns if relocations.has_completed(volume) => "completed",
+        RebalanceStatus::RebalanceRuns if relocations.has_completed(volume) => COMPLETED,
         RebalanceStatus::RebalanceRuns => IN_PROGRESS,
     }
 }
@@ -120,12 +128,72 @@ pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'
         RebalanceStatus::RebalancePaused => Some("paused"),
         RebalanceStatus::RebalanceRuns => {
             let is_done = volume.is_rebalanced(&reply.bricks);
-            Some(if is_done { "completed" } else { IN_PROGRESS })
+            Some(if is_done { COMPLETED } else { IN_PROGRESS })
         }
     }
 }
 
-fn elapsed_secs(volume: &Volume) -> u64 {
+pub(super) fn task_id(volume: &Volume) -> String {
+    format_task_id(volume.rebalance.unwrap_or_default().id)
+}
+
+pub(super) fn add_counts(total: &mut Relocations, more: &Relocations) {
+    total.files += more.files;
+    total.bytes += more.bytes;
+    total.skipped += more.skipped;
+    total.bytes_per_s += more.bytes_per_s;
+}
+
+/// Returns the counts of each host that has a primary, with the status of the whole volume. Tools
+/// take one completed host for a completed rebalance.
+pub(super) fn progress_by_host<'a>(
+    volume: &Volume,
+    reply: &'a VolumeStatusReply,
+) -> BTreeMap<&'a str, (Relocations, &'static str)> {
+    let status = status_of(volume, reply).unwrap_or("stopped");
+    let mut hosts = BTreeMap::new();
+    for (brick, relocations) in migration_sources(reply) {
+        let host = hosts.entry(brick.host.as_str());
+        add_counts(
+            &mut host.or_insert((Relocations::default(), status)).0,
+            relocations,
+        );
+    }
+    hosts
+}
+
+/// Formats the table of GlusterFS. Mortar counts neither scanned files nor failures.
+fn gluster_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
+    let row = |[node, files, size, scanned, failures, skipped, status, time]: [&str; 8]| {
+        format!(
+            "{node:>40} {files:>16} {size:>13} {scanned:>13} {failures:>13} {skipped:>13} \
+             {status:>20} {time:>18}\n"
+        )
+    };
+    let mut text = row([
+        "Node",
+        "Rebalanced-files",
+        "size",
+        "scanned",
+        "failures",
+        "skipped",
+        "status",
+        "run time in h:m:s",
+    ]);
+    let dashes = [9, 11, 11, 11, 11, 11, 12, 14].map(|width| "-".repeat(width));
+    text.push_str(&row(dashes.each_ref().map(String::as_str)));
+    let time = format_hms(elapsed_secs(volume));
+    for (host, (moved, status)) in progress_by_host(volume, reply) {
+        let (files, skipped) = (moved.files.to_string(), moved.skipped.to_string());
+        let size = format_bytes(moved.bytes);
+        text.push_str(&row([
+            host, &files, &size, "0", "0", &skipped, status, &time,
+        ]));
+    }
+    text + &format!("volume rebalance: {}: success\n", volume.name)
+}
+
+pub(super) fn elapsed_secs(volume: &Volume) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let since_secs = volume.rebalance.unwrap_or_default().since_secs.max(0) as u64;
     now.map_or(0, |now| now.as_secs().saturating_sub(since_secs))
@@ -183,10 +251,7 @@ fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {
             _ => format!("{} (set {})", brick.host, volume.set_of(brick.id)),
         };
         text.push_str(&of(&node, status, relocations, left));
-        total.files += relocations.files;
-        total.bytes += relocations.bytes;
-        total.skipped += relocations.skipped;
-        total.bytes_per_s += relocations.bytes_per_s;
+        add_counts(&mut total, relocations);
         longest = longest.zip(left).map(|(one, other)| one.max(other));
         if !relocations.detail.is_empty() {
             let brick = brick_name(&brick.host, &brick.path);

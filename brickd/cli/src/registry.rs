@@ -1,7 +1,7 @@
 //! The `mortar registry` commands.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use mortar_common::PeerId;
@@ -13,6 +13,11 @@ use super::connect::Session;
 use super::grammar::RegistryCommand;
 use super::query::query_status;
 use super::{Failure, Report, report_outcome};
+
+/// Maximum size of a backup. It keeps a wrong file from exhausting the memory.
+const BACKUP_BYTES_MAX: u64 = 256 << 20;
+/// The byte order mark that Windows editors put at the start of a UTF-8 file.
+const BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// Runs a `mortar registry` subcommand: `status`, `backup`, `restore` or `recover`.
 pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Report, Failure> {
@@ -89,6 +94,30 @@ fn temp_path(file: &Path) -> PathBuf {
     name.into()
 }
 
+/// Reads a backup. The error is the reason why `file` is none.
+pub(super) fn read_backup(file: &Path) -> Result<View, String> {
+    let invalid = |why: &str| {
+        format!("not a valid backup: {why}; use a file that 'mortar registry backup' has written")
+    };
+    let too_large = || invalid(&format!("it is larger than {} MiB", BACKUP_BYTES_MAX >> 20));
+    let file = std::fs::File::open(file).map_err(|error| error.to_string())?;
+    if file.metadata().is_ok_and(|it| it.len() > BACKUP_BYTES_MAX) {
+        return Err(too_large());
+    }
+    // A pipe or a device has no size.
+    let mut text = Vec::new();
+    let read = file.take(BACKUP_BYTES_MAX + 1).read_to_end(&mut text);
+    if read.map_err(|error| error.to_string())? as u64 > BACKUP_BYTES_MAX {
+        return Err(too_large());
+    }
+    let view: View = serde_json::from_slice(text.strip_prefix(BOM).unwrap_or(&text))
+        .map_err(|error| invalid(&error.to_string()))?;
+    match view.pool == 0 || view.peers.is_empty() {
+        true => Err(invalid("the pool ID or the peer list is missing")),
+        false => Ok(view),
+    }
+}
+
 async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     let failed = |why: String| {
         Failure(format!(
@@ -96,21 +125,7 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
             file.display()
         ))
     };
-    let text = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
-    let view: View = serde_json::from_slice(&text).map_err(|_| {
-        failed(
-            "not a valid backup: the file cannot be parsed as registry JSON ('mortar registry \
-             backup' writes no file like this)"
-                .to_owned(),
-        )
-    })?;
-    if view.pool == 0 || view.peers.is_empty() {
-        return Err(failed(
-            "not a valid backup: the pool ID or the peer list is missing ('mortar registry \
-             backup' writes no file without them)"
-                .to_owned(),
-        ));
-    }
+    let view = read_backup(file).map_err(failed)?;
     let mut client = session.client().await?;
     report_outcome(
         "registry restore",

@@ -3,6 +3,8 @@
 
 use std::fmt::Write;
 
+use crate::gluster::Dialect;
+
 /// Writes a heading before the first brick of each replica set, if the volume has several sets.
 pub struct SetHeadings {
     enabled: bool,
@@ -11,13 +13,15 @@ pub struct SetHeadings {
 
 impl SetHeadings {
     /// Creates a writer for the "Replica set N:" headings in a list of bricks. `sets` yields each
-    /// brick's replica set index, in list order. Headings are disabled if there is only one set, or
-    /// if every set has a single brick.
+    /// brick's replica set index, in list order. Headings are disabled if there is only one set,
+    /// if every set has a single brick, and in GlusterFS's dialect.
     pub fn new(sets: impl Iterator<Item = u32>) -> Self {
         let sets: Vec<u32> = sets.collect();
         let is_replicated = sets.windows(2).any(|pair| pair[0] == pair[1]);
         SetHeadings {
-            enabled: is_replicated && sets.first() != sets.last(),
+            enabled: is_replicated
+                && sets.first() != sets.last()
+                && Dialect::current() == Dialect::Mortar,
             last: None,
         }
     }

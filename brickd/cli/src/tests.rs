@@ -318,7 +318,6 @@ fn unsupported_glusterfs_command_suggests_an_alternative() {
         ),
         ("volume log v rotate", "SIGHUP"),
         ("snapshot list", "no command 'snapshot'"),
-        ("volume info v --xml", "--json"),
     ] {
         assert!(
             Cli::try_parse_from(["mortar"].into_iter().chain(line.split_whitespace())).is_err(),
@@ -337,4 +336,47 @@ fn unsupported_glusterfs_command_suggests_an_alternative() {
     ] {
         assert_eq!(gluster::explain_unsupported(&words(line)), None, "{line}");
     }
+}
+
+#[test]
+fn carriage_return_is_removed_from_the_last_argument() {
+    let last = |line: &str| {
+        let arguments =
+            super::without_trailing_cr(line.split(' ').map(std::ffi::OsString::from).collect());
+        arguments.last().unwrap().to_str().unwrap().to_owned()
+    };
+    assert_eq!(last("mortar volume start v01\r"), "v01");
+    assert_eq!(last("mortar volume start v01 \r"), "v01");
+    assert_eq!(
+        last("mortar volume heal v split-brain bigger-file /Icon\r"),
+        "/Icon\r"
+    );
+    assert_eq!(last("mortar lock job -- printf \r"), "\r");
+}
+
+#[test]
+fn backup_may_have_a_bom_and_a_wrong_file_is_refused_with_the_cause() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let read = |text: String| {
+        std::fs::write(&file, text).unwrap();
+        super::registry::read_backup(file.path())
+    };
+    let view = mortar_proto::registry::View {
+        pool: 7,
+        peers: [(1, Default::default())].into(),
+        ..Default::default()
+    };
+    let text = serde_json::to_string_pretty(&view).unwrap();
+    assert_eq!(
+        read(format!("\u{feff}{text}").replace('\n', "\r\n")),
+        Ok(view)
+    );
+    let damaged = read(text.replace("\"pool\": 7,", "\"pool\": 7")).unwrap_err();
+    assert!(
+        damaged.contains("expected `,` or `}` at line 4"),
+        "{damaged}"
+    );
+    file.as_file().set_len(6 << 30).unwrap();
+    let large = super::registry::read_backup(file.path()).unwrap_err();
+    assert!(large.contains("larger than 256 MiB"), "{large}");
 }

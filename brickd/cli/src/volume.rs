@@ -1,27 +1,27 @@
-//! The `mortar volume` commands. Status, heal, check, profile, rebalance and remove-brick have
+//! The `mortar volume` commands. Status, options, heal, check, profile, rebalance and remove-brick have
 //! their own modules.
 
-use std::collections::HashMap;
 use std::fmt::Write;
 
 use mortar_common::{BrickId, Incarnation, VolumeId};
 use mortar_proto::control::{
     Empty, VolumeAddBrickRequest, VolumeName, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
-    VolumeResetRequest, VolumeSetRequest, VolumeStartRequest,
+    VolumeStartRequest,
 };
 use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::connect::Session;
-use super::format::{brick_name, status_word};
+use super::format::{brick_name, status_word, type_word};
+use super::gluster::{Dialect, schema};
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
 use super::query::check_name;
 use super::set_headings::SetHeadings;
 use super::{
-    Failure, Report, check, heal, profile, rebalance, remove_brick, report_outcome, volume_status,
+    Failure, Report, check, heal, profile, rebalance, remove_brick, report_outcome, volume_options,
+    volume_status,
 };
-use brickd::options::{self, Spec, TABLE};
 
 const STOP_QUESTION: &str =
     "Stopping volume will make its data inaccessible. Do you want to continue?";
@@ -47,9 +47,9 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
             true => volume_status::check(&words, session).await,
             false => volume_status::run(&words, session).await,
         },
-        VolumeCommand::Set { name, pairs } => set(name, &pairs, session).await,
-        VolumeCommand::Get { name, key } => get(&name, &key, session).await,
-        VolumeCommand::Reset { name, words } => reset(name, &words, session).await,
+        VolumeCommand::Set { name, pairs } => volume_options::set(name, &pairs, session).await,
+        VolumeCommand::Get { name, key } => volume_options::get(&name, &key, session).await,
+        VolumeCommand::Reset { name, words } => volume_options::reset(name, &words, session).await,
         VolumeCommand::ReplaceBrick { name, words } => replace_brick(name, &words, session).await,
         VolumeCommand::ResetBrick { name, words } => reset_brick(name, &words, session).await,
         VolumeCommand::AddBrick { name, words } => add_brick(name, &words, session).await,
@@ -122,11 +122,6 @@ async fn delete(name: String, words: &[String], session: &Session<'_>) -> Result
     )
 }
 
-async fn view(session: &Session<'_>) -> Result<View, Failure> {
-    let mut client = session.client().await?;
-    session.call(client.get_view(Empty {})).await
-}
-
 fn sorted(view: &View) -> Vec<&Volume> {
     let mut volumes: Vec<&Volume> = view.volumes.values().collect();
     volumes.sort_by(|one, other| one.name.cmp(&other.name));
@@ -134,7 +129,7 @@ fn sorted(view: &View) -> Vec<&Volume> {
 }
 
 async fn list(session: &Session<'_>) -> Result<Report, Failure> {
-    let view = view(session).await?;
+    let view = session.view().await?;
     let names: Vec<&str> = sorted(&view)
         .iter()
         .map(|volume| volume.name.as_str())
@@ -144,11 +139,11 @@ async fn list(session: &Session<'_>) -> Result<Report, Failure> {
     } else {
         names.join("\n") + "\n"
     };
-    Ok(Report::new(text, json!({ "volumes": names })))
+    Ok(Report::new(text, json!({ "volumes": names })).with_xml(schema::volume_list(&names)))
 }
 
 async fn info(name: Option<String>, session: &Session<'_>) -> Result<Report, Failure> {
-    let view = view(session).await?;
+    let view = session.view().await?;
     let volumes = match name.as_deref() {
         None | Some("all") => sorted(&view),
         Some(name) => vec![find(&view, name)?],
@@ -165,10 +160,11 @@ async fn info(name: Option<String>, session: &Session<'_>) -> Result<Report, Fai
         .iter()
         .map(|volume| info_json(&view, volume))
         .collect();
-    Ok(Report::new(text, json!({ "volumes": json })))
+    let xml = schema::volume_info(&view, &volumes);
+    Ok(Report::new(text, json!({ "volumes": json })).with_xml(xml))
 }
 
-fn find<'a>(view: &'a View, name: &str) -> Result<&'a Volume, Failure> {
+pub(super) fn find<'a>(view: &'a View, name: &str) -> Result<&'a Volume, Failure> {
     view.volumes
         .get(name)
         .ok_or_else(|| Failure(format!("Volume {} does not exist", name.escape_debug())))
@@ -193,9 +189,9 @@ fn info_text(view: &View, volume: &Volume) -> String {
     for (at, brick) in volume.bricks.iter().enumerate() {
         sets.write_if_new_set(&mut text, volume.set_of(brick.id));
         let host = host_of(view, brick.peer);
-        let stopped = match brick.status() {
-            BrickStatus::BrickUp => "",
-            BrickStatus::BrickDown => " (stopped)",
+        let stopped = match (brick.status(), Dialect::current()) {
+            (BrickStatus::BrickDown, Dialect::Mortar) => " (stopped)",
+            (BrickStatus::BrickUp, _) | (_, Dialect::Gluster) => "",
         };
         let _ = writeln!(
             text,
@@ -273,117 +269,6 @@ fn epoch_json(epoch: &Epoch) -> Value {
 
 fn host_of(view: &View, peer: u64) -> &str {
     view.peers.get(&peer).map_or("?", |peer| peer.host.as_str())
-}
-
-fn type_word(volume: &Volume) -> &'static str {
-    match (volume.replica, volume.sets.len()) {
-        (0 | 1, _) => "Distribute",
-        (_, 0 | 1) => "Replicate",
-        (_, _) => "Distributed-Replicate",
-    }
-}
-
-async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Report, Failure> {
-    if name == "help" && pairs.is_empty() {
-        return Ok(set_help());
-    }
-    let what = "volume set";
-    check_name(what, &name)?;
-    let failed = |why: String| Failure(format!("{what}: failed: {why}"));
-    if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
-        return Err(failed(
-            "expected KEY VALUE pairs: volume set <NAME> <KEY> <VALUE>...".to_owned(),
-        ));
-    }
-    let mut options = HashMap::new();
-    for pair in pairs.chunks_exact(2) {
-        let spec = options::find(&pair[0]).map_err(|refusal| failed(refusal.0))?;
-        spec.parse(&pair[1]).map_err(|refusal| failed(refusal.0))?;
-        if options
-            .insert(spec.key.to_owned(), pair[1].clone())
-            .is_some()
-        {
-            return Err(failed(format!("option {} is given twice", spec.key)));
-        }
-    }
-    let mut client = session.client().await?;
-    let request = VolumeSetRequest {
-        volume: name,
-        options,
-    };
-    report_outcome(what, session.call(client.volume_set(request)).await?)
-}
-
-/// Builds the output of `volume set help`, which describes every volume option. The JSON is
-/// `{"options": [{key, unit, range, default, description}]}`.
-fn set_help() -> Report {
-    let mut text = String::new();
-    for spec in TABLE {
-        let _ = writeln!(
-            text,
-            "Option: {}\nDefault Value: {}\nUnit: {}\nRange: {}\nDescription: {}\n",
-            spec.key,
-            spec.default,
-            spec.unit(),
-            spec.range(),
-            spec.description
-        );
-    }
-    let json = TABLE.iter().map(|spec| {
-        json!({
-            "key": spec.key,
-            "unit": spec.unit(),
-            "range": spec.range(),
-            "default": spec.default,
-            "description": spec.description,
-        })
-    });
-    Report::new(text, json!({ "options": json.collect::<Vec<Value>>() }))
-}
-
-/// Runs `volume get`: reports the value of option `key`, or of every option for `all`. The JSON is
-/// `{"volume", "options": {KEY: {value, default}}}`, where `default` is true if the option is not
-/// set explicitly.
-async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report, Failure> {
-    let what = "volume get";
-    check_name(what, name)?;
-    let specs: Vec<&Spec> = match key {
-        "all" => TABLE.iter().collect(),
-        key => vec![options::find(key).map_err(|why| Failure(format!("{what}: failed: {why}")))?],
-    };
-    let view = view(session).await?;
-    let volume = find(&view, name).map_err(|why| Failure(format!("{what}: failed: {why}")))?;
-    let mut text = format!(
-        "{:<40} {:<39}\n{:<40} {:<39}\n",
-        "Option", "Value", "------", "-----"
-    );
-    let mut json = Map::new();
-    for spec in specs {
-        let set = volume.options.get(spec.key);
-        let value = set.map_or(spec.default, String::as_str);
-        let mark = if set.is_some() { "" } else { " (DEFAULT)" };
-        let _ = writeln!(text, "{:<40} {:<39}", spec.key, format!("{value}{mark}"));
-        json.insert(
-            spec.key.to_owned(),
-            json!({ "value": value, "default": set.is_none() }),
-        );
-    }
-    Ok(Report::new(
-        text,
-        json!({ "volume": name, "options": json }),
-    ))
-}
-
-async fn reset(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
-    let what = "volume reset";
-    check_name(what, &name)?;
-    let keys = keywords::reset(words)?;
-    for key in &keys {
-        options::find(key).map_err(|why| Failure(format!("{what}: failed: {why}")))?;
-    }
-    let mut client = session.client().await?;
-    let request = VolumeResetRequest { volume: name, keys };
-    report_outcome(what, session.call(client.volume_reset(request)).await?)
 }
 
 async fn replace_brick(

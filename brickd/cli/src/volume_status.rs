@@ -14,7 +14,8 @@ mod health;
 pub use health::check;
 
 use super::connect::Session;
-use super::format::{brick_name, format_bytes, operations_json, status_word};
+use super::format::{brick_name, format_bytes, format_task_id, operations_json, status_word};
+use super::gluster::{Dialect, schema};
 use super::keywords::{self, StatusView};
 use super::query::query_status;
 use super::set_headings::SetHeadings;
@@ -40,21 +41,27 @@ pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Fail
         StatusView::Clients => replies.iter().map(clients).collect(),
     };
     if !note.is_empty() {
-        let _ = writeln!(text, "Note: {note}");
+        Dialect::current().add_note(&mut text, &format!("Note: {note}"));
     }
+    let xml = session
+        .xml(|pool| schema::volume_status(pool, &replies, view))
+        .await?;
     let json: Vec<Value> = replies.iter().map(to_json).collect();
     let note = (!note.is_empty()).then_some(note);
-    Ok(Report::new(text, json!({ "note": note, "volumes": json })))
+    Ok(Report::new(text, json!({ "note": note, "volumes": json })).with_xml(xml))
 }
 
 fn table(reply: &VolumeStatusReply) -> String {
     let Some(volume) = started(reply) else {
         return not_started(reply);
     };
-    let name = &volume.name;
+    let (name, dialect) = (&volume.name, Dialect::current());
     let mut text = format!(
         "Status of volume: {name}\n{:<NAME_WIDTH$} TCP Port  RDMA Port  Online  Pid\n{DASHES}\n",
-        "Mortar process"
+        match dialect {
+            Dialect::Mortar => "Mortar process",
+            Dialect::Gluster => "Gluster process",
+        }
     );
     let mut sets = headings(volume, reply);
     for brick in &reply.bricks {
@@ -62,43 +69,65 @@ fn table(reply: &VolumeStatusReply) -> String {
         let label = format!("Brick {}", brick_name(&brick.host, &brick.path));
         row(&mut text, &label, is_online(brick), brick.port, brick.pid);
     }
-    if volume.replica > 1 && Options::of(volume).self_heal == SelfHeal::On {
-        for (host, pid) in self_heal_pids(&reply.bricks) {
-            row(
-                &mut text,
-                &format!("Self-heal Daemon on {host}"),
-                pid != 0,
-                0,
-                pid,
-            );
-        }
+    for (host, pid) in self_heal_pids(volume, reply) {
+        let label = format!("Self-heal Daemon on {host}");
+        row(&mut text, &label, pid != 0, 0, pid);
     }
     let with_notes = reply.bricks.iter().filter(|brick| !brick.detail.is_empty());
     for (at, brick) in with_notes.enumerate() {
         let space = if at == 0 { " \n" } else { "" };
         let name = brick_name(&brick.host, &brick.path);
-        let _ = writeln!(text, "{space}Note: {name}: {}", brick.detail);
+        dialect.add_note(&mut text, &format!("{space}Note: {name}: {}", brick.detail));
     }
     let _ = write!(
         text,
         " \nTask Status of Volume {name}\n{DASHES}\n{}\n \n",
-        tasks(volume, reply)
+        tasks_text(volume, reply)
     );
     text
 }
 
-fn tasks(volume: &Volume, reply: &VolumeStatusReply) -> String {
+/// A rebalance or a remove-brick.
+pub(super) struct Task {
+    pub name: &'static str,
+    pub id: String,
+    pub status: &'static str,
+}
+
+pub(super) fn tasks(volume: &Volume, reply: &VolumeStatusReply) -> Vec<Task> {
+    let drain = volume.sets.iter().map(|set| set.drain).max();
     let tasks = [
-        ("Rebalance", rebalance::status_of(volume, reply)),
-        ("Remove brick", remove_brick::status_of(volume, reply)),
+        (
+            "Rebalance",
+            rebalance::task_id(volume),
+            rebalance::status_of(volume, reply),
+        ),
+        (
+            "Remove brick",
+            format_task_id(drain.unwrap_or(0)),
+            remove_brick::status_of(volume, reply),
+        ),
     ];
-    let tasks = tasks.iter().filter_map(|(task, status)| {
-        let status = (*status)?;
-        Some(format!(
-            "{:<20} : {task}\n{:<20} : {status}",
-            "Task", "Status"
-        ))
+    let active = tasks.into_iter().filter_map(|(name, id, status)| {
+        Some(Task {
+            name,
+            id,
+            status: status?,
+        })
     });
+    active.collect()
+}
+
+fn tasks_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
+    let tasks = tasks(volume, reply)
+        .into_iter()
+        .map(|Task { name, id, status }| {
+            let id = match Dialect::current() {
+                Dialect::Mortar => String::new(),
+                Dialect::Gluster => format!("{:<20} : {id}\n", "ID"),
+            };
+            format!("{:<20} : {name}\n{id}{:<20} : {status}", "Task", "Status")
+        });
     match tasks.collect::<Vec<String>>().join("\n \n") {
         none if none.is_empty() => "There are no active volume tasks".to_owned(),
         tasks => tasks,
@@ -111,10 +140,14 @@ fn headings(volume: &Volume, reply: &VolumeStatusReply) -> SetHeadings {
 }
 
 /// Maps each brick host to the PID of its brickd, or 0 if it is unreachable, for the "Self-heal
-/// Daemon" rows. Healing runs inside brickd.
-fn self_heal_pids(bricks: &[BrickState]) -> BTreeMap<&str, u32> {
+/// Daemon" rows. Healing runs inside brickd. The map is empty for a volume that is not healed.
+pub(super) fn self_heal_pids<'a>(
+    volume: &Volume,
+    reply: &'a VolumeStatusReply,
+) -> BTreeMap<&'a str, u32> {
+    let is_healed = volume.replica > 1 && Options::of(volume).self_heal == SelfHeal::On;
     let mut hosts = BTreeMap::new();
-    for brick in bricks {
+    for brick in reply.bricks.iter().filter(|_| is_healed) {
         let pid = hosts.entry(brick.host.as_str()).or_insert(0);
         *pid = brick.pid.max(*pid);
     }
@@ -183,14 +216,16 @@ fn detail(reply: &VolumeStatusReply) -> String {
             ("Total Disk Space", format_bytes(brick.bytes_total)),
             ("Inode Count", brick.inodes.to_string()),
             ("Free Inodes", brick.inodes_free.to_string()),
-            ("Role", role_name(brick.role()).to_owned()),
         ];
+        let role = ("Role", role_name(brick.role()).to_owned());
+        let role = (Dialect::current() == Dialect::Mortar).then_some(role);
         let _ = writeln!(text, "{DASHES}");
-        for (key, value) in rows {
+        for (key, value) in rows.into_iter().chain(role) {
             let _ = writeln!(text, "{key:<20} : {value:<20}");
         }
         if !brick.detail.is_empty() {
-            let _ = writeln!(text, "{:<20} : {:<20}", "Note", brick.detail);
+            Dialect::current()
+                .add_note(&mut text, &format!("{:<20} : {:<20}", "Note", brick.detail));
         }
     }
     text.push_str(" \n");
@@ -296,7 +331,7 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
 /// Returns whether `volume status` shows the brick as online: it is running as a primary or backup,
 /// or is being healed. A brick that is starting, evicted or waiting receives no writes and counts
 /// as offline.
-fn is_online(brick: &BrickState) -> bool {
+pub(super) fn is_online(brick: &BrickState) -> bool {
     let is_active = match brick.role() {
         CopyRole::CopyPrimary | CopyRole::CopyBackup | CopyRole::CopySyncing => true,
         CopyRole::CopyDown | CopyRole::CopyStarting | CopyRole::CopyWaiting | CopyRole::CopyOut => {
@@ -306,7 +341,7 @@ fn is_online(brick: &BrickState) -> bool {
     brick.online && is_active
 }
 
-fn started(reply: &VolumeStatusReply) -> Option<&Volume> {
+pub(super) fn started(reply: &VolumeStatusReply) -> Option<&Volume> {
     reply.volume.as_ref().filter(|_| reply.problem.is_none())
 }
 

@@ -238,7 +238,7 @@ async fn unresolvable_auth_entries(view: &View) -> Vec<Finding> {
             ("auth.reject", clients.reject),
         ] {
             let patterns = list.unmatchable_patterns();
-            let mut unknown: Vec<String> = patterns.map(|it| format!("{it}*")).collect();
+            let mut unknown: Vec<String> = patterns.map(str::to_owned).collect();
             for name in list.names() {
                 let found = tokio::net::lookup_host((name, 0));
                 let found = tokio::time::timeout(LOOKUP_MAX, found).await;

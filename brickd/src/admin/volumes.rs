@@ -1,6 +1,6 @@
-//! Commands that create, start, stop, delete and configure volumes, and that stop and start bricks.
+//! Commands that create, start, stop and delete volumes, and that stop and start bricks.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -8,13 +8,12 @@ use futures::future::join_all;
 use mortar_common::name::volume_name_error;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
-    BrickState, CopyReason, CopyRole, PrepareStep, VolumeCreateRequest, VolumeResetRequest,
-    VolumeSetRequest, VolumeStartRequest,
+    BrickState, CopyReason, CopyRole, PrepareStep, VolumeCreateRequest, VolumeStartRequest,
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    Brick, BrickStatus, CreateVolume, DeleteVolume, Peer, ResetOptions, SetBrickStatus,
-    SetOldClients, SetOptions, SetVolumeStatus, View, Volume, VolumeStatus,
+    Brick, BrickStatus, CreateVolume, DeleteVolume, Peer, SetBrickStatus, SetOldClients,
+    SetVolumeStatus, View, Volume, VolumeStatus,
 };
 
 use super::bricks::{self, BrickSpec};
@@ -22,7 +21,6 @@ use super::force_start::is_excluded_by_recovery;
 use super::provisioning::{PlannedBrick, Provisioning};
 use super::state_reason::reason_of;
 use super::{AdminService, Refusal, START_WAIT_MAX, access_summary};
-use crate::options::{self, InvalidOption};
 use crate::registry::has_host_name;
 
 /// Polling interval while waiting for bricks to start or stop.
@@ -154,7 +152,10 @@ impl AdminService {
         // Only a convenience for the next command of a script: the volume is started either way.
         let _ = tokio::time::timeout(START_WAIT_MAX, self.wait_online(&name)).await;
         self.wait_for_primaries(&name).await?;
-        Ok(self.describe_failed_bricks(&name).await)
+        let failed_bricks = self.describe_failed_bricks(&name).await;
+        let mut notes = Vec::from_iter(self.apply_root_owner(&name, &volume.options).await);
+        notes.extend(Some(failed_bricks).filter(|it| !it.is_empty()));
+        Ok(notes.join("; "))
     }
 
     pub(super) async fn stop_volume(&self, name: &str) -> Result<String, Refusal> {
@@ -203,58 +204,6 @@ impl AdminService {
         .await?;
         tracing::info!(volume = name, "volume deleted");
         Ok(self.release_brick_dirs(&provisioning).await)
-    }
-
-    pub(super) async fn set_options(&self, request: VolumeSetRequest) -> Result<String, Refusal> {
-        if request.volume == "all" {
-            return Err(Refusal::new(
-                "options cannot be set for all volumes at once: specify a volume",
-            ));
-        }
-        self.volume(&request.volume)?;
-        if request.options.is_empty() {
-            return Err(Refusal::new("no option given"));
-        }
-        let mut set = HashMap::new();
-        for (key, text) in request.options {
-            let spec = options::find(&key)?;
-            spec.parse(&text)?;
-            let text = match text.trim() {
-                // Older releases would treat `all` as a host name.
-                all if spec.kind == options::Kind::Hosts && all.eq_ignore_ascii_case("all") => "*",
-                text => text,
-            };
-            if set.insert(spec.key.to_owned(), text.to_owned()).is_some() {
-                return Err(Refusal(format!("option {} is specified twice", spec.key)));
-            }
-        }
-        let command = SetOptions {
-            volume: request.volume.clone(),
-            options: set.clone(),
-        };
-        self.propose(What::SetOptions(command)).await?;
-        tracing::info!(volume = request.volume, options = ?set, "volume options set");
-        Ok(String::new())
-    }
-
-    pub(super) async fn reset_options(
-        &self,
-        request: VolumeResetRequest,
-    ) -> Result<String, Refusal> {
-        self.volume(&request.volume)?;
-        let found = request
-            .keys
-            .iter()
-            .filter(|key| *key != "all")
-            .map(|key| options::find(key));
-        let keys = found.map(|spec| spec.map(|spec| spec.key.to_owned()));
-        let keys = keys.collect::<Result<Vec<String>, InvalidOption>>()?;
-        let command = ResetOptions {
-            volume: request.volume,
-            keys,
-        };
-        self.propose(What::ResetOptions(command)).await?;
-        Ok("reset volume successful".to_owned())
     }
 
     /// Runs `brick stop` or `brick start`, as selected by `status`, on the brick that `text` names

@@ -25,6 +25,8 @@ pub(super) const XATTR: &CStr = c"trusted.mortar.lost";
 /// Maximum ranges per file, because ext4 stores all xattrs in one block. Beyond this the two
 /// closest ranges are merged.
 const RANGES_MAX: usize = 160;
+/// The number of ranges that fit beside a user's xattrs.
+const RANGES_RESERVED: usize = 8;
 
 const NOT_LOADED: u64 = 0;
 const INTACT: u64 = 1;
@@ -73,7 +75,7 @@ impl LostRanges {
             }
             touches
         });
-        self.enforce_limit();
+        self.merge_down_to(RANGES_MAX);
     }
 
     fn remove(&mut self, range: &Range<u64>) {
@@ -85,13 +87,14 @@ impl LostRanges {
         };
         let rest = self.0.iter().flat_map(around);
         self.0 = rest.filter(|rest| !rest.is_empty()).collect();
-        self.enforce_limit();
+        self.merge_down_to(RANGES_MAX);
     }
 
-    fn enforce_limit(&mut self) {
-        let gap = |at: &usize| self.0[*at].start.saturating_sub(self.0[*at - 1].end);
-        if self.0.len() > RANGES_MAX
-            && let Some(at) = (1..self.0.len()).min_by_key(gap)
+    fn merge_down_to(&mut self, count: usize) {
+        let gap =
+            |ranges: &[Range<u64>], at: usize| ranges[at].start.saturating_sub(ranges[at - 1].end);
+        while self.0.len() > count
+            && let Some(at) = (1..self.0.len()).min_by_key(|at| gap(&self.0, *at))
         {
             self.0[at - 1].end = self.0.remove(at).end;
         }
@@ -155,7 +158,7 @@ impl<'a> FileLosses<'a> {
              overwritten");
         let mut ranges = self.ranges()?;
         ranges.insert(range);
-        self.store(&ranges)?;
+        self.store(ranges)?;
         self.counter.fetch_add(1, Ordering::SeqCst);
         durable::sync_file(self.fd.as_fd())
     }
@@ -170,16 +173,24 @@ impl<'a> FileLosses<'a> {
         }
         ranges.remove(&range);
         durable::sync_file(self.fd.as_fd())?;
-        self.store(&ranges)?;
+        self.store(ranges)?;
         // A later fdatasync would not cover the xattr.
         durable::sync_file(self.fd.as_fd())
     }
 
-    fn store(self, ranges: &LostRanges) -> Result<(), Errno> {
+    /// Merges ranges if the file's other xattrs leave too little space.
+    fn store(self, mut ranges: LostRanges) -> Result<(), Errno> {
         let of = XattrTarget::Fd(self.fd.as_fd());
-        match ranges.0.is_empty() {
-            true => xattr::remove(of, XATTR),
-            false => xattr::set(of, XATTR, &ranges.encode()),
+        if ranges.0.is_empty() {
+            return xattr::remove(of, XATTR);
+        }
+        loop {
+            match xattr::set(of, XATTR, &ranges.encode()) {
+                Err(Errno::NOSPC) if ranges.0.len() > RANGES_RESERVED => {
+                    ranges.merge_down_to(ranges.0.len() - 1);
+                }
+                stored => return stored,
+            }
         }
     }
 }

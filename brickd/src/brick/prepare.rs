@@ -229,6 +229,17 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), SetupError> {
     Ok(())
 }
 
+/// Returns the space for an object's xattrs on disks whose [`Limits`] have `xattr_bytes`. Except on
+/// XFS, that field is half of the block in which ext4 stores them.
+pub fn xattr_room(xattr_bytes: u32) -> u32 {
+    /// The block's header, `trusted.mortar`, a security label and a few lost ranges.
+    const RESERVED_BYTES: u32 = 512;
+    match u64::from(xattr_bytes) <= EXT4_XATTR_BYTES_MAX {
+        true => xattr_bytes.max((2 * xattr_bytes).saturating_sub(RESERVED_BYTES)),
+        false => xattr_bytes,
+    }
+}
+
 fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {
     let magic = file_system(dir)
         .map_err(|error| setup_error(path, "cannot determine the file system type", error))?;

@@ -91,6 +91,9 @@ impl Distributor {
         operation: &Operation<'_>,
         output: &mut Vec<u8>,
     ) -> Result<Executed, NotServed> {
+        if self.is_write_protected(operation) {
+            return Ok(Executed::unconfirmed(plan::error_reply(FsError::ReadOnly)));
+        }
         let executed = self.execute_once(operation, output);
         let Some(id) = executed.as_ref().err().and_then(|it| it.frozen) else {
             return executed;

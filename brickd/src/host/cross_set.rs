@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mortar_client::router::Router;
 use mortar_client::session::{Call, Idempotency, MountInfo, Requester, WaitPolicy};
-use mortar_client::view::{Host, ViewWatch};
+use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch};
 use mortar_common::VolumeId;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{self, Caller, Op, SplitWork};
@@ -86,7 +86,7 @@ impl BrickHost {
             port: local.port as u16,
         };
         let view = ViewWatch::start(name, vec![own]).map_err(|error| error.to_string())?;
-        view.wait_first()?;
+        view.wait_first(FIRST_VIEW_TIMEOUT)?;
         let mounted = MountInfo {
             caching: mortar_client::session::Caching::Timeouts,
             host: local.host,

@@ -2,7 +2,8 @@
 
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
-use mortar_proto::registry::{self as reg, RebalanceStatus, Volume};
+use mortar_proto::registry::{self as reg, Limits, RebalanceStatus, Volume};
+use mortar_proto::wire::LEVEL_OPTIONS;
 use tracing::error;
 
 use crate::brick::{BrickIdentity, Reserve};
@@ -20,6 +21,15 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
         .layout()
         .inspect_err(|error| error!(volume = volume.name, %error, "the volume's layout in the registry is corrupt"))
         .ok()
+}
+
+/// Returns the limits that primaries enforce in a pool whose peers have at least `level`.
+pub(super) fn limits_of(volume: &Volume, level: u32) -> Limits {
+    let mut limits = volume.limits.unwrap_or_default();
+    if level >= LEVEL_OPTIONS {
+        limits.xattr_bytes = crate::brick::xattr_room(limits.xattr_bytes);
+    }
+    limits
 }
 
 /// Returns the settings of the drain or the rebalance that replica set `set` must run, if any.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_client::session::{MountInfo, Session};
-use mortar_client::view::{Host, ViewWatch};
+use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch};
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::control::{Done, HealAction, VolumeHealReply, VolumeHealRequest};
@@ -242,7 +242,7 @@ impl BrickHost {
             port: local.port as u16,
         };
         let view = ViewWatch::start(volume, vec![own]).map_err(|error| error.to_string())?;
-        view.wait_first()?;
+        view.wait_first(FIRST_VIEW_TIMEOUT)?;
         let mounted = MountInfo {
             caching: mortar_client::session::Caching::Timeouts,
             host: local.host,

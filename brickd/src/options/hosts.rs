@@ -5,12 +5,14 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use mortar_proto::registry::Volume;
+use mortar_proto::wire;
+use wildmatch::WildMatch;
 
 use super::{ACCESS_KEYS, AUTH_ALLOW, AUTH_REJECT, InvalidOption, Spec};
 
 /// A description of the host list syntax, for help and error messages.
-pub const SYNTAX: &str = "*, none, or a comma-separated list of addresses (10.0.0.7), networks (10.0.0.0/24, \
-     10.0.0.*) and host names";
+pub const SYNTAX: &str = "*, none, or a comma-separated list of addresses (10.0.0.7), networks (10.0.0.0/24), \
+     patterns (10.0.*.1?) and host names, each with an optional '!'";
 /// Maximum number of entries in a list.
 const ENTRIES_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 253;
@@ -30,9 +32,11 @@ enum Entry {
         address: IpAddr,
         prefix_bits: u32,
     },
-    /// A wildcard pattern: the text before the `*`, including the final dot or colon.
-    Prefix(String),
+    /// A pattern with `*` and `?`, for the text of an address.
+    Pattern(String),
     Name(String),
+    /// `!ENTRY`: every host that the entry does not match.
+    Not(Box<Entry>),
 }
 
 impl HostList {
@@ -51,15 +55,28 @@ impl HostList {
         let never_matches = list.unmatchable_patterns().next().map(str::to_owned);
         match never_matches {
             None => Ok(list),
-            Some(text_prefix) => Err(InvalidOption(format!(
-                "'{text_prefix}*' cannot match any address: use CIDR notation, such as 10.0.0.0/24 \
+            Some(pattern) => Err(InvalidOption(format!(
+                "'{pattern}' cannot match any address: use CIDR notation, such as 10.0.0.0/24 \
                  or fd00::/64"
             ))),
         }
     }
 
-    /// Returns the list's wildcard patterns that can never match an IP address, such as `300.*`,
-    /// each without its trailing `*`.
+    /// Returns the pool level at which every peer can parse the list `text`.
+    pub fn level_of(text: &str) -> u32 {
+        let is_recent = |entry: &Entry| match entry {
+            Entry::Not(_) => true,
+            Entry::Pattern(pattern) => network_prefix(pattern).is_none(),
+            Entry::All | Entry::Network { .. } | Entry::Name(_) => false,
+        };
+        let has_recent = |list: HostList| list.0.iter().any(is_recent);
+        match text.contains('(') || text.parse().is_ok_and(has_recent) {
+            true => wire::LEVEL_OPTIONS,
+            false => wire::LEVEL_ACCESS,
+        }
+    }
+
+    /// Returns the list's wildcard patterns that can never match an IP address, such as `300.*`.
     pub fn unmatchable_patterns(&self) -> impl Iterator<Item = &str> {
         let can_match = |text_prefix: &str| {
             let endings = ["1", "1.1", "1.1.1", ":1", "1::1"].into_iter();
@@ -69,32 +86,30 @@ impl HostList {
                 address.is_ok_and(|address| address.to_canonical().to_string() == text)
             })
         };
-        self.0.iter().filter_map(move |entry| match entry {
-            Entry::Prefix(text_prefix) if !can_match(text_prefix) => Some(text_prefix.as_str()),
-            Entry::All | Entry::Network { .. } | Entry::Prefix(_) | Entry::Name(_) => None,
+        let patterns = self.0.iter().filter_map(|entry| match entry.positive() {
+            Entry::Pattern(pattern) => Some(pattern.as_str()),
+            Entry::All | Entry::Network { .. } | Entry::Name(_) | Entry::Not(_) => None,
+        });
+        patterns.filter(move |pattern| {
+            // The whole components before the first wildcard must begin an address.
+            let literal = pattern.split(['*', '?']).next().unwrap_or_default();
+            let whole = literal.trim_end_matches(|c: char| c.is_ascii_hexdigit());
+            !whole.is_empty() && !can_match(whole)
         })
     }
 
     /// Returns the host name entries of the list, which must be resolved before matching.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|entry| match entry {
+        self.0.iter().filter_map(|entry| match entry.positive() {
             Entry::Name(name) => Some(name.as_str()),
-            Entry::All | Entry::Network { .. } | Entry::Prefix(_) => None,
+            Entry::All | Entry::Network { .. } | Entry::Pattern(_) | Entry::Not(_) => None,
         })
     }
 
     /// Returns whether any entry matches `address`. `resolve` maps a host name to its addresses.
     pub fn contains(&self, address: IpAddr, resolve: &dyn Fn(&str) -> Vec<IpAddr>) -> bool {
         let address = address.to_canonical();
-        self.0.iter().any(|entry| match entry {
-            Entry::All => true,
-            Entry::Network {
-                address: network,
-                prefix_bits,
-            } => same_network(*network, address, *prefix_bits),
-            Entry::Prefix(text_prefix) => address.to_string().starts_with(text_prefix),
-            Entry::Name(name) => resolve(name).contains(&address),
-        })
+        self.0.iter().any(|entry| entry.matches(address, resolve))
     }
 }
 
@@ -105,34 +120,91 @@ impl FromStr for HostList {
         if text.trim() == "none" {
             return Ok(HostList::default());
         }
-        let entries: Vec<&str> = text.split(',').collect();
+        let groups = text.split(',').map(hosts_of_root);
+        let groups = groups.collect::<Result<Vec<_>, _>>()?;
+        let entries: Vec<&str> = groups.into_iter().flat_map(|it| it.split('|')).collect();
         if entries.len() > ENTRIES_MAX {
             return Err(InvalidOption(format!(
                 "the host list has {} entries; at most {ENTRIES_MAX} are allowed",
                 entries.len()
             )));
         }
-        let entries = entries.into_iter().map(|entry| {
-            Entry::parse(entry.trim()).ok_or_else(|| {
-                InvalidOption(format!(
-                    "'{}' is not a valid host: expected {SYNTAX}",
-                    entry.escape_debug()
-                ))
-            })
-        });
+        let parse = |entry: &str| Entry::parse(entry.trim()).ok_or_else(|| invalid_entry(entry));
+        let entries = entries.into_iter().map(parse);
         entries.collect::<Result<_, _>>().map(HostList)
     }
 }
 
+/// Returns the hosts of GlusterFS's `/(HOST|HOST)`, or `text` if it has another form.
+fn hosts_of_root(text: &str) -> Result<&str, InvalidOption> {
+    match text
+        .trim()
+        .strip_suffix(')')
+        .and_then(|it| it.split_once('('))
+    {
+        Some(("/", hosts)) => Ok(hosts),
+        Some(_) => Err(InvalidOption(format!(
+            "'{}' is not supported: Mortar cannot confine hosts to a subdirectory; list the hosts \
+             for the whole volume, or give them a volume of their own",
+            text.escape_debug()
+        ))),
+        None if text.contains('|') => Err(invalid_entry(text)),
+        None => Ok(text),
+    }
+}
+
+fn invalid_entry(text: &str) -> InvalidOption {
+    let text = text.escape_debug();
+    InvalidOption(format!("'{text}' is not a valid host: expected {SYNTAX}"))
+}
+
+/// Returns the text before the `*` of a pattern such as `10.0.*`, the only kind that every release
+/// parses.
+fn network_prefix(pattern: &str) -> Option<&str> {
+    let prefix = pattern.strip_suffix('*')?;
+    (prefix.ends_with(['.', ':']) && !prefix.contains(['*', '?'])).then_some(prefix)
+}
+
 impl Entry {
+    fn positive(&self) -> &Entry {
+        match self {
+            Entry::Not(entry) => entry,
+            Entry::All | Entry::Network { .. } | Entry::Pattern(_) | Entry::Name(_) => self,
+        }
+    }
+
+    fn matches(&self, address: IpAddr, resolve: &dyn Fn(&str) -> Vec<IpAddr>) -> bool {
+        match self {
+            Entry::All => true,
+            Entry::Network {
+                address: network,
+                prefix_bits,
+            } => same_network(*network, address, *prefix_bits),
+            Entry::Pattern(pattern) => WildMatch::new(pattern).matches(&address.to_string()),
+            Entry::Name(name) => resolve(name).contains(&address),
+            Entry::Not(entry) => !entry.matches(address, resolve),
+        }
+    }
+
     fn parse(text: &str) -> Option<Entry> {
+        match text.strip_prefix('!') {
+            Some(rest) => Some(Entry::Not(Box::new(Entry::parse_positive(rest)?))),
+            None => Entry::parse_positive(text),
+        }
+    }
+
+    fn parse_positive(text: &str) -> Option<Entry> {
         if text == "*" || text.eq_ignore_ascii_case("all") {
             return Some(Entry::All);
         }
-        if let Some(text_prefix) = text.strip_suffix('*') {
-            let is_part = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
-            let is_whole = text_prefix.ends_with(['.', ':']) && text_prefix.chars().all(is_part);
-            return is_whole.then(|| Entry::Prefix(text_prefix.to_ascii_lowercase()));
+        if text.contains(['*', '?']) {
+            // Letters occur only in IPv6 addresses. A pattern of host names would never match.
+            let may_be_ipv6 = text.contains(':') || network_prefix(text).is_some();
+            let is_part = |c: char| {
+                c.is_ascii_digit() || ".:*?".contains(c) || may_be_ipv6 && c.is_ascii_hexdigit()
+            };
+            let is_pattern = text.len() <= NAME_BYTES_MAX && text.chars().all(is_part);
+            return is_pattern.then(|| Entry::Pattern(text.to_ascii_lowercase()));
         }
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
@@ -166,20 +238,26 @@ impl Entry {
     }
 }
 
-impl fmt::Display for HostList {
+impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let entries = self.0.iter().map(|entry| match entry {
-            Entry::All => "*".to_owned(),
+        match self {
+            Entry::All => f.write_str("*"),
             Entry::Network {
                 address,
                 prefix_bits,
             } => match (address, prefix_bits) {
-                (IpAddr::V4(_), 32) | (IpAddr::V6(_), 128) => address.to_string(),
-                (address, bits) => format!("{address}/{bits}"),
+                (IpAddr::V4(_), 32) | (IpAddr::V6(_), 128) => address.fmt(f),
+                (address, bits) => write!(f, "{address}/{bits}"),
             },
-            Entry::Prefix(text_prefix) => format!("{text_prefix}*"),
-            Entry::Name(name) => name.clone(),
-        });
+            Entry::Pattern(text) | Entry::Name(text) => f.write_str(text),
+            Entry::Not(entry) => write!(f, "!{entry}"),
+        }
+    }
+}
+
+impl fmt::Display for HostList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let entries = self.0.iter().map(Entry::to_string);
         match self.0.is_empty() {
             true => f.write_str("none"),
             false => f.write_str(&entries.collect::<Vec<_>>().join(",")),
@@ -253,6 +331,11 @@ mod tests {
             ("10.0.0.0/24, 192.168.1.9", "10.0.0.255", "10.0.1.0"),
             ("10.0.0.*", "10.0.0.255", "10.0.1.0"),
             ("192.168.*", "192.168.7.1", "192.16.8.1"),
+            ("10.91.*.*", "10.91.3.4", "10.9.13.4"),
+            ("10.91.1*", "10.91.12.4", "10.91.2.1"),
+            ("10.*.0.?", "10.3.0.7", "10.3.0.70"),
+            ("!10.0.0.*", "10.0.1.7", "10.0.0.7"),
+            ("/(10.0.0.1|10.0.0.2),10.0.0.3", "10.0.0.2", "10.0.0.4"),
             ("gfs01,gfs02", "10.0.0.7", "10.0.0.8"),
             ("fd00::/16", "fd00:1::7", "fd01::7"),
             ("10.0.0.0/8", "::ffff:10.0.0.7", "a00::7"),
@@ -265,6 +348,20 @@ mod tests {
     }
 
     #[test]
+    fn new_syntax_needs_every_peer_to_know_it() {
+        let level = HostList::level_of;
+        assert_eq!(
+            level("*,10.0.*,fd00:*,10.0.0.0/8,gfs01"),
+            wire::LEVEL_ACCESS
+        );
+        for text in ["10.*.*.*", "10.1*", "10.0.0.?", "gfs01,!gfs02", "/(gfs01)"] {
+            assert_eq!(level(text), wire::LEVEL_OPTIONS, "{text}");
+        }
+        let refusal = "/dir(10.0.0.7)".parse::<HostList>().unwrap_err().0;
+        assert!(refusal.contains("subdirectory"), "{refusal}");
+    }
+
+    #[test]
     fn invalid_entries_are_rejected() {
         for bad in [
             "",
@@ -274,7 +371,9 @@ mod tests {
             "10.0.0.0/x",
             "fd00::/129",
             "a b",
-            "1*",
+            "!!10.0.0.7",
+            "*.example.com",
+            "a|b",
             "gfs*",
             "x/24",
             "10.0.0.256",
@@ -288,7 +387,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn any_text_is_read_or_refused(text in "[0-9a-f.:*/, g-]{0,40}") {
+        fn any_text_is_read_or_refused(text in "[0-9a-f.:*?!|()/, g-]{0,40}") {
             if let Ok(list) = text.parse::<HostList>() {
                 let again: HostList = list.to_string().parse().unwrap();
                 prop_assert_eq!(list, again);
@@ -309,7 +408,14 @@ mod tests {
             let matches = list.contains(address.parse().unwrap(), &|_| Vec::new());
             assert!(matches, "{text}");
         }
-        for text in ["10.0.0.7.*", "010.*", "300.*", "fd00:0001:*", "::ffff:10.*"] {
+        for text in [
+            "10.0.0.7.*",
+            "010.*",
+            "300.*",
+            "!300.*.1",
+            "fd00:0001:*",
+            "::ffff:10.*",
+        ] {
             assert!(HostList::parse_strict(text).is_err(), "{text}");
             assert!(text.parse::<HostList>().is_ok(), "{text} may be stored");
         }

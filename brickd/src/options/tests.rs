@@ -105,3 +105,46 @@ fn names_are_looked_up_and_typos_get_suggestions() {
             .contains("set help")
     );
 }
+
+#[test]
+fn values_are_stored_in_a_form_that_older_releases_read() {
+    for (key, typed, stored) in [
+        ("brick.readdir-memory", "128Mb", "128Mb"),
+        ("brick.readdir-memory", "1.5GB\r", "1610612736"),
+        ("cluster.rebal-min-file-size", "1TB", "1099511627776"),
+        ("client.io-timeout", "30s", "30s"),
+        ("client.io-timeout", "2MIN", "120"),
+        ("storage.reserve", "5 %", "5"),
+        ("features.scrub-freq", "Weekly", "weekly"),
+        ("auth.allow", "ALL", "*"),
+        ("performance.cache-size", "1GB", "1GB"),
+    ] {
+        let entry = assign(&key.to_uppercase(), typed).unwrap().entry;
+        assert_eq!(entry, Some((key.to_owned(), stored.to_owned())));
+    }
+}
+
+#[test]
+fn options_of_glusterfs_are_never_ignored_silently() {
+    let note = |key, text| assign(key, text).unwrap().note.unwrap_or_default();
+    assert!(note("performance.io-cache", "off").contains("has no effect"));
+    assert!(note("cluster.quorum-type", "auto").contains("witness"));
+    assert!(note("group", "virt").contains("does not shard"));
+    assert_eq!(note("nfs.disable", "true"), "");
+    for (key, text, reason) in [
+        ("nfs.disable", "off", "always on"),
+        ("client.ssl", "on", "does not encrypt"),
+        ("features.worm", "on", "does not exist"),
+        (
+            "performance.writebehind",
+            "on",
+            "Did you mean performance.write-behind?",
+        ),
+        ("user.a b", "c", "does not exist"),
+        ("user.note", "a\nb", "printable"),
+        ("group", "nope", "use virt"),
+    ] {
+        let message = assign(key, text).unwrap_err().0;
+        assert!(message.contains(reason), "{key}: {message}");
+    }
+}

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
-use mortar_proto::registry::{Command, Peer, SetOptions, command::What};
+use mortar_proto::registry::{Command, Peer, command::What};
 use mortar_proto::wire::{self, VersionSupport};
 
 use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
@@ -44,12 +44,11 @@ const KNOWN_MAX: usize = 256;
 /// return the new value for it.
 pub fn level_of(command: &Command) -> u32 {
     match &command.what {
-        Some(What::SetOptions(command))
-            if command.options.contains_key(options::ROOT_SQUASH_KEY) =>
-        {
-            wire::LEVEL_SERVICES
+        Some(What::SetOptions(command)) => {
+            let options = command.options.iter();
+            let levels = options.map(|(key, value)| options::level_of(key, value));
+            levels.max().unwrap_or(0)
         }
-        Some(What::SetOptions(command)) if sets_access(command) => wire::LEVEL_ACCESS,
         None
         | Some(
             What::PutPeer(_)
@@ -57,7 +56,6 @@ pub fn level_of(command: &Command) -> u32 {
             | What::CreateVolume(_)
             | What::SetVolumeStatus(_)
             | What::DeleteVolume(_)
-            | What::SetOptions(_)
             | What::ResetOptions(_)
             | What::ChangeEpoch(_)
             | What::SetBrickStatus(_)
@@ -69,7 +67,7 @@ pub fn level_of(command: &Command) -> u32 {
         Some(What::AddSets(_) | What::SetRebalance(_)) => wire::LEVEL_SETS,
         Some(What::MoveSet(command)) if command.replaces != 0 => wire::LEVEL_MIGRATIONS,
         Some(What::MoveSet(_)) => wire::LEVEL_MOVES,
-        Some(What::SetAdminAllow(_)) => wire::LEVEL_ACCESS,
+        Some(What::SetAdminAllow(command)) => options::HostList::level_of(&command.hosts.join(",")),
         Some(What::TakeClaim(_) | What::EndClaim(_)) => wire::LEVEL_SERVICES,
         Some(What::FenceLayout(_) | What::GiveUpSet(_) | What::AdoptDefinition(_)) => {
             wire::LEVEL_RECOVERY
@@ -84,12 +82,6 @@ pub fn level_of(command: &Command) -> u32 {
             | What::MoveRoot(_),
         ) => wire::LEVEL_MIGRATIONS,
     }
-}
-
-fn sets_access(command: &SetOptions) -> bool {
-    options::ACCESS_KEYS
-        .iter()
-        .any(|key| command.options.contains_key(*key))
 }
 
 /// The levels last reported by other peers. Persisted lazily, with the next database write.

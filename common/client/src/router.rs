@@ -111,6 +111,11 @@ impl Router {
         self.view.squashes_root()
     }
 
+    /// Returns whether the volume option `features.read-only` is on.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self.view.current().0, Volume::Present(volume) if volume.is_read_only)
+    }
+
     /// Returns the mount's operation latency histograms, as seen by applications.
     pub fn latencies(&self) -> &Latencies {
         &self.mount.latencies

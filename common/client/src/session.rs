@@ -122,6 +122,7 @@ struct IdleConnection {
     connection: Connection,
     brick: BrickAddress,
     session: u64,
+    used_at: Instant,
 }
 
 impl Session {

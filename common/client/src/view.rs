@@ -15,14 +15,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use mortar_common::BrickId;
 use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{BrickId, values};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
 
 /// The volume option that maps root on hosts outside the pool to `nobody`.
 const ROOT_SQUASH: &str = "server.root-squash";
-/// How long a mount waits for its first registry view.
+/// The volume option that makes primaries refuse changes.
+const READ_ONLY: &str = "features.read-only";
+/// How long a running pool takes at most to send the first registry view.
 pub const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A brick and the network address of its peer.
@@ -78,6 +80,8 @@ pub struct VolumeView {
     pub io_timeout: Option<Duration>,
     /// The volume's `client.inode-limit`, if it was set.
     pub inode_limit: Option<usize>,
+    /// The volume's `features.read-only`.
+    pub is_read_only: bool,
 }
 
 /// One replica set as described by a registry view.
@@ -199,9 +203,9 @@ impl ViewWatch {
     /// returns the volume's state in it.
     ///
     /// # Errors
-    /// Returns a message if no host sends a view within [`FIRST_VIEW_TIMEOUT`].
-    pub fn wait_first(&self) -> Result<Volume, String> {
-        let deadline = Instant::now() + FIRST_VIEW_TIMEOUT;
+    /// Returns a message if no host sends a view within `timeout`.
+    pub fn wait_first(&self, timeout: Duration) -> Result<Volume, String> {
+        let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
         loop {
             if let Some(volume) = &state.volume {
@@ -342,9 +346,7 @@ impl Shared {
             .collect();
         let option = |volume: &registry::Volume| volume.options.get(ROOT_SQUASH).cloned();
         let root_squash = view.volumes.get(&self.name).and_then(option);
-        let is_on = root_squash
-            .as_deref()
-            .and_then(mortar_common::boolean::parse);
+        let is_on = root_squash.as_deref().and_then(values::switch);
         self.root_squash
             .store(is_on == Some(true), Ordering::Relaxed);
         let volume = match read_volume(&view, &hosts, &self.name) {
@@ -420,14 +422,20 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
         }
     };
     let read_set = |set: &ReplicaSet| Arc::new(read_set(volume, set, hosts));
+    let option = |key: &str| volume.options.get(key).map(String::as_str);
     Some(VolumeView {
         status: volume.status(),
         sets: volume.sets.iter().map(read_set).collect(),
         is_distributed: volume.is_distributed(),
         layout,
         layout_version: volume.layout_version,
-        io_timeout: numeric_option(volume, "client.io-timeout").map(Duration::from_secs),
-        inode_limit: numeric_option(volume, "client.inode-limit").map(|limit| limit as usize),
+        io_timeout: option("client.io-timeout")
+            .and_then(values::duration)
+            .filter(|it| !it.is_zero()),
+        inode_limit: option("client.inode-limit")
+            .and_then(|it| it.trim().parse().ok())
+            .filter(|it| *it != 0),
+        is_read_only: option(READ_ONLY).and_then(values::switch) == Some(true),
     })
 }
 
@@ -462,13 +470,6 @@ fn read_set(
         }),
         layout_version: volume.layout_version,
     }
-}
-
-/// Parses a numeric volume option, with an optional `s` suffix for seconds. Returns `None` if the
-/// option is unset, invalid or 0.
-fn numeric_option(volume: &mortar_proto::registry::Volume, option: &str) -> Option<u64> {
-    let value = volume.options.get(option)?.trim().trim_end_matches('s');
-    value.parse().ok().filter(|number| *number != 0)
 }
 
 #[cfg(test)]

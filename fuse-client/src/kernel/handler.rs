@@ -11,16 +11,19 @@ use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
 
 use super::convert::rename_mode;
+use super::inode_numbers::InodeFilter;
 use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
 use super::root_squash::apply_root_squash;
 use super::stale::StaleFilter;
+use super::write_protection::check_write;
 use crate::cache::NodeId;
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
     NewNode, OpenOutcome, PendingReleases, RangeChangeGuard, WriteOutcome, XattrReply,
 };
+use crate::options::{InodeWidth, MountOptions, WritePolicy};
 
 /// Serves FUSE requests, sending exactly one reply to each.
 pub trait RequestHandler: Send + Sync + 'static {
@@ -65,12 +68,18 @@ pub fn catch_panic(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
 /// The request handler used by both FUSE loops; dispatches to [`Fs`].
 pub struct Handler {
     fs: Arc<Fs>,
+    write_policy: WritePolicy,
+    inode_width: InodeWidth,
 }
 
 impl Handler {
     /// Creates a handler that dispatches FUSE requests to `fs`.
-    pub fn new(fs: Arc<Fs>) -> Self {
-        Handler { fs }
+    pub fn new(fs: Arc<Fs>, options: &MountOptions) -> Self {
+        Handler {
+            fs,
+            write_policy: options.write_policy,
+            inode_width: options.inode_width,
+        }
     }
 
     fn namespace_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
@@ -305,12 +314,16 @@ impl Handler {
 impl RequestHandler for Handler {
     fn serve(&self, mut request: Request<'_>, response: impl Responder) {
         let (kind, began) = (request.op.kind(), Instant::now());
+        let response = InodeFilter {
+            inner: response,
+            width: self.inode_width,
+        };
         let response = StaleFilter::new(response, self.fs.path_retries(), &request);
         let permitted = match self.fs.squashes_root() {
             true => apply_root_squash(&self.fs, &mut request),
             false => Ok(()),
         };
-        match permitted {
+        match permitted.and_then(|()| check_write(&self.fs, self.write_policy, &mut request.op)) {
             Ok(()) => self.dispatch(request, response),
             Err(error) => response.complete(Reply::Error(error)),
         }

@@ -86,11 +86,15 @@ fn mount_in_current_namespace(options: &MountOptions, device: &File) -> Result<(
         )));
     }
     // Without max_read, a kernel with large pages would exceed a brick's maximum read size.
-    let data = format!(
+    let mut data = format!(
         "fd={},rootmode={root_mode:o},user_id=0,group_id=0,default_permissions,allow_other,\
          max_read={READ_BYTES_MAX}",
         device.as_raw_fd()
     );
+    // As in mount(8): a kernel without SELinux would reject these options.
+    if !options.contexts.is_empty() && has_selinux() {
+        data = format!("{data},{}", options.contexts.join(","));
+    }
     let data = CString::new(data).map_err(|error| LoopError(error.to_string()))?;
     rustix::mount::mount(
         options.source.as_str(),
@@ -116,9 +120,20 @@ fn mount_in_current_namespace(options: &MountOptions, device: &File) -> Result<(
                      (modprobe fuse)"
                 )
             }
+            rustix::io::Errno::INVAL if !options.contexts.is_empty() => format!(
+                "cannot mount on {at}: SELinux rejects {}; check the label",
+                options.contexts.join(",")
+            ),
             error => format!("cannot mount on {at}: {error}"),
         })
     })
+}
+
+/// Returns whether SELinux is enabled and has a policy. Without one, every process has the label
+/// `kernel`.
+fn has_selinux() -> bool {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    read("/proc/filesystems").contains("selinuxfs") && read("/proc/self/attr/current").contains(':')
 }
 
 /// Blocks until the volume is unmounted or the FUSE connection is aborted. A poll error is logged

@@ -73,3 +73,28 @@ fn invalid_options_are_rejected_with_a_message() {
     assert!(refusal("log-file=").contains("needs a value"));
     assert!(read(&["-s", "h:/v", "/mnt", "-o", "frobnicate"]).is_ok());
 }
+
+#[test]
+fn values_are_read_as_people_type_them() {
+    let list = "direct-io-mode=ENABLE,fuse-loop=Own,transport=TCP,io-timeout=1.5min,worm\r";
+    let options = read(&["h:/v", "/mnt", "-o", list]).unwrap();
+    assert_eq!(options.page_cache, PageCache::Bypassed);
+    assert_eq!(options.io_timeout, Some(Duration::from_secs(90)));
+    assert_eq!(options.write_policy, WritePolicy::Once);
+}
+
+#[test]
+fn selinux_context_may_contain_commas() {
+    let context = r#"context="system_u:object_r:container_file_t:s0:c1,c2""#;
+    let list = format!("ro,{context},rootcontext=a:b:c:s0");
+    let options = read(&["h:/v", "/mnt", "-o", &list]).unwrap();
+    assert_eq!(options.contexts, [context, r#"rootcontext="a:b:c:s0""#]);
+}
+
+#[test]
+fn options_that_would_change_behaviour_are_ignored_with_a_warning() {
+    let warnings = |list| read(&["h:/v", "/mnt", "-o", list]).unwrap().warnings;
+    assert!(warnings("acl,volfile-check,localtime-logging,enable-ino32").is_empty());
+    assert!(warnings("aux-gfid-mount")[0].contains("no .gfid directory"));
+    assert!(warnings("enable-ino32,fuse-loop=fuser")[0].contains("fuse-loop=own"));
+}

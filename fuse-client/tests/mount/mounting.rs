@@ -134,10 +134,15 @@ fn mount_failures_print_a_one_line_error() {
     refused(
         "127.0.0.1:/v01",
         &at,
-        &format!("port={closed}"),
+        &format!("port={closed},mount-timeout=1"),
         "cannot reach 127.0.0.1",
     );
-    refused("no-such-host.invalid:/v01", &at, "", "no-such-host.invalid");
+    refused(
+        "no-such-host.invalid:/v01",
+        &at,
+        "mount-timeout=5",
+        "no-such-host.invalid",
+    );
     mount.fake.publish(VolumeStatus::VolumeStopped);
     refused("127.0.0.1:/v01", &at, "", "is not started");
     mount.fake.publish(VolumeStatus::VolumeStarted);

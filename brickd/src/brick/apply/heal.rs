@@ -175,8 +175,17 @@ impl Inner {
             }
             // Skip the source host's security labels, which are sent only for replicas of older
             // releases.
+            let mut growing = Vec::new();
             for kept in xattrs.iter().filter(|it| !is_host_label(&it.name)) {
-                xattr::set(of, &xattr::client_name(&kept.name)?, &kept.value)?;
+                let name = xattr::client_name(&kept.name)?;
+                match xattr::get(of, &name, &mut []) {
+                    Ok(len) if len >= kept.value.len() => xattr::set(of, &name, &kept.value)?,
+                    Ok(_) | Err(_) => growing.push((name, &kept.value)),
+                }
+            }
+            // These may need the space that the others have just freed.
+            for (name, value) in growing {
+                xattr::set(of, &name, value)?;
             }
             Ok(())
         })

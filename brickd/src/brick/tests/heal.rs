@@ -417,3 +417,55 @@ fn the_mtime_read_for_a_heal_survives_a_crash_of_the_source() {
     source.crash();
     assert_eq!(source.object(file).mtime, sent.mtime);
 }
+
+fn set_xattr(fix: &Fixture, gfid: Gfid, name: &'static str, bytes: usize) {
+    fix.apply(Step::Setxattr(SetXattrStep {
+        gfid: Some(gfid),
+        name: name.into(),
+        value: vec![7; bytes].into(),
+        new_mode: None,
+    }));
+}
+
+#[test_macros::needs_root]
+#[test]
+fn heal_shrinks_xattrs_before_it_grows_others() {
+    let (from, to) = (Fixture::new(), Fixture::new());
+    let file = from.file(Gfid::ROOT, "file");
+    for (small, large) in [
+        ("user.a", "user.b"),
+        ("user.b", "user.a"),
+        ("user.a", "user.b"),
+    ] {
+        set_xattr(&from, file, small, 100);
+        set_xattr(&from, file, large, 3_000);
+        heal_object(&from, &to, file);
+        let healed = to.brick().get_xattr(file, large.as_bytes());
+        assert_eq!(healed.unwrap().len(), 3_000);
+    }
+}
+
+#[test_macros::needs_root]
+#[test]
+fn lost_ranges_are_recorded_beside_the_largest_xattrs() {
+    let fix = Fixture::new();
+    let file = fix.file(Gfid::ROOT, "file");
+    fix.write(file, 200 << 12, b"end");
+    set_xattr(
+        &fix,
+        file,
+        "user.a",
+        crate::brick::xattr_room(2_048) as usize - 20,
+    );
+    let offsets = || (0..100).map(|block| block << 13);
+    for offset in offsets() {
+        fix.apply(Step::HealData(HealDataStep {
+            gfid: Some(file),
+            offset,
+            len: 4_096,
+            hole: true,
+            lost: true,
+        }));
+    }
+    assert!(offsets().all(|at| fix.brick().read(file, at, 1, &mut Vec::new()).is_err()));
+}

@@ -63,8 +63,10 @@ impl Connections {
 
     /// Stops accepting requests by shutting down the read side of every connection. Then waits at
     /// most `limit` for the connections to reply to the requests already received and end.
-    pub fn shut(&self, limit: Duration) {
+    /// `wake` must make the requests that wait for an event check [`Self::is_shutting_down`].
+    pub fn shut(&self, limit: Duration, wake: impl FnOnce()) {
         self.shut.store(true, Ordering::SeqCst);
+        wake();
         let open = self.lock();
         open.sockets
             .values()
@@ -146,7 +148,7 @@ mod tests {
                 assert_eq!(served.socket().read(&mut [0; 1]).unwrap(), 0);
             });
             received.wait();
-            connections.shut(Duration::from_secs(60));
+            connections.shut(Duration::from_secs(60), || ());
             assert!(connections.lock().sockets.is_empty());
         });
         let mut answer = Vec::new();

@@ -461,6 +461,7 @@ impl Session {
             connection,
             brick: brick.clone(),
             session: incarnation.id(),
+            used_at: Instant::now(),
         });
         Ok(answer)
     }

@@ -1,6 +1,7 @@
 //! Opens a session's connections to bricks and pools the idle ones.
 
 use std::sync::PoisonError;
+use std::time::{Duration, Instant};
 
 use super::{IdleConnection, Session};
 use crate::connection::{Connection, ConnectionError};
@@ -8,6 +9,8 @@ use crate::view::{BrickAddress, SetView};
 
 /// Maximum size of the idle connection pool: one per FUSE thread, plus some spare.
 const IDLE_CONNECTIONS_MAX: usize = 32;
+/// A connection is closed after this long without a request, because it holds a thread of brickd.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Session {
     /// Connects to the brick `to`. If its host is unreachable, connects through the host of another
@@ -73,19 +76,28 @@ impl Session {
             let at = idle
                 .iter()
                 .rposition(|one| one.brick == *brick && one.session == session)?;
-            let one = idle.swap_remove(at);
+            let one = idle.remove(at);
             if one.connection.is_open() {
                 return Some(one);
             }
         }
     }
 
-    pub(super) fn keep_idle(&self, one: IdleConnection) {
+    pub(super) fn keep_idle(&self, mut one: IdleConnection) {
+        one.used_at = Instant::now();
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() >= IDLE_CONNECTIONS_MAX {
-            idle.swap_remove(0);
+            idle.remove(0);
         }
         idle.push(one);
+    }
+
+    pub(super) fn close_unused_connections(&self) {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let unused = idle.extract_if(.., |one| one.used_at.elapsed() >= IDLE_TIMEOUT);
+        let unused: Vec<IdleConnection> = unused.collect();
+        drop(idle);
+        drop(unused);
     }
 
     pub(super) fn drop_idle(&self, brick: &BrickAddress) {

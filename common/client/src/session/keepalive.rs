@@ -34,7 +34,7 @@ pub fn start(session: &Arc<Session>) -> std::io::Result<()> {
 }
 
 /// Runs until the session closes, spawning one keepalive thread for each current or newly added
-/// brick of the replica set.
+/// brick of the replica set. Also closes the connections that requests no longer use.
 fn spawn_brick_threads(weak: &Weak<Session>) {
     let mut kept: Vec<BrickId> = Vec::new();
     while let Some(session) = alive(weak) {
@@ -54,6 +54,7 @@ fn spawn_brick_threads(weak: &Weak<Session>) {
         } else {
             kept.clear();
         }
+        session.close_unused_connections();
         session.route.sleep(INTERVAL);
     }
 }

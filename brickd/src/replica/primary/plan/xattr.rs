@@ -229,6 +229,12 @@ fn step(
     Ok(planned)
 }
 
+/// Returns the size of an xattr in ext4, which stores the namespace as a number and pads the rest.
+fn stored_bytes(name: &[u8], value_bytes: usize) -> usize {
+    let suffix = name.splitn(2, |it| *it == b'.').last().unwrap_or(name);
+    ENTRY_BYTES + suffix.len().next_multiple_of(4) + value_bytes.next_multiple_of(4)
+}
+
 /// Fails with ENOSPC if setting the xattr `name` to a value of `value_bytes` bytes would take the
 /// object's total xattr size above the volume's limit. A limit of 0 disables the check.
 fn check_total_size(
@@ -242,13 +248,13 @@ fn check_total_size(
     if max == 0 {
         return Ok(());
     }
-    let mut total = ENTRY_BYTES + name.len() + value_bytes;
+    let mut total = stored_bytes(name, value_bytes);
     if object.presence != 0 && total <= max {
         let names = context.store.list_xattr(gfid)?;
         for other in names.split(|byte| *byte == 0) {
             if !other.is_empty() && other != name {
                 let bytes = xattr_value(gfid, other, context)?.map_or(0, |value| value.len());
-                total += ENTRY_BYTES + other.len() + bytes;
+                total += stored_bytes(other, bytes);
             }
         }
     }

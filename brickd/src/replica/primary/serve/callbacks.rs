@@ -26,8 +26,6 @@ const LONG_POLL_MAX: Duration = Duration::from_secs(2);
 const CHANNEL_EXPIRY: Duration = Duration::from_secs(3);
 /// Timeout for a client's reply to a callback. A client on a busy host can be slow.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which a long poll checks whether the brick is shutting down.
-const TICK: Duration = Duration::from_millis(100);
 
 /// The callback channels of the clients that are polling.
 #[derive(Default)]
@@ -82,7 +80,9 @@ impl CallbackChannels {
     ) -> Callback {
         let began = Instant::now();
         let mut state = self.lock();
-        state.retain(|_, channel| channel.polled_at.elapsed() < CHANNEL_EXPIRY);
+        if live_channel(&mut state, session).is_none() {
+            state.retain(|_, channel| channel.polled_at.elapsed() < CHANNEL_EXPIRY);
+        }
         let channel = state.entry(session).or_insert(CallbackChannel {
             issued: acked,
             acked,
@@ -113,7 +113,7 @@ impl CallbackChannels {
             if callback.number > acked || left.is_zero() || !keep_waiting() {
                 return callback;
             }
-            state = wakeup.wait_timeout(state, left.min(TICK));
+            state = wakeup.wait_timeout(state, left);
         }
     }
 
@@ -121,6 +121,11 @@ impl CallbackChannels {
     pub fn wake(&self, session: SessionId) {
         let wakeup = self.lock().get(&session).map(|it| it.wakeup.clone());
         wakeup.iter().for_each(|it| it.notify_all());
+    }
+
+    /// Makes every long poll check whether it should keep waiting.
+    pub fn wake_all(&self) {
+        self.lock().values().for_each(|it| it.wakeup.notify_all());
     }
 
     /// Calls back the client of `session` so that it flushes its pending closes, which may release

@@ -14,7 +14,7 @@ const LISTED: [&str; 15] = [
     "FIEMAP",
     "insert range",
     "collapse range",
-    "xattr of 3,000 bytes",
+    "xattr of 3,800 bytes",
     "label of SELinux",
     "O_DIRECT unaligned",
     "RWF_NOWAIT",

@@ -1,0 +1,75 @@
+//! Parses the values of options and flags. Letter case and surrounding whitespace are ignored.
+
+use std::time::Duration;
+
+/// Parses `on`/`off`, `enable`/`disable`, `yes`/`no`, `true`/`false` or `1`/`0`.
+pub fn switch(text: &str) -> Option<bool> {
+    match keyword(text).as_str() {
+        "on" | "enable" | "yes" | "true" | "1" => Some(true),
+        "off" | "disable" | "no" | "false" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Returns the form in which `text` is compared with keywords.
+pub fn keyword(text: &str) -> String {
+    text.trim().to_ascii_lowercase()
+}
+
+/// Parses a size such as `4096`, `64M` or `1.5GB`. All units are binary, as in GlusterFS.
+pub fn bytes(text: &str) -> Option<u64> {
+    let parser = parse_size::Config::new().with_binary();
+    parser.parse_size(single_number(text)?).ok()
+}
+
+/// Parses a duration such as `500ms`, `20s`, `1.5min` or `1h30m`. A bare number means seconds, and
+/// `m` means minutes.
+pub fn duration(text: &str) -> Option<Duration> {
+    let text = keyword(text);
+    match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(single_number(&text)?).ok(),
+    }
+}
+
+/// Returns `text` trimmed, unless it has a space between digits. The parsers would join those.
+fn single_number(text: &str) -> Option<&str> {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let is_digit = |it: char| it.is_ascii_digit();
+    let is_split = |pair: &[&str]| pair[0].ends_with(is_digit) && pair[1].starts_with(is_digit);
+    (!words.windows(2).any(is_split)).then(|| text.trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_binary_in_every_spelling() {
+        for text in [
+            "1536M",
+            "1536mb",
+            "1536 MiB\r",
+            "1.5GB",
+            "1.5g",
+            "1610612736",
+        ] {
+            assert_eq!(bytes(text), Some(1536 << 20), "{text:?}");
+        }
+        for text in ["", "GB", "-1K", "1 2", "1,5GB", "1GG", "99999999999999T"] {
+            assert_eq!(bytes(text), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn durations_default_to_seconds() {
+        for text in [
+            "90", "90S\r", "90 sec", "1.5MIN", "1.5M", "1m30s", "90000ms",
+        ] {
+            assert_eq!(duration(text), Some(Duration::from_secs(90)), "{text:?}");
+        }
+        for text in ["", "s", "-1", "nan", "inf", "1 2s", "5x", "1e99"] {
+            assert_eq!(duration(text), None, "{text:?}");
+        }
+    }
+}

@@ -7,9 +7,24 @@ set -eu
 cd "$(dirname "$0")/.."
 
 PACKAGES="acl attr btrfs-progs busybox-static chromium dbench debootstrap docker-compose docker.io
-    fio git iptables libfaketime postgresql procps python3 rsync samba samba-testsuite smbclient
-    sqlite3 stress-ng xfsprogs"
+    fio git iptables libfaketime lintian postgresql procps python3 python3-venv rsync samba
+    samba-testsuite smbclient sqlite3 stress-ng xfsprogs"
 CRATES="pjdfstest@0.2.2 fsx@0.3.2"
+# A Python environment with the tools that drive GlusterFS's CLI.
+TOOLS=/opt/mortar-test-tools
+
+install_gluster_tools() {
+    /usr/bin/python3 -m venv "$TOOLS"
+    "$TOOLS/bin/pip" install --quiet ansible-core==2.14.18 glustercli==0.8.6
+    # Installing all of Ansible's collections would take minutes.
+    "$TOOLS/bin/pip" download --quiet --no-deps --dest "$TOOLS" ansible==7.7.0
+    "$TOOLS/bin/python" - "$TOOLS" <<'EOF'
+import sys, zipfile
+with zipfile.ZipFile(f"{sys.argv[1]}/ansible-7.7.0-py3-none-any.whl") as wheel:
+    names = [it for it in wheel.namelist() if it.startswith("ansible_collections/gluster/")]
+    wheel.extractall(sys.argv[1], names)
+EOF
+}
 
 if ! lacking=$(tests/sandbox.sh --check); then
     echo "error: these tests need $lacking; run: sudo env \"PATH=\$PATH\" \"HOME=\$HOME\" $0" >&2
@@ -25,6 +40,7 @@ else
     crates=$!
     apt-get update -qq
     apt-get install -y -qq --no-install-recommends $PACKAGES >/dev/null
+    install_gluster_tools
     wait "$crates"
 fi
 exec cargo test --workspace --no-fail-fast --test cluster -- --ignored "$@"

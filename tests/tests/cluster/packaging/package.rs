@@ -21,24 +21,24 @@ mount --rbind /dev root/dev
 mount -t proc proc root/proc
 mount -t tmpfs tmpfs root/run
 echo '127.0.0.1 localhost gfs01' >root/etc/hosts
-cp mortar_*.deb root/root/
+cp mortar*.deb root/root/
 exec chroot root sh -euc '
-    dpkg --install /root/mortar_*.deb
+    dpkg --install /root/mortar*.deb
     for page in man1/mortar.1 man8/brickd.8 man8/mount.mortar.8; do
         zcat /usr/share/man/$page.gz | grep -q mortar
     done
     brickd >/tmp/log 2>&1 &
     until mortar peer status >/dev/null 2>&1; do kill -0 $!; sleep 0.1; done
     mortar volume create v01 replica 2 gfs01:/srv/b1 gfs01:/srv/b2 force
-    mortar volume start v01
+    gluster volume start v01
     mount -t mortar gfs01:/v01 /mnt
     echo "it is there" >/mnt/file
     cat /srv/b1/file /srv/b2/file
     umount /mnt
     kill $!
     wait $!
-    dpkg --remove mortar
-    ! command -v brickd
+    dpkg --remove mortar-gluster mortar
+    ! command -v brickd gluster
 '
 "#;
 
@@ -57,6 +57,30 @@ fn install_debian(to: &Path) {
     run(install, DEBIAN_WITHIN).ok();
 }
 
+/// Builds the packages in `to`, and returns their paths.
+fn build_packages(to: &Path) -> Vec<String> {
+    let mut build = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../packaging/build-deb.sh"
+    ));
+    build.env("BUILD", program("mortar").parent().unwrap());
+    build.arg(to);
+    // Skip compression, which only matters for downloads.
+    build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    let paths = run(build, WITHIN).ok();
+    assert_eq!(paths.matches(".deb\n").count(), 2, "{paths}");
+    paths.lines().map(str::to_owned).collect()
+}
+
+#[test(requires("lintian", "dpkg-deb"), busy)]
+fn the_packages_pass_lintian() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut lintian = Command::new("lintian");
+    lintian.args(["--allow-root", "--fail-on", "error,warning"]);
+    lintian.args(build_packages(dir.path()));
+    run(lintian, DEBIAN_WITHIN).ok();
+}
+
 #[test(requires("debootstrap", "dpkg-deb"), downloads, long)]
 fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
     let dir = tempfile::tempdir().unwrap();
@@ -66,16 +90,7 @@ fn a_clean_debian_with_the_package_gets_a_mounted_volume() {
         !root.join("usr/bin/fusermount3").exists(),
         "the minimal system already has fusermount3"
     );
-    let mut build = Command::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../packaging/build-deb.sh"
-    ));
-    build.env("BUILD", program("mortar").parent().unwrap());
-    build.arg(dir.path());
-    // Skip compression, which only matters for downloads.
-    build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
-    let package = run(build, WITHIN).ok();
-    assert!(package.ends_with(".deb\n"), "{package}");
+    build_packages(dir.path());
 
     let mut host = Command::new("unshare");
     host.args([

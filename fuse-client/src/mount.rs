@@ -182,9 +182,9 @@ fn wait_for_pool(view: &ViewWatch, timeout: Duration) -> Result<Volume, String> 
     view.wait_first(timeout - left).or_else(|problem| {
         if !left.is_zero() {
             let seconds = timeout.as_secs();
-            print_notice(&format!(
-                "{problem}; retrying for up to {seconds} s (mount-timeout)"
-            ));
+            let notice = format!("{problem}; retrying for up to {seconds} s (mount-timeout)");
+            tracing::info!("{notice}");
+            print_notice(&notice);
         }
         view.wait_first(left)
     })

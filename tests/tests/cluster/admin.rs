@@ -4,6 +4,8 @@ mod access;
 mod bad_input;
 mod brickd;
 mod doctor;
+mod gluster_options;
+mod gluster_tools;
 mod health;
 mod metrics;
 mod migrate_and_restore;

@@ -2,6 +2,7 @@
 
 mod cpu_latency;
 mod fstab;
+mod gluster_options;
 mod inode_limit;
 mod leased_requests;
 mod namespaces_and_networks;

@@ -46,6 +46,7 @@ pub use locking::pending_releases::PendingReleases;
 pub use metadata::attr::{AttrChange, TimeChange};
 pub use metadata::create::NewNode;
 pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
+pub use metadata::setgid::supplementary_groups;
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
 pub use page_cache::range_changes::RangeChangeGuard;

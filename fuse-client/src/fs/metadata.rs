@@ -5,6 +5,7 @@ pub(super) mod create;
 pub(super) mod dir;
 mod entry;
 pub(super) mod lookup;
+pub(super) mod setgid;
 pub(super) mod statfs;
 pub(super) mod unlink_rename;
 pub(super) mod xattr;

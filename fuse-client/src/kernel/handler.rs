@@ -323,7 +323,13 @@ impl RequestHandler for Handler {
             true => apply_root_squash(&self.fs, &mut request),
             false => Ok(()),
         };
-        match permitted.and_then(|()| check_write(&self.fs, self.write_policy, &mut request.op)) {
+        let prepared = permitted
+            .and_then(|()| check_write(&self.fs, self.write_policy, &mut request.op))
+            .and_then(|()| match request.modified_file() {
+                Some(file) => self.fs.clear_foreign_setgid(request.caller, file),
+                None => Ok(()),
+            });
+        match prepared {
             Ok(()) => self.dispatch(request, response),
             Err(error) => response.complete(Reply::Error(error)),
         }

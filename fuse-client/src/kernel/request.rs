@@ -17,6 +17,21 @@ pub struct Request<'a> {
     pub op: Operation<'a>,
 }
 
+impl Request<'_> {
+    /// Returns the file whose contents or owner the calling process changes, if any.
+    pub fn modified_file(&self) -> Option<NodeId> {
+        if let Operation::CopyRange { to, .. } = self.op {
+            return Some(to);
+        }
+        let modifies = matches!(&self.op, Operation::Write { how, .. } if !how.from_page_cache)
+            || matches!(&self.op, Operation::Open(how) if how.flags & libc::O_TRUNC != 0)
+            || matches!(&self.op, Operation::Fallocate { .. })
+            || matches!(&self.op, Operation::SetAttr(change)
+                if change.size.is_some() || change.uid.or(change.gid).is_some());
+        modifies.then_some(self.node)
+    }
+}
+
 /// A FUSE operation and its arguments.
 #[derive(Debug)]
 pub enum Operation<'a> {

@@ -11,7 +11,9 @@ use mortar_proto::data::{Caller, Presence};
 
 use super::request::{Operation, Request};
 use crate::cache::{Attrs, NodeId};
-use crate::fs::{AttrChange, Fs, FsResult, KillSetId, OpenArgs, TimeChange, XattrReply};
+use crate::fs::{
+    AttrChange, Fs, FsResult, KillSetId, OpenArgs, TimeChange, XattrReply, supplementary_groups,
+};
 
 /// Open flag that the kernel sets when it opens a file for execution.
 const FMODE_EXEC: i32 = 0x20;
@@ -328,15 +330,6 @@ impl PermissionChecker<'_> {
             .reduce(|one, other| one | other)
             .or(of(OTHER).map(grants))
     }
-}
-
-/// Returns the supplementary groups of process `pid` from /proc, or an empty list if the process is
-/// not visible.
-fn supplementary_groups(pid: u32) -> Vec<u32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"));
-    let groups = groups.unwrap_or_default().split_whitespace();
-    groups.filter_map(|group| group.parse().ok()).collect()
 }
 
 fn required_access(how: OpenArgs) -> u32 {

@@ -10,6 +10,7 @@ use mortar_proto::data::{
 };
 use tracing::info;
 
+use super::setgid::in_group;
 use crate::cache::{Attrs, NodeId};
 use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged};
 use mortar_client::session::Idempotency;
@@ -292,18 +293,6 @@ fn fit_to_buffer(bytes: Bytes, buffer_size: u32) -> FsResult<XattrReply> {
         buffer_size if len > buffer_size => Err(FsError::Range),
         _ => Ok(XattrReply::Bytes(bytes)),
     }
-}
-
-/// Returns whether the caller is a member of the group `gid`. Reads supplementary groups from
-/// `/proc`, because FUSE requests do not carry them.
-fn in_group(caller: &Caller, gid: u32) -> bool {
-    caller.gid == gid
-        || std::fs::read_to_string(format!("/proc/{}/status", caller.pid)).is_ok_and(|status| {
-            status
-                .lines()
-                .find_map(|line| line.strip_prefix("Groups:"))
-                .is_some_and(|groups| groups.split_whitespace().any(|g| g.parse() == Ok(gid)))
-        })
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, SetAttr, SetAttrStep, SetTime, Time, set_time};
 
-use super::context::{PERMISSIONS, S_IFMT, clear_privileges, is_dir, is_file, is_symlink};
+use super::context::{PERMISSIONS, S_IFMT, S_ISGID, clear_privileges, is_dir, is_file, is_symlink};
 use super::{Context, PlanError, Planned, Stamp};
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
@@ -38,6 +38,9 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
         mode: match (requested_mode, op.kill_suidgid) {
             (Some(mode), true) => Some(clear_privileges(&object, mode).0.unwrap_or(mode)),
             (Some(mode), false) => Some(mode),
+            (None, _) if op.kill_sgid && object.mode & S_ISGID != 0 => {
+                Some(after_kill.unwrap_or(object.mode) & !S_ISGID)
+            }
             (None, _) => after_kill,
         },
         uid: op.uid,

@@ -117,12 +117,6 @@ fn setuid_setgid_and_capabilities_are_cleared_as_on_the_local_file_system() {
     let mut both = DiskComparison::new();
     for (who, user, owner) in users {
         for (mode, capable) in files {
-            let is_foreign = who == "another user" || owner == FOREIGN_GROUP;
-            if mode == 0o2766 && is_foreign {
-                // FUSE keeps setgid on a file without group execute permission, whereas the local
-                // file system clears it on a write by a user outside the group.
-                continue;
-            }
             for (what, act) in OPERATIONS {
                 let name =
                     format!("{what} on a file of mode {mode:o}, capability {capable}, by {who}");

@@ -8,6 +8,7 @@ mod lock;
 mod relay;
 
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,6 +58,14 @@ pub struct Config {
     /// Path of the root-only admin socket [default: admin.sock in the data directory]
     #[arg(long, env = "MORTAR_SOCKET", value_name = "PATH")]
     pub socket: Option<PathBuf>,
+    /// Maximum number of data connections from mounts; peers and administration are not counted
+    #[arg(
+        long,
+        env = "MORTAR_MAX_CLIENT_CONNECTIONS",
+        default_value = "4096",
+        value_name = "N"
+    )]
+    pub max_client_connections: NonZeroU32,
     /// low: keep this host's CPUs out of deep idle states while serving requests; any: allow all
     /// idle states
     #[arg(
@@ -172,7 +181,8 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
         Incarnation::random(),
     );
     let stopping = Arc::new(AtomicBool::new(false));
-    let grpc = listen::start(listener, Arc::clone(&host), Arc::clone(&stopping))?;
+    let limits = connection_limits::ConnectionLimits::new(config.max_client_connections);
+    let grpc = listen::start(listener, limits, Arc::clone(&host), Arc::clone(&stopping))?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
     serve_control(&control, config, &registry, &host, grpc, stopped);
     log_startup(config, &registry, &advertise_host, port);

@@ -1,6 +1,8 @@
-//! Limits incoming connections, so that file descriptors remain available for the bricks.
+//! Limits incoming connections, so that file descriptors remain available for the bricks, and
+//! connections for peers and administration.
 
 use std::io;
+use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,36 +15,63 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// Maximum number of connections that have a dedicated thread.
-const THREADS_MAX: usize = 4096;
+/// Number of connection threads beyond those that clients may use.
+const RESERVED_THREADS: usize = 4096;
 /// Maximum number of HTTP/1 connections (browsers and Prometheus).
 const HTTP_CONNECTIONS_MAX: usize = 128;
 /// Idle timeout of an HTTP/1 connection.
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Counts open connections by the resource they use.
-#[derive(Default)]
 pub struct ConnectionLimits {
+    clients_max: usize,
+    clients: Arc<AtomicUsize>,
     all: Arc<AtomicUsize>,
     threads: Arc<AtomicUsize>,
     http: Arc<AtomicUsize>,
 }
 
 impl ConnectionLimits {
+    pub fn new(clients_max: NonZeroU32) -> Self {
+        ConnectionLimits {
+            clients_max: clients_max.get() as usize,
+            clients: Arc::default(),
+            all: Arc::default(),
+            threads: Arc::default(),
+            http: Arc::default(),
+        }
+    }
+
+    /// Admits a client's data connection. Clients get at most half of the process's descriptors.
+    /// The error is the reason for the client's user.
+    pub fn try_acquire_client(&self) -> Result<Permit, String> {
+        let max = self.clients_max.min(descriptor_limit() / 2);
+        Permit::try_acquire(&self.clients, max).ok_or_else(|| {
+            let setting = match max < self.clients_max {
+                true => "descriptor limit (LimitNOFILE)",
+                false => "--max-client-connections",
+            };
+            format!("its limit of {max} client connections is reached; raise brickd's {setting}")
+        })
+    }
+
     /// Reserves a file descriptor for a new connection. Returns `None` if connections already use
     /// three quarters of the process's descriptor limit.
     pub fn try_acquire_descriptor(&self) -> Option<Permit> {
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        Permit::try_acquire(&self.all, (limit / 4 * 3) as usize)
+        Permit::try_acquire(&self.all, descriptor_limit() / 4 * 3)
     }
 
     pub fn try_acquire_thread(&self) -> Option<Permit> {
-        Permit::try_acquire(&self.threads, THREADS_MAX)
+        Permit::try_acquire(&self.threads, self.clients_max + RESERVED_THREADS)
     }
 
     pub fn try_acquire_http(&self) -> Option<Permit> {
         Permit::try_acquire(&self.http, HTTP_CONNECTIONS_MAX)
     }
+}
+
+fn descriptor_limit() -> usize {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) as usize
 }
 
 /// One unit of a connection limit, released on drop.

@@ -38,11 +38,12 @@ const STACK_BYTES: usize = 512 << 10;
 /// delivers gRPC and HTTP/1 connections to the control plane.
 pub fn start(
     listener: TcpListener,
+    limits: ConnectionLimits,
     host: Arc<BrickHost>,
     stopping: Arc<AtomicBool>,
 ) -> io::Result<tokio::sync::mpsc::Receiver<ControlConnection>> {
     let (grpc, connections) = tokio::sync::mpsc::channel(CONTROL_BACKLOG);
-    let limits = Arc::new(ConnectionLimits::default());
+    let limits = Arc::new(limits);
     std::thread::Builder::new()
         .name("listen".to_owned())
         .spawn(move || {
@@ -157,7 +158,14 @@ fn serve(
         };
         return frame::send(&mut connection, Kind::Hello, &reply, &[]);
     }
-    dispatch(connection, hello, host)
+    let is_client = hello.role() == Role::Client;
+    match is_client.then(|| limits.try_acquire_client()).transpose() {
+        Ok(_permit) => dispatch(connection, hello, host),
+        Err(refusal) => {
+            host.overload().record_refusal(&refusal);
+            refuse(&mut connection, host, refusal)
+        }
+    }
 }
 
 /// Peeks at the first four bytes of a connection to identify its protocol, without consuming them.

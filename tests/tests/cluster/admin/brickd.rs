@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::cluster::{AllowedLogLine, Cluster, VOLUME, run, wait_until};
-use tests::{report, scale};
+use tests::cluster::{AllowedLogLine, Cluster, Process, VOLUME, run, wait_until};
+use tests::{raw_client, report, scale};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -235,4 +235,46 @@ fn only_the_owner_can_write_the_data_directory_and_the_log() {
     tests::cluster::signal_process(brickd.pid(), Signal::HUP);
     wait_until(SOON, "the log is reopened", || log.exists());
     assert_eq!(shell(writable), "");
+}
+
+#[test]
+fn clients_beyond_the_limit_are_refused_while_peers_and_administration_get_in() {
+    let cluster = Cluster::two_hosts();
+    let (full, other) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    cluster.mortar("gfs01", "volume stop v01").ok();
+    full.stop_brickd();
+    let mut limited = full.brickd_command();
+    limited.env("MORTAR_MAX_CLIENT_CONNECTIONS", "8");
+    let _brickd = Process::start(limited, &full.log());
+    wait_until(SOON, "the volume starts", || {
+        full.mortar("volume start v01 force").status.success()
+    });
+    cluster.wait_in_sync(VOLUME);
+    other.kill_brickd();
+    wait_until(SOON, "gfs01 is the only primary", || {
+        let mount = cluster.host("client").try_mount("gfs01:/v01", "");
+        mount.is_ok_and(|mount| fs::write(mount.join("file"), "to heal").is_ok())
+    });
+
+    let volume = full.view().unwrap().volumes[VOLUME].clone();
+    let hello = raw_client::client_hello(&volume, volume.bricks[0].id, 7);
+    let mut held = Vec::new();
+    wait_until(SOON, "all client connections are taken", || {
+        let stream = full.connect(SOON).unwrap();
+        let reply = raw_client::hello(&stream, &hello).unwrap();
+        held.extend(reply.refusal.is_empty().then_some(stream));
+        held.len() == 8
+    });
+    let refused = cluster.host("client").try_mount("gfs01:/v01", "").err();
+    let refusal = refused.expect("the mount succeeded").refused();
+    assert!(refusal.contains("--max-client-connections"), "{refusal}");
+
+    other.start_brickd();
+    cluster.wait_in_sync(VOLUME);
+    let healed = fs::read_to_string(cluster.brick("gfs02").join("file"));
+    assert_eq!(healed.unwrap(), "to heal");
+    other.mortar("--host gfs01 volume list").ok();
+
+    drop(held);
+    cluster.mount("client", "gfs01:/v01", "");
 }

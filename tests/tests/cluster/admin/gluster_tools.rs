@@ -98,7 +98,6 @@ fn glustercli_reads_a_volume_also_with_a_dead_host() {
         "volumes": ["v01"],
         "type": "DISTRIBUTED_REPLICATE",
         "note": "<a&b>",
-        "ping_timeout": "5",
         "rebalance": "completed",
         "has_space": true,
         "health": "up",

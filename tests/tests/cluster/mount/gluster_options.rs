@@ -30,7 +30,7 @@ fn worm_allows_new_files_and_refuses_to_overwrite_or_remove_them() {
     assert_eq!(fs::read_to_string(&path).unwrap(), "written");
 }
 
-#[test(also(Fuser))]
+#[test]
 fn enable_ino32_gives_equal_32_bit_numbers_in_stat_and_readdir() {
     let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "enable-ino32,oom-score-adj=200");

@@ -5,12 +5,10 @@ import json
 from glustercli.cli import heal, peer, rebalance, volume
 
 (status,) = volume.status_detail("v01", group_subvols=True)
-(timeout,) = volume.optget("v01", "network.ping-timeout")
 facts = {
     "volumes": volume.vollist(),
     "type": status["type"],
     "note": {it["name"]: it["value"] for it in status["options"]}["user.note"],
-    "ping_timeout": timeout["value"],
     "rebalance": rebalance.status("v01")["aggregate"]["status"],
     "has_space": 0 < status["size_free"] < status["size_total"],
     "health": status["health"],

@@ -28,6 +28,7 @@
         status_filter: rebalance
       when: bricks | length > 1
       register: run
-      until: run.glusterfs.rebalance | map(attribute='status') | unique == ['completed']
+      # The module's "status" is the column "skipped", with GlusterFS too.
+      until: run.glusterfs.rebalance | map(attribute='failures') | unique == ['0']
       retries: 30
       delay: 1

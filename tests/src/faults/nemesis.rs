@@ -161,7 +161,7 @@ impl<'a> Nemesis<'a> {
         let mut events: Vec<(u64, u8, usize)> = Vec::new();
         for (at, one) in phase.iter().enumerate() {
             events.push((one.after_ms, 0, at));
-            events.push((one.after_ms + one.for_ms, 1, at));
+            events.push((end_ms(one, phase), 1, at));
         }
         events.sort_unstable();
         for (ms, kind, at) in events {
@@ -376,6 +376,24 @@ fn label_of(group: &FaultGroup, roles: &Roles) -> String {
         (None, 2) => "fault during a heal".to_owned(),
         (None, _) => "faults during two successive heals".to_owned(),
     }
+}
+
+/// Returns when the fault `one` of `phase` is cleared. Remounting a killed client blocks the
+/// nemesis, so it waits for the end of the faults under which no mount can succeed.
+fn end_ms(one: &TimedFault, phase: &[TimedFault]) -> u64 {
+    let planned = |it: &TimedFault| it.after_ms + it.for_ms;
+    let Fault::KillClient(client) = one.fault else {
+        return planned(one);
+    };
+    let prevents_mount = |it: &&TimedFault| {
+        matches!(it.fault, Fault::KillAll | Fault::FreezeAll)
+            || matches!(it.fault, Fault::CutClient(cut, _) if cut == client)
+    };
+    let ends = phase
+        .iter()
+        .filter(prevents_mount)
+        .map(|it| planned(it) + 1);
+    ends.fold(planned(one), u64::max)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::replica::core::Role;
 use crate::replica::primary::scrub::{DataMismatch, KeepVersions, ScrubError, Scrubber};
 use crate::split::stage::apply_metadata;
 use crate::split::survivor::{Dentry, RemoteSurvivor, SurvivorOps};
-use crate::split::version::{PATH_XATTR, Version};
+use crate::split::version::Version;
 
 /// Index of the replica whose version is saved. The scrub compares only that replica and the
 /// primary.
@@ -176,7 +176,7 @@ fn copy_version(
         copy_version_data(scrubber, ops, &object, target)?;
         apply_metadata(ops, target, &whole)?;
         let path = store.path_of(gfid).unwrap_or_default();
-        ops.set_xattr(target, PATH_XATTR, &Bytes::from(path.into_bytes()))?;
+        ops.record_path(target, path)?;
         ops.sync(target)?;
         ops.rename(temp_dentry, target, dentry, RenameMode::RenameNoreplace)?;
         ops.sync(Gfid::SPLIT)?;

@@ -192,7 +192,15 @@ pub(super) fn copy_directory_attributes(
             }
         }
     }
+    // An xattr that grows may need the space that a later one frees.
+    let mut postponed = Vec::new();
     for xattr in &metadata.xattrs {
+        match survivor.set_xattr(gfid, &xattr.name, &xattr.value) {
+            Err(FsError::NoSpace) => postponed.push(xattr),
+            outcome => outcome?,
+        }
+    }
+    for xattr in postponed {
         survivor.set_xattr(gfid, &xattr.name, &xattr.value)?;
     }
     survivor.setattr(SetAttr {

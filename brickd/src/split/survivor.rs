@@ -14,6 +14,8 @@ use mortar_proto::data::{
     RmDir, SetAttr, SetXattr, SplitWork, StatFsOp, Unlink, Write,
 };
 
+use super::version::PATH_XATTR;
+
 /// Successful reply to one operation.
 pub struct OpReply {
     /// Result returned by the surviving replica; never an error.
@@ -265,6 +267,18 @@ impl<'a> SurvivorOps<'a> {
             ..Default::default()
         };
         self.call(OpKind::Setxattr(set)).map(drop)
+    }
+
+    /// Records the original path of the conflict version `gfid`, unless its own xattrs leave no
+    /// space. The version can be resolved without it.
+    pub fn record_path(&self, gfid: Gfid, path: String) -> OpResult {
+        match self.set_xattr(gfid, PATH_XATTR, &Bytes::from(path.clone())) {
+            Err(FsError::NoSpace) => {
+                tracing::info!(path, %gfid, "no space to record the path of a conflict version");
+                Ok(())
+            }
+            outcome => outcome,
+        }
     }
 
     /// Removes an xattr of an object on the surviving replica. A missing xattr is not an error.

@@ -459,6 +459,36 @@ fn survivor_directory_is_never_moved_into_a_conflict_version() {
     }
 }
 
+#[test_macros::needs_root]
+#[test]
+fn objects_without_space_for_another_xattr_are_merged() {
+    // Cover both orders in which xattrs are listed.
+    for (grows, shrinks) in [("user.a", "user.b"), ("user.b", "user.a")] {
+        let (survivor, fenced) = (TestSide::new(), TestSide::new());
+        let common = [
+            survivor.create_file("file"),
+            survivor.set_xattr("/file", "user.a", 1_000),
+            survivor.create_directory("dir"),
+            survivor.set_xattr("/dir", grows, 20),
+            survivor.set_xattr("/dir", shrinks, 900),
+        ];
+        for (change, payload) in common {
+            fenced.apply(&change, &payload);
+        }
+        survivor.enter_standalone();
+        fenced.enter_standalone();
+        survivor.overwrite("/file", b"of the survivor");
+        fenced.overwrite("/file", b"of the fenced replica");
+        fenced.set_xattr("/dir", shrinks, 20);
+        fenced.set_xattr("/dir", grows, 900);
+        let report = merge(&survivor, &fenced, FavoriteChildPolicy::None).unwrap();
+        assert_eq!(report.conflicts, 1);
+        let dir = survivor.gfid_of("/dir");
+        let grown = crate::brick::Store::get_xattr(survivor.brick(), dir, grows.as_bytes());
+        assert_eq!(grown.unwrap().len(), 900);
+    }
+}
+
 /// Checks the central guarantee: all content that either replica wrote while standalone, and still
 /// had, exists after the merge.
 #[test_macros::needs_root]

@@ -1,7 +1,6 @@
 //! Copies a file from the fenced replica to the surviving replica: staged completely under a
 //! temporary name, then renamed into place.
 
-use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, RenameMode};
 
@@ -10,7 +9,7 @@ use super::super::stage::{
     Comparison, append_tail, compare_objects, copy_preallocation, overwrite_in_place, stage_object,
 };
 use super::super::survivor::Dentry;
-use super::super::version::{PATH_XATTR, Version};
+use super::super::version::Version;
 use super::{MergeError, Merger, was_applied};
 
 /// Hash seed that distinguishes the gfids of conflict versions from those of ordinary copies.
@@ -229,10 +228,9 @@ impl Merger<'_> {
         survivor_gfid: Gfid,
     ) -> Result<(), MergeError> {
         let path = self.source.path_of(fenced_gfid).unwrap_or_default();
-        let value = Bytes::from(path.into_bytes());
         Ok(self
             .survivor
             .for_resolution()
-            .set_xattr(survivor_gfid, PATH_XATTR, &value)?)
+            .record_path(survivor_gfid, path)?)
     }
 }

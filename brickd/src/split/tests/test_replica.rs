@@ -117,9 +117,9 @@ impl TestSide {
             pid: 0,
             umask: 0,
         };
-        const UNLIMITED: Limits = Limits {
+        const LIMITS: Limits = Limits {
             links: 0,
-            xattr_bytes: 0,
+            xattr_bytes: 1_024,
             file_bytes: 0,
         };
         Context {
@@ -128,7 +128,7 @@ impl TestSide {
             previous: None,
             store: &self.brick,
             session_state: &inner.memory,
-            limits: UNLIMITED,
+            limits: LIMITS,
             space: Space {
                 others_fit_pointer: false,
                 bytes_left: 1 << 40,
@@ -294,6 +294,16 @@ impl TestSide {
             ..Default::default()
         };
         self.step(OpKind::Setattr(set), &[]).unwrap();
+    }
+
+    pub fn set_xattr(&self, path: &str, name: &'static str, bytes: usize) -> (Change, Vec<u8>) {
+        let set = mortar_proto::data::SetXattr {
+            gfid: Some(self.gfid_of(path)),
+            name: name.into(),
+            value: vec![7; bytes].into(),
+            ..Default::default()
+        };
+        self.step(OpKind::Setxattr(set), &[]).unwrap()
     }
 
     /// Sets whether the merge treats all files of this replica as open by applications.

@@ -5,8 +5,11 @@
 //! overwrites an unreadable block, or when the replicas differ and none is known to be correct.
 //! Other replicas may still have the data; the primary repairs it like any bad block.
 //!
-//! The xattr `trusted.mortar.lost` holds the start and end of each range, in ascending order, as
-//! little-endian 64-bit numbers. A range is recorded durably before its data is modified, and
+//! The xattr `trusted.mortar.lost` holds the start and end of each range, in ascending order. Each
+//! is a varint: its distance from the one before. A zero byte is appended if the length would be a
+//! multiple of 16, because such a value holds plain little-endian 64-bit numbers.
+//!
+//! A range is recorded durably before its data is modified, and
 //! cleared only after the new data is durable, so a crash never turns it into zeros.
 
 use std::ffi::CStr;
@@ -15,6 +18,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mortar_common::Gfid;
+use prost::encoding::{decode_varint, encode_varint};
 use rustix::io::Errno;
 
 use super::durable;
@@ -22,10 +26,10 @@ use super::inode_cache::CachedInode;
 use super::xattr::{self, XattrTarget};
 
 pub(super) const XATTR: &CStr = c"trusted.mortar.lost";
-/// Maximum ranges per file, because ext4 stores all xattrs in one block. Beyond this the two
-/// closest ranges are merged.
-const RANGES_MAX: usize = 160;
-/// The number of ranges that fit beside a user's xattrs.
+/// Maximum size of the xattr, about 160 ranges. It fits beside the largest user xattrs in the one
+/// block that ext4 has for all. Beyond this the two closest ranges are merged.
+const BYTES_MAX: usize = 720;
+/// The number of ranges that fit even if the disk's blocks are small.
 const RANGES_RESERVED: usize = 8;
 
 const NOT_LOADED: u64 = 0;
@@ -46,7 +50,19 @@ impl LossCounter {
 pub(super) struct LostRanges(pub Vec<Range<u64>>);
 
 impl LostRanges {
-    pub fn decode(bytes: &[u8]) -> Self {
+    pub fn decode(mut bytes: &[u8]) -> Self {
+        if bytes.len().is_multiple_of(16) {
+            return Self::decode_plain(bytes);
+        }
+        let mut offset = 0u64;
+        let mut next = || {
+            offset = offset.saturating_add(decode_varint(&mut bytes).ok()?);
+            Some(offset)
+        };
+        LostRanges(std::iter::from_fn(|| Some(next()?..next()?)).collect())
+    }
+
+    fn decode_plain(bytes: &[u8]) -> Self {
         let (numbers, _) = bytes.as_chunks::<8>();
         let (pairs, _) = numbers.as_chunks::<2>();
         let range =
@@ -55,8 +71,15 @@ impl LostRanges {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let numbers = self.0.iter().flat_map(|range| [range.start, range.end]);
-        numbers.flat_map(u64::to_le_bytes).collect()
+        let (mut bytes, mut previous) = (Vec::new(), 0);
+        for offset in self.0.iter().flat_map(|range| [range.start, range.end]) {
+            encode_varint(offset.saturating_sub(previous), &mut bytes);
+            previous = previous.max(offset);
+        }
+        if bytes.len().is_multiple_of(16) {
+            bytes.push(0);
+        }
+        bytes
     }
 
     /// Returns the first byte range with lost (unreadable) data that overlaps `range`.
@@ -75,7 +98,7 @@ impl LostRanges {
             }
             touches
         });
-        self.merge_down_to(RANGES_MAX);
+        self.merge_to_fit();
     }
 
     fn remove(&mut self, range: &Range<u64>) {
@@ -87,7 +110,13 @@ impl LostRanges {
         };
         let rest = self.0.iter().flat_map(around);
         self.0 = rest.filter(|rest| !rest.is_empty()).collect();
-        self.merge_down_to(RANGES_MAX);
+        self.merge_to_fit();
+    }
+
+    fn merge_to_fit(&mut self) {
+        while self.encode().len() > BYTES_MAX {
+            self.merge_down_to(self.0.len() - 1);
+        }
     }
 
     fn merge_down_to(&mut self, count: usize) {
@@ -178,7 +207,7 @@ impl<'a> FileLosses<'a> {
         durable::sync_file(self.fd.as_fd())
     }
 
-    /// Merges ranges if the file's other xattrs leave too little space.
+    /// Merges ranges if the disk has too little space for them.
     fn store(self, mut ranges: LostRanges) -> Result<(), Errno> {
         let of = XattrTarget::Fd(self.fd.as_fd());
         if ranges.0.is_empty() {
@@ -224,9 +253,9 @@ mod tests {
     #[test]
     fn merging_at_the_range_limit_keeps_every_lost_byte() {
         let mut ranges = LostRanges::default();
-        let starts = (0..2 * RANGES_MAX as u64).map(|at| at * 10);
+        let starts = (0..BYTES_MAX as u64).map(|at| at * 10);
         starts.clone().for_each(|at| ranges.insert(at..at + 1));
-        assert_eq!(ranges.0.len(), RANGES_MAX);
+        assert!((BYTES_MAX - 8..=BYTES_MAX).contains(&ranges.encode().len()));
         for at in starts {
             assert!(ranges.first_in(&(at..at + 1)).is_some(), "{at}");
         }

@@ -232,8 +232,8 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), SetupError> {
 /// Returns the space for an object's xattrs on disks whose [`Limits`] have `xattr_bytes`. Except on
 /// XFS, that field is half of the block in which ext4 stores them.
 pub fn xattr_room(xattr_bytes: u32) -> u32 {
-    /// The block's header, `trusted.mortar`, a security label and a few lost ranges.
-    const RESERVED_BYTES: u32 = 512;
+    /// The block's header, `trusted.mortar`, a security label and `trusted.mortar.lost`.
+    const RESERVED_BYTES: u32 = 1024;
     match u64::from(xattr_bytes) <= EXT4_XATTR_BYTES_MAX {
         true => xattr_bytes.max((2 * xattr_bytes).saturating_sub(RESERVED_BYTES)),
         false => xattr_bytes,

@@ -437,7 +437,7 @@ fn heal_shrinks_xattrs_before_it_grows_others() {
         ("user.b", "user.a"),
         ("user.a", "user.b"),
     ] {
-        set_xattr(&from, file, small, 100);
+        set_xattr(&from, file, small, 20);
         set_xattr(&from, file, large, 3_000);
         heal_object(&from, &to, file);
         let healed = to.brick().get_xattr(file, large.as_bytes());
@@ -447,17 +447,11 @@ fn heal_shrinks_xattrs_before_it_grows_others() {
 
 #[test_macros::needs_root]
 #[test]
-fn lost_ranges_are_recorded_beside_the_largest_xattrs() {
+fn lost_ranges_stay_exact_beside_the_largest_xattrs() {
     let fix = Fixture::new();
     let file = fix.file(Gfid::ROOT, "file");
-    fix.write(file, 200 << 12, b"end");
-    set_xattr(
-        &fix,
-        file,
-        "user.a",
-        crate::brick::xattr_room(2_048) as usize - 20,
-    );
-    let offsets = || (0..100).map(|block| block << 13);
+    fix.write(file, 300 << 12, b"end");
+    let offsets = || (0..150).map(|block| block << 13);
     for offset in offsets() {
         fix.apply(Step::HealData(HealDataStep {
             gfid: Some(file),
@@ -467,5 +461,12 @@ fn lost_ranges_are_recorded_beside_the_largest_xattrs() {
             lost: true,
         }));
     }
-    assert!(offsets().all(|at| fix.brick().read(file, at, 1, &mut Vec::new()).is_err()));
+    set_xattr(
+        &fix,
+        file,
+        "user.a",
+        crate::brick::xattr_room(2_048) as usize - 20,
+    );
+    let is_readable = |at| fix.brick().read(file, at, 1, &mut Vec::new()).is_ok();
+    assert!(offsets().all(|at| !is_readable(at) && is_readable(at + 4_096)));
 }

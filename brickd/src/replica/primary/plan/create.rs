@@ -14,7 +14,7 @@ use super::context::{
     group_of_new, has_xattr_kind, is_dir, is_file,
 };
 use super::remote::{Dentry, OtherSets, PointerEntry};
-use super::xattr::xattr_value;
+use super::xattr::{stored_bytes, xattr_value};
 use super::{Context, PlanError, Planned};
 
 /// The maximum length of a symlink target, in bytes.
@@ -60,7 +60,15 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         S_IFDIR => inherited_placement(&parent, parent_gfid, context)?,
         _ => Bytes::new(),
     };
-    let xattr_bytes = inherited.access.len() + inherited.default.len() + placement.len();
+    let xattrs = [
+        ("system.posix_acl_access", inherited.access.len()),
+        ("system.posix_acl_default", inherited.default.len()),
+        (PlacementPolicy::XATTR, placement.len()),
+    ];
+    let present = xattrs.iter().filter(|(_, len)| *len != 0);
+    let xattr_bytes: usize = present
+        .map(|(name, len)| stored_bytes(name.as_bytes(), *len))
+        .sum();
     if context.limits.xattr_bytes != 0 && xattr_bytes > context.limits.xattr_bytes as usize {
         return Err(FsError::NoSpace.into());
     }

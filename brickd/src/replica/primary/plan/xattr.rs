@@ -230,7 +230,7 @@ fn step(
 }
 
 /// Returns the size of an xattr in ext4, which stores the namespace as a number and pads the rest.
-fn stored_bytes(name: &[u8], value_bytes: usize) -> usize {
+pub(super) fn stored_bytes(name: &[u8], value_bytes: usize) -> usize {
     let suffix = name.splitn(2, |it| *it == b'.').last().unwrap_or(name);
     ENTRY_BYTES + suffix.len().next_multiple_of(4) + value_bytes.next_multiple_of(4)
 }

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 
 PACKAGES="acl attr btrfs-progs busybox-static chromium dbench debootstrap docker-compose docker.io
     fio git iptables libfaketime lintian postgresql procps python3 python3-venv rsync samba
-    samba-testsuite smbclient sqlite3 stress-ng xfsprogs"
+    samba-testsuite smbclient sqlite3 strace stress-ng xfsprogs"
 CRATES="pjdfstest@0.2.2 fsx@0.3.2"
 # A Python environment with the tools that drive GlusterFS's CLI.
 TOOLS=/opt/mortar-test-tools

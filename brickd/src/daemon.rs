@@ -58,14 +58,14 @@ pub struct Config {
     /// Path of the root-only admin socket [default: admin.sock in the data directory]
     #[arg(long, env = "MORTAR_SOCKET", value_name = "PATH")]
     pub socket: Option<PathBuf>,
-    /// Maximum number of data connections from mounts; peers and administration are not counted
+    /// Maximum number of mounts that this host serves; hosts of the pool are always admitted
     #[arg(
         long,
-        env = "MORTAR_MAX_CLIENT_CONNECTIONS",
+        env = "MORTAR_MAX_CLIENTS",
         default_value = "4096",
         value_name = "N"
     )]
-    pub max_client_connections: NonZeroU32,
+    pub max_clients: NonZeroU32,
     /// low: keep this host's CPUs out of deep idle states while serving requests; any: allow all
     /// idle states
     #[arg(
@@ -181,7 +181,7 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
         Incarnation::random(),
     );
     let stopping = Arc::new(AtomicBool::new(false));
-    let limits = connection_limits::ConnectionLimits::new(config.max_client_connections);
+    let limits = connection_limits::ConnectionLimits::new(config.max_clients);
     let grpc = listen::start(listener, limits, Arc::clone(&host), Arc::clone(&stopping))?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
     serve_control(&control, config, &registry, &host, grpc, stopped);

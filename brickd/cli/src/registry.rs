@@ -110,8 +110,17 @@ pub(super) fn read_backup(file: &Path) -> Result<View, String> {
     if read.map_err(|error| error.to_string())? as u64 > BACKUP_BYTES_MAX {
         return Err(too_large());
     }
+    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
+        return Err("the file is in UTF-16: convert it with 'iconv -f utf-16 -t utf-8'".to_owned());
+    }
     let view: View = serde_json::from_slice(text.strip_prefix(BOM).unwrap_or(&text))
         .map_err(|error| invalid(&error.to_string()))?;
+    // The keys are strings, so they survive a tool that stores numbers as doubles.
+    if view.peers.iter().any(|(id, peer)| *id != peer.id) {
+        return Err(invalid(
+            "its IDs do not match, as if a JSON tool had rounded them",
+        ));
+    }
     match view.pool == 0 || view.peers.is_empty() {
         true => Err(invalid("the pool ID or the peer list is missing")),
         false => Ok(view),

@@ -363,7 +363,14 @@ fn backup_may_have_a_bom_and_a_wrong_file_is_refused_with_the_cause() {
     };
     let view = mortar_proto::registry::View {
         pool: 7,
-        peers: [(1, Default::default())].into(),
+        peers: [(
+            1,
+            mortar_proto::registry::Peer {
+                id: 1,
+                ..Default::default()
+            },
+        )]
+        .into(),
         ..Default::default()
     };
     let text = serde_json::to_string_pretty(&view).unwrap();
@@ -376,6 +383,11 @@ fn backup_may_have_a_bom_and_a_wrong_file_is_refused_with_the_cause() {
         damaged.contains("expected `,` or `}` at line 4"),
         "{damaged}"
     );
+    let rounded = read(text.replace("\"id\": 1,", "\"id\": 2,")).unwrap_err();
+    assert!(rounded.contains("rounded"), "{rounded}");
+    std::fs::write(&file, b"\xff\xfe{\0").unwrap();
+    let wide = super::registry::read_backup(file.path()).unwrap_err();
+    assert!(wide.contains("UTF-16"), "{wide}");
     file.as_file().set_len(6 << 30).unwrap();
     let large = super::registry::read_backup(file.path()).unwrap_err();
     assert!(large.contains("larger than 256 MiB"), "{large}");

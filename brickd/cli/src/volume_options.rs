@@ -19,8 +19,12 @@ pub async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Resul
         return Ok(set_help());
     }
     let what = "volume set";
-    check_name(what, &name)?;
     let failed = |why: String| Failure(format!("{what}: failed: {why}"));
+    if name == "all" {
+        let why = "'all' is reserved for pool-wide options, which Mortar lacks: specify a volume";
+        return Err(failed(why.to_owned()));
+    }
+    check_name(what, &name)?;
     if pairs.is_empty() || !pairs.len().is_multiple_of(2) {
         return Err(failed(
             "expected KEY VALUE pairs: volume set <NAME> <KEY> <VALUE>...".to_owned(),

@@ -96,7 +96,7 @@ impl AdminService {
         let changed = tokio::task::spawn_blocking(move || chown_root(&name, hosts, owner)).await;
         let why = changed.map_err(|error| error.to_string()).flatten().err()?;
         Some(format!(
-            "cannot change the owner of the root directory yet: {why}; set the option again, or \
+            "cannot change the owner of the root directory: {why}; set the option again, or \
              run chown on a mount"
         ))
     }

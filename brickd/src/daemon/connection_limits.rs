@@ -1,22 +1,28 @@
 //! Limits incoming connections, so that file descriptors remain available for the bricks, and
 //! connections for peers and administration.
 
+use std::collections::HashMap;
 use std::io;
 use std::num::NonZeroU32;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use mortar_proto::data::Hello;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// Number of connection threads beyond those that clients may use.
-const RESERVED_THREADS: usize = 4096;
+/// Maximum number of clients' data connections. New mounts get only the first half, because a
+/// failover multiplies the connections of the others.
+const CLIENT_CONNECTIONS_MAX: usize = 8192;
+/// Maximum number of connections that have a dedicated thread. Each thread takes four of the 65,530
+/// memory mappings that Linux allows by default.
+const THREADS_MAX: usize = CLIENT_CONNECTIONS_MAX + 2048;
 /// Maximum number of HTTP/1 connections (browsers and Prometheus).
 const HTTP_CONNECTIONS_MAX: usize = 128;
 /// Idle timeout of an HTTP/1 connection.
@@ -25,7 +31,8 @@ const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Counts open connections by the resource they use.
 pub struct ConnectionLimits {
     clients_max: usize,
-    clients: Arc<AtomicUsize>,
+    clients: Arc<Clients>,
+    client_connections: Arc<AtomicUsize>,
     all: Arc<AtomicUsize>,
     threads: Arc<AtomicUsize>,
     http: Arc<AtomicUsize>,
@@ -36,22 +43,42 @@ impl ConnectionLimits {
         ConnectionLimits {
             clients_max: clients_max.get() as usize,
             clients: Arc::default(),
+            client_connections: Arc::default(),
             all: Arc::default(),
             threads: Arc::default(),
             http: Arc::default(),
         }
     }
 
-    /// Admits a client's data connection. Clients get at most half of the process's descriptors.
-    /// The error is the reason for the client's user.
-    pub fn try_acquire_client(&self) -> Result<Permit, String> {
-        let max = self.clients_max.min(descriptor_limit() / 2);
-        Permit::try_acquire(&self.clients, max).ok_or_else(|| {
-            let setting = match max < self.clients_max {
-                true => "descriptor limit (LimitNOFILE)",
-                false => "--max-client-connections",
-            };
-            format!("its limit of {max} client connections is reached; raise brickd's {setting}")
+    /// Admits a data connection of the mount `client`, which is `None` for a host of the pool. Those
+    /// hosts, and mounts that are connected already, may use the headroom that new mounts leave. The
+    /// error is the reason for the client's user.
+    pub fn try_acquire_client(&self, client: Option<ClientKey>) -> Result<ClientPermit, String> {
+        let max = CLIENT_CONNECTIONS_MAX.min(descriptor_limit() / 2);
+        let out_of_connections = || match max < CLIENT_CONNECTIONS_MAX {
+            true => "it has too few descriptors for more clients; raise brickd's LimitNOFILE",
+            false => "it has too many client connections; spread the bricks over more hosts",
+        };
+        let connection =
+            Permit::try_acquire(&self.client_connections, max).ok_or_else(out_of_connections)?;
+        if let Some(client) = client {
+            let mut clients = lock(&self.clients);
+            let is_new = !clients.contains_key(&client);
+            if is_new && clients.len() >= self.clients_max {
+                return Err(format!(
+                    "its limit of {} clients is reached; raise brickd's --max-clients",
+                    self.clients_max
+                ));
+            }
+            if is_new && self.client_connections.load(Ordering::Relaxed) > max / 2 {
+                return Err(out_of_connections().to_owned());
+            }
+            *clients.entry(client).or_default() += 1;
+        }
+        Ok(ClientPermit {
+            _connection: connection,
+            clients: Arc::clone(&self.clients),
+            client,
         })
     }
 
@@ -62,11 +89,49 @@ impl ConnectionLimits {
     }
 
     pub fn try_acquire_thread(&self) -> Option<Permit> {
-        Permit::try_acquire(&self.threads, self.clients_max + RESERVED_THREADS)
+        Permit::try_acquire(&self.threads, THREADS_MAX)
     }
 
     pub fn try_acquire_http(&self) -> Option<Permit> {
         Permit::try_acquire(&self.http, HTTP_CONNECTIONS_MAX)
+    }
+}
+
+/// Identifies a mount by its process, or by its session if it is of an older release.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ClientKey(u64);
+
+impl ClientKey {
+    pub fn of(hello: &Hello) -> Self {
+        ClientKey(match hello.from_incarnation {
+            0 => hello.session,
+            process => process,
+        })
+    }
+}
+
+/// The number of connections of each mount.
+type Clients = Mutex<HashMap<ClientKey, usize>>;
+
+fn lock(clients: &Clients) -> MutexGuard<'_, HashMap<ClientKey, usize>> {
+    clients.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One connection of a mount, released on drop.
+pub struct ClientPermit {
+    _connection: Permit,
+    clients: Arc<Clients>,
+    client: Option<ClientKey>,
+}
+
+impl Drop for ClientPermit {
+    fn drop(&mut self) {
+        let Some(client) = self.client else { return };
+        let mut clients = lock(&self.clients);
+        match clients.get_mut(&client) {
+            Some(count @ 2..) => *count -= 1,
+            Some(_) | None => drop(clients.remove(&client)),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use mortar_proto::wire::{self, VersionSupport};
 use socket2::{SockRef, TcpKeepalive};
 use tracing::{debug, info};
 
-use super::connection_limits::{ConnectionLimits, ControlConnection, Permit};
+use super::connection_limits::{ClientKey, ConnectionLimits, ControlConnection, Permit};
 use super::{HELLO_TIMEOUT, relay};
 use crate::host::{AccessDenied, BrickHost};
 
@@ -159,7 +159,9 @@ fn serve(
         return frame::send(&mut connection, Kind::Hello, &reply, &[]);
     }
     let is_client = hello.role() == Role::Client;
-    match is_client.then(|| limits.try_acquire_client()).transpose() {
+    let mount = || (!host.is_from_pool(&connection)).then(|| ClientKey::of(&hello));
+    let acquire = || limits.try_acquire_client(mount());
+    match is_client.then(acquire).transpose() {
         Ok(_permit) => dispatch(connection, hello, host),
         Err(refusal) => {
             host.overload().record_refusal(&refusal);

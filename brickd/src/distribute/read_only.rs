@@ -18,7 +18,8 @@ impl Distributor {
     }
 
     /// Returns whether `operation` fails with EROFS. Other replica sets and split-brain merges
-    /// complete changes that began earlier, and a retransmission gets its first outcome.
+    /// complete changes that began earlier, and a retransmission gets its first outcome. One that may
+    /// have changed another set already is completed, because EROFS must mean "no effect".
     pub(super) fn is_write_protected(&self, operation: &Operation<'_>) -> bool {
         let (request, origin) = (operation.request, operation.origin);
         let was_executed = || {
@@ -32,7 +33,15 @@ impl Distributor {
             && request.split_work() == SplitWork::SplitNone
             && operation.op.op.as_ref().is_some_and(begins_a_change)
             && !was_executed()
+            && !(request.again && self.layout.get().is_some() && changes_names(operation))
     }
+}
+
+fn changes_names(operation: &Operation<'_>) -> bool {
+    matches!(
+        operation.op.op,
+        Some(Op::Create(_) | Op::Link(_) | Op::Unlink(_) | Op::Rmdir(_) | Op::Rename(_))
+    )
 }
 
 fn begins_a_change(op: &Op) -> bool {

@@ -193,6 +193,16 @@ impl BrickHost {
         admitted
     }
 
+    /// Returns whether `connection` comes from a host of the pool.
+    pub fn is_from_pool(&self, connection: &TcpStream) -> bool {
+        endpoints_of(connection).is_ok_and(|(address, local_address)| {
+            address == local_address
+                || self
+                    .peer_addresses
+                    .is_link_source(address, &self.registry.view())
+        })
+    }
+
     /// Rejects a client that is too old to enforce `server.root-squash` if the volume has that
     /// option set. Clients on hosts of the pool are exempt.
     fn check_root_squash_support(

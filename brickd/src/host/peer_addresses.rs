@@ -45,12 +45,17 @@ impl PeerAddresses {
         observed.insert(address.to_canonical(), peer);
     }
 
+    /// Returns whether a peer in the registry `view` has connected from `address`.
+    pub fn is_link_source(&self, address: IpAddr, view: &View) -> bool {
+        let observed = lock(&self.observed).get(&address.to_canonical()).copied();
+        observed.is_some_and(|peer| view.peers.contains_key(&peer.0))
+    }
+
     /// Returns whether `address` belongs to a peer in the registry `view`: the peer has connected
     /// from it, or one of the peer's names resolves to it. May block on DNS.
     pub fn is_peer_address(&self, address: IpAddr, view: &View) -> bool {
         let address = address.to_canonical();
-        let observed = lock(&self.observed).get(&address).copied();
-        if observed.is_some_and(|peer| view.peers.contains_key(&peer.0)) {
+        if self.is_link_source(address, view) {
             return true;
         }
         let peers = view.peers.values();

@@ -34,7 +34,7 @@ enum Position {
 }
 
 /// Keys, separated by spaces. A trailing `*` matches any rest, and the first match applies.
-const OPTIONS: [(&str, Treatment); 10] = [
+const OPTIONS: [(&str, Treatment); 11] = [
     (
         "nfs.disable",
         Treatment::Fixed(Position::On, "Mortar has no built-in NFS server"),
@@ -56,6 +56,10 @@ const OPTIONS: [(&str, Treatment); 10] = [
     (
         "client.ssl server.ssl",
         Treatment::Fixed(Position::Off, "Mortar does not encrypt its connections"),
+    ),
+    (
+        "features.worm features.worm-file-level",
+        Treatment::Fixed(Position::Off, "Mortar has only the mount option 'worm'"),
     ),
     ("user.*", Treatment::Annotation),
     (

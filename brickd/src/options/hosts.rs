@@ -94,7 +94,7 @@ impl HostList {
             // The whole components before the first wildcard must begin an address.
             let literal = pattern.split(['*', '?']).next().unwrap_or_default();
             let whole = literal.trim_end_matches(|c: char| c.is_ascii_hexdigit());
-            !whole.is_empty() && !can_match(whole)
+            pattern.matches('.').count() > 3 || !whole.is_empty() && !can_match(whole)
         })
     }
 
@@ -410,6 +410,7 @@ mod tests {
         }
         for text in [
             "10.0.0.7.*",
+            "10.0.0.*.*",
             "010.*",
             "300.*",
             "!300.*.1",

@@ -134,7 +134,8 @@ fn options_of_glusterfs_are_never_ignored_silently() {
     for (key, text, reason) in [
         ("nfs.disable", "off", "always on"),
         ("client.ssl", "on", "does not encrypt"),
-        ("features.worm", "on", "does not exist"),
+        ("features.worm", "on", "the mount option"),
+        ("features.trash", "on", "does not exist"),
         (
             "performance.writebehind",
             "on",

@@ -3,10 +3,11 @@
 use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_common::BrickId;
+use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{Hello, PageCache, Reply, Request, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire;
@@ -144,7 +145,9 @@ impl Connection {
             is_relayed: to.brick != brick,
             page_caches: Vec::new(),
         };
+        static PROCESS: LazyLock<Incarnation> = LazyLock::new(Incarnation::random);
         let hello = Hello {
+            from_incarnation: PROCESS.0,
             volume: Bytes::copy_from_slice(volume),
             to_brick: brick.0,
             session,

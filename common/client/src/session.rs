@@ -93,8 +93,8 @@ pub struct Session {
     brick_reachable: AtomicBool,
     /// Whether this was the only client with a session at the primary's last reply.
     sole_client: AtomicBool,
-    /// Whether the denial of access has been logged already.
-    denial_logged: AtomicBool,
+    /// Whether access has been denied since the last reply. That is logged once.
+    is_denied: AtomicBool,
 }
 
 /// Counts how many times a replica set may have lost unsynced writes.
@@ -210,7 +210,7 @@ impl Session {
             opened: AtomicBool::new(false),
             brick_reachable: AtomicBool::new(false),
             sole_client: AtomicBool::new(false),
-            denial_logged: AtomicBool::new(false),
+            is_denied: AtomicBool::new(false),
         })
     }
 

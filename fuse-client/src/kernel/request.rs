@@ -23,7 +23,7 @@ impl Request<'_> {
         if let Operation::CopyRange { to, .. } = self.op {
             return Some(to);
         }
-        let modifies = matches!(&self.op, Operation::Write { how, .. } if !how.from_page_cache)
+        let modifies = matches!(&self.op, Operation::Write { how, .. } if how.kill_suidgid && !how.from_page_cache)
             || matches!(&self.op, Operation::Open(how) if how.flags & libc::O_TRUNC != 0)
             || matches!(&self.op, Operation::Fallocate { .. })
             || matches!(&self.op, Operation::SetAttr(change)

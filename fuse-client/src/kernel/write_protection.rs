@@ -1,8 +1,9 @@
 //! Refuses the changes that the mount option `worm` or the volume option `features.read-only`
 //! forbids.
 //!
-//! The primaries enforce the volume option. They do not learn the access mode of an open, so the
-//! client refuses that, as a read-only file system would.
+//! The primaries enforce the volume option. The client refuses what they cannot: an open for
+//! writing, whose access mode they do not learn, and a change of names, whose retransmission they
+//! must complete.
 
 use mortar_common::FsError;
 
@@ -21,18 +22,20 @@ pub(super) fn check_write(fs: &Fs, policy: WritePolicy, op: &mut Operation<'_>) 
         // Another mount may have created the file since the lookup.
         Operation::Create { how, .. } => {
             how.flags |= if is_worm { libc::O_EXCL } else { 0 };
-            false
+            fs.router().is_read_only()
         }
         // Only the creator of a file has a handle that ftruncate(2) accepts.
         Operation::SetAttr(change) => is_worm && change.size.is_some() && change.handle.is_none(),
-        Operation::Unlink { .. } | Operation::RmDir { .. } | Operation::Rename { .. } => is_worm,
+        Operation::Unlink { .. } | Operation::RmDir { .. } | Operation::Rename { .. } => {
+            is_worm || fs.router().is_read_only()
+        }
+        Operation::Symlink { .. }
+        | Operation::MkNod { .. }
+        | Operation::Link { .. }
+        | Operation::TmpFile { .. } => fs.router().is_read_only(),
         Operation::Lookup { .. }
         | Operation::GetAttr { .. }
         | Operation::ReadLink
-        | Operation::Symlink { .. }
-        | Operation::MkNod { .. }
-        | Operation::Link { .. }
-        | Operation::TmpFile { .. }
         | Operation::Read { .. }
         | Operation::Write { .. }
         | Operation::Flush { .. }

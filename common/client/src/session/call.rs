@@ -204,6 +204,9 @@ impl Session {
             if self.view.is_retired(self.set) {
                 return Ok(self.reply_of_retired_set(call.ops));
             }
+            if self.is_denied.load(Ordering::Relaxed) {
+                return Err(FsError::Access);
+            }
             self.check_wait(waiting)?;
             self.route.sleep(OPEN_POLL_INTERVAL);
         }
@@ -331,7 +334,7 @@ impl Session {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
                         self.update_lease(ticket, request, &reply);
-                        self.denial_logged.store(false, Ordering::Relaxed);
+                        self.is_denied.store(false, Ordering::Relaxed);
                         self.route
                             .confirm_primary(brick.brick, reply.epoch.as_ref());
                         self.route.set_served_epoch(reply.epoch);
@@ -390,7 +393,7 @@ impl Session {
                     if matches!(lost, ConnectionError::NotAllowed { .. }) {
                         self.route.record_denial();
                         if attempts.is_denial_final() {
-                            if !self.denial_logged.swap(true, Ordering::Relaxed) {
+                            if !self.is_denied.swap(true, Ordering::Relaxed) {
                                 tracing::warn!("{lost}; applications get EACCES");
                             }
                             return Err(FsError::Access);

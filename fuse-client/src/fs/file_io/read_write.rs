@@ -155,6 +155,12 @@ impl Fs {
             let end = offset.saturating_add(bytes.len() as u64);
             self.invalidate_failed_write(caller, node, &file, offset.saturating_add(accepted)..end);
         }
+        if flags.from_page_cache && outcome.is_err() {
+            // The kernel marks the pages clean, although the bricks lack their data.
+            self.inodes.mark_pages_stale(node);
+            self.invalidations
+                .push(Invalidation::Pages { node, then: None });
+        }
         let len = outcome?;
         let end = offset.saturating_add(len.into());
         self.inodes.record_write_end(node, end);

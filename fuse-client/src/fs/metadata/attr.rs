@@ -140,7 +140,7 @@ impl Fs {
             kill_suidgid: chowns || kills,
             drop_capability: clears_only,
             by_name,
-            kill_sgid: false,
+            kill_sgid_of: None,
         };
         if let Some(attrs) = self.buffer_attributes(caller, node, setattr)? {
             return Ok((attrs, Duration::ZERO));

@@ -12,15 +12,15 @@ impl Fs {
     /// Call before `caller` changes the contents or the owner of `node`.
     pub fn clear_foreign_setgid(&self, caller: Caller, node: NodeId) -> FsResult<()> {
         let kind_and_bits = libc::S_IFMT | libc::S_ISGID | libc::S_IXGRP;
-        let is_affected = is_unprivileged(&caller)
-            && self.inodes.last_attrs(node).is_some_and(|attrs| {
-                attrs.mode & kind_and_bits == libc::S_IFREG | libc::S_ISGID
-                    && !in_group(&caller, attrs.gid)
-            });
-        if is_affected {
+        if is_unprivileged(&caller)
+            && let Some(attrs) = self.inodes.last_attrs(node)
+            && attrs.mode & kind_and_bits == libc::S_IFREG | libc::S_ISGID
+            && !in_group(&caller, attrs.gid)
+        {
             let clear = SetAttr {
                 gfid: Some(self.inodes.gfid(node)?),
-                kill_sgid: true,
+                // The cached group may be stale.
+                kill_sgid_of: Some(attrs.gid),
                 ..SetAttr::default()
             };
             let (result, sent_at) =

@@ -418,3 +418,20 @@ fn root_is_squashed_on_a_client_that_can_bind_any_address() {
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::PermissionDenied);
     fs::write(cluster.mount("gfs01", "gfs01:/v01", "").join("file"), "").unwrap();
 }
+
+#[test(long)]
+fn a_mount_that_is_rejected_before_its_set_has_a_primary_gets_eacces() {
+    let cluster = Cluster::three_peers();
+    let (current, stale) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    let first = cluster.mount("client", "gfs03:/v01", "");
+    stale.kill_brickd();
+    fs::write(first.join("file"), "new").unwrap();
+    first.unmount();
+    current.kill_brickd();
+    stale.start_brickd();
+    let mount = cluster.mount("client", "gfs03:/v01", "io-timeout=20");
+    stale.mortar("volume set v01 auth.reject client").ok();
+    current.start_brickd();
+    let error = fs::read(mount.join("file")).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use tests::cluster::{AllowedLogLine, Cluster, Process, VOLUME, run, wait_until};
-use tests::{raw_client, report, scale};
+use tests::{report, scale};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -238,43 +238,39 @@ fn only_the_owner_can_write_the_data_directory_and_the_log() {
 }
 
 #[test]
-fn clients_beyond_the_limit_are_refused_while_peers_and_administration_get_in() {
-    let cluster = Cluster::two_hosts();
+fn mounts_beyond_the_limit_are_refused_while_the_others_and_peers_work() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    cluster.bootstrap_sets(&["gfs01", "gfs02", "gfs03"], 2, 2);
     let (full, other) = (cluster.host("gfs01"), cluster.host("gfs02"));
-    cluster.mortar("gfs01", "volume stop v01").ok();
     full.stop_brickd();
     let mut limited = full.brickd_command();
-    limited.env("MORTAR_MAX_CLIENT_CONNECTIONS", "8");
+    limited.env("MORTAR_MAX_CLIENTS", "1");
     let _brickd = Process::start(limited, &full.log());
-    wait_until(SOON, "the volume starts", || {
-        full.mortar("volume start v01 force").status.success()
-    });
     cluster.wait_in_sync(VOLUME);
-    other.kill_brickd();
-    wait_until(SOON, "gfs01 is the only primary", || {
-        let mount = cluster.host("client").try_mount("gfs01:/v01", "");
-        mount.is_ok_and(|mount| fs::write(mount.join("file"), "to heal").is_ok())
+    let mount = cluster.mount("client", "gfs03:/v01", "io-timeout=20");
+    wait_until(SOON, "the mount has connected to its backup", || {
+        let sockets = cluster
+            .host("client")
+            .run("ss -Htn state established", SOON);
+        sockets.ok().contains(&format!("{}:", full.address))
     });
 
-    let volume = full.view().unwrap().volumes[VOLUME].clone();
-    let hello = raw_client::client_hello(&volume, volume.bricks[0].id, 7);
-    let mut held = Vec::new();
-    wait_until(SOON, "all client connections are taken", || {
-        let stream = full.connect(SOON).unwrap();
-        let reply = raw_client::hello(&stream, &hello).unwrap();
-        held.extend(reply.refusal.is_empty().then_some(stream));
-        held.len() == 8
-    });
-    let refused = cluster.host("client").try_mount("gfs01:/v01", "").err();
+    // The mount needs more connections now, and so do the sets for renames between them.
+    other.kill_brickd();
+    fs::write(mount.join("file"), "kept").unwrap();
+    let mut path = mount.join("file");
+    for number in 0..20 {
+        let dir = mount.join(number.to_string());
+        fs::create_dir(&dir).unwrap();
+        fs::rename(&path, dir.join("file")).unwrap();
+        path = dir.join("file");
+    }
+    let refused = cluster.host("client").try_mount("gfs03:/v01", "").err();
     let refusal = refused.expect("the mount succeeded").refused();
-    assert!(refusal.contains("--max-client-connections"), "{refusal}");
+    assert!(refusal.contains("--max-clients"), "{refusal}");
 
     other.start_brickd();
     cluster.wait_in_sync(VOLUME);
-    let healed = fs::read_to_string(cluster.brick("gfs02").join("file"));
-    assert_eq!(healed.unwrap(), "to heal");
     other.mortar("--host gfs01 volume list").ok();
-
-    drop(held);
-    cluster.mount("client", "gfs01:/v01", "");
+    assert_eq!(fs::read_to_string(path).unwrap(), "kept");
 }

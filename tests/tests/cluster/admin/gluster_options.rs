@@ -5,7 +5,9 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::time::Duration;
 
-use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
+use rustix::fs::getxattr;
+use rustix::process::Signal;
+use tests::cluster::{Cluster, Mount, Process, VOLUME, program, run, wait_until};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -58,6 +60,50 @@ fn a_read_only_volume_keeps_acknowledged_writes_and_refuses_changes_across_a_fai
     cluster.assert_healed_and_equal();
 }
 
+#[test(requires("strace"))]
+fn a_rename_in_flight_between_sets_completes_on_a_read_only_volume() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let (source, target) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    let bricks = [source, target].map(|host| host.brick_spec("brick"));
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks, 1);
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let dir_on = |host: &str| {
+        let mut dirs = (0..100).map(|number| mount.join(format!("{host}-{number}")));
+        let found = dirs.find(|dir| {
+            fs::create_dir(dir).unwrap();
+            fs::write(dir.join("file"), host).unwrap();
+            let mut info = [0; 1024];
+            getxattr(dir.join("file"), "trusted.glusterfs.pathinfo", &mut info).unwrap();
+            String::from_utf8_lossy(&info).contains(&format!(":{host}:"))
+        });
+        found.unwrap().join("file")
+    };
+    let (from, to) = (dir_on("gfs01"), dir_on("gfs02"));
+
+    // The target set commits slower than the source set waits for it.
+    let (pid, log) = (
+        target.brickd_pid().unwrap(),
+        cluster.scratch_dir("strace").join("log"),
+    );
+    let mut strace = target.command("strace");
+    strace.args(["-f", "-p", &pid.to_string(), "--trace=fsync,syncfs"]);
+    strace.arg("--inject=fsync,syncfs:delay_enter=3s");
+    let mut strace = Process::start(strace, &log);
+    let is_logged = |text| fs::read_to_string(&log).unwrap().contains(text);
+    wait_until(SOON, "strace is attached", || is_logged("attached"));
+    std::thread::scope(|scope| {
+        let renaming = scope.spawn(|| fs::rename(&from, &to));
+        wait_until(SOON, "the target set syncs", || is_logged("sync"));
+        source.mortar("volume set v01 features.read-only on").ok();
+        wait_until(SOON, "the sync has ended", || is_logged("DELAYED"));
+        strace.signal(Signal::TERM);
+        strace.wait(SOON);
+        renaming.join().unwrap().unwrap();
+    });
+    assert_eq!(fs::read_to_string(&to).unwrap(), "gfs01");
+    assert!(!from.exists() && is_refused(fs::rename(&to, &from)));
+}
+
 #[test]
 fn the_owner_options_apply_to_the_root_when_set_and_at_the_start() {
     let cluster = Cluster::two_hosts();
@@ -98,3 +144,31 @@ fn tuning_options_are_stored_with_a_note_and_missing_features_are_refused() {
     mortar("volume reset v01 performance.cache-size").ok();
     assert!(!mortar("volume info").ok().contains("cache-size"));
 }
+
+#[test(requires("python3"))]
+fn a_store_whose_writeback_is_refused_is_not_read_back() {
+    let cluster = Cluster::one_host();
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    fs::write(mount.join("file"), "old".repeat(2000)).unwrap();
+    let mut python = cluster.host("gfs01").command("python3");
+    python.args(["-c", STORE_TO_A_READ_ONLY_VOLUME]);
+    python.arg(program("mortar")).current_dir(mount.path());
+    assert_eq!(run(python, SOON).ok(), "Read-only file system\n");
+    assert!(fs::read(mount.join("file")).unwrap().starts_with(b"old"));
+}
+
+const STORE_TO_A_READ_ONLY_VOLUME: &str = r#"
+import mmap, os, subprocess, sys
+file = os.open("file", os.O_RDWR)
+pages = mmap.mmap(file, 4096)
+subprocess.run([sys.argv[1], *"volume set v01 features.read-only on".split()], capture_output=True)
+try:
+    while True:
+        os.utime(".")
+except OSError:
+    pages[:3] = b"NEW"
+try:
+    pages.flush()
+except OSError as error:
+    print(error.strerror)
+"#;

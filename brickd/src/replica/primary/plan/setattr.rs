@@ -38,7 +38,7 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
         mode: match (requested_mode, op.kill_suidgid) {
             (Some(mode), true) => Some(clear_privileges(&object, mode).0.unwrap_or(mode)),
             (Some(mode), false) => Some(mode),
-            (None, _) if op.kill_sgid && object.mode & S_ISGID != 0 => {
+            (None, _) if op.kill_sgid_of == Some(object.gid) && object.mode & S_ISGID != 0 => {
                 Some(after_kill.unwrap_or(object.mode) & !S_ISGID)
             }
             (None, _) => after_kill,

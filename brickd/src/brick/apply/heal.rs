@@ -178,8 +178,8 @@ impl Inner {
             let mut growing = Vec::new();
             for kept in xattrs.iter().filter(|it| !is_host_label(&it.name)) {
                 let name = xattr::client_name(&kept.name)?;
-                match xattr::get(of, &name, &mut []) {
-                    Ok(len) if len >= kept.value.len() => xattr::set(of, &name, &kept.value)?,
+                match xattr::get_all(of, &name) {
+                    Ok(old) if old.len() >= kept.value.len() => xattr::set(of, &name, &kept.value)?,
                     Ok(_) | Err(_) => growing.push((name, &kept.value)),
                 }
             }

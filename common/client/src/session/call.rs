@@ -388,6 +388,9 @@ impl Session {
                     if matches!(lost, ConnectionError::Cancelled { .. }) {
                         self.brick_reachable.store(true, Ordering::Release);
                     }
+                    if matches!(lost, ConnectionError::Refused { .. }) {
+                        search.rejected(lost.to_string());
+                    }
                     search.failed(brick.brick, lost.to_string());
                     waiting.set_last_error(search.problem());
                     if matches!(lost, ConnectionError::NotAllowed { .. }) {

@@ -62,6 +62,8 @@ pub struct BrickSearch {
     failed: Vec<BrickId>,
     backoff: Duration,
     problem: Option<String>,
+    /// Why a brick rejected the connection in this round. It explains more than a dead host does.
+    rejection: Option<String>,
 }
 
 impl Default for BrickSearch {
@@ -70,6 +72,7 @@ impl Default for BrickSearch {
             failed: Vec::new(),
             backoff: BACKOFF_INITIAL,
             problem: None,
+            rejection: None,
         }
     }
 }
@@ -84,9 +87,15 @@ impl BrickSearch {
         }
     }
 
-    /// Returns the error message of the last brick that failed to serve the request.
+    /// Records that a running brick rejected the connection, with the error `problem`.
+    pub fn rejected(&mut self, problem: String) {
+        self.rejection = Some(problem);
+    }
+
+    /// Returns the error message of a rejection, or else of the last brick that failed to serve the
+    /// request.
     pub fn problem(&self) -> Option<&str> {
-        self.problem.as_deref()
+        self.rejection.as_deref().or(self.problem.as_deref())
     }
 }
 
@@ -137,6 +146,7 @@ impl Route {
             .wait_timeout(state, search.backoff)
             .unwrap_or_else(PoisonError::into_inner);
         search.failed.clear();
+        search.rejection = None;
         search.backoff = (search.backoff * 3 / 2).min(BACKOFF_MAX);
     }
 

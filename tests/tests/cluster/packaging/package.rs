@@ -65,8 +65,9 @@ fn build_packages(to: &Path) -> Vec<String> {
     ));
     build.env("BUILD", program("mortar").parent().unwrap());
     build.arg(to);
-    // Skip compression, which only matters for downloads.
-    build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    // The fastest compression that lintian accepts.
+    build.env("DPKG_DEB_COMPRESSOR_TYPE", "gzip");
+    build.env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
     let paths = run(build, WITHIN).ok();
     assert_eq!(paths.matches(".deb\n").count(), 2, "{paths}");
     paths.lines().map(str::to_owned).collect()

@@ -9,6 +9,7 @@
 
 mod applied;
 mod apply;
+mod background;
 mod ballast;
 mod check;
 mod checksums;
@@ -23,11 +24,13 @@ mod handle;
 mod heal_source;
 mod inner;
 mod inode_cache;
+mod inode_index;
 mod link_locks;
 mod lost_ranges;
 mod negative_cache;
 mod newest_gfid;
 pub mod offline;
+mod parents;
 mod preallocation;
 mod prepare;
 mod read;
@@ -38,6 +41,7 @@ mod records;
 mod recover;
 mod reserve;
 pub mod store;
+mod sweep;
 mod volume_file;
 mod write_behind;
 mod xattr;
@@ -47,11 +51,11 @@ mod tests;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, RwLock, Weak};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::data::{Change, DiskSpace, Object, ReadDir, ReadDirPage, StatFs};
 use mortar_proto::registry::Limits;
@@ -61,15 +65,16 @@ use std::os::fd::AsFd;
 use ballast::{Ballast, BallastUse};
 use dirty_spans::DirtySpanFile;
 pub use inner::SharedDisk;
-use inner::{Inner, ObjectLocks, Wake, disk_clock_ms};
+use inner::{Inner, ObjectLocks, disk_clock_ms};
 use inode_cache::{InodeCache, lock};
 use link_locks::LinkLocks;
 use negative_cache::MissingHandles;
-pub use prepare::xattr_room;
 use reclaim::ReclaimQueue;
 use records::Records;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
-pub use store::{BrickError, DeletionCheck, ErrorContext, HealSource, Store, StoredState};
+pub use store::{
+    BrickError, DeletionCheck, ErrorContext, Freshness, HealSource, Store, StoredState,
+};
 use volume_file::StateFile;
 use write_behind::WriteBehindQueue;
 pub use xattr::is_brick_xattr;
@@ -91,7 +96,6 @@ pub struct BrickIdentity {
 /// shutdown.
 pub struct Brick {
     inner: Arc<Inner>,
-    threads: Vec<JoinHandle<()>>,
     /// Dropped last, once the brick directory has been released.
     open_token: Arc<()>,
 }
@@ -164,7 +168,7 @@ impl Brick {
         prepare::deinitialize(path, identity, force)
     }
 
-    /// Opens and locks the brick at `path`, runs crash recovery and starts the background threads.
+    /// Opens and locks the brick at `path`, runs crash recovery and starts the background tasks.
     /// Fails if the directory is not the brick `identity` or is already in use. `reserve` is the
     /// part of the disk that user data may not fill.
     pub fn open(
@@ -190,15 +194,11 @@ impl Brick {
             .map_err(|error| {
                 inner.error(error, || format!("recovering brick {}", path.display()))
             })?;
-        let mut brick = Brick {
-            inner: Arc::clone(&inner),
-            threads: Vec::new(),
+        inner.start_tasks();
+        let brick = Brick {
+            inner,
             open_token: Arc::default(),
         };
-        brick.spawn("brick-keeper", Inner::run_housekeeping)?;
-        brick.spawn("brick-freer", Inner::run_large_file_reclaim)?;
-        brick.spawn("brick-closer", Inner::run_reclaim)?;
-        brick.spawn("brick-writer", Inner::run_write_behind)?;
         tracing::info!(brick = %path.display(), volume = %identity.volume_name, crashed, "brick opened");
         Ok(brick)
     }
@@ -247,20 +247,6 @@ impl Brick {
         self.inner.write_back_idle(self.inner.now_ms());
     }
 
-    fn spawn(&mut self, name: &str, body: fn(&Inner)) -> Result<(), BrickError> {
-        let inner = Arc::clone(&self.inner);
-        let thread = std::thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(move || body(&inner))
-            .map_err(|error| {
-                BrickError::NotThisBrick(format!(
-                    "cannot start a background thread of the brick: {error}"
-                ))
-            })?;
-        self.threads.push(thread);
-        Ok(())
-    }
-
     fn object_error(&self, error: Errno, what: &'static str, gfid: Gfid) -> BrickError {
         self.inner.error(error, || ErrorContext::Object(what, gfid))
     }
@@ -299,17 +285,7 @@ impl Brick {
 
 impl Drop for Brick {
     fn drop(&mut self) {
-        self.inner.stop.store(true, Ordering::Release);
-        {
-            let _guard = lock(&self.inner.wake_lock);
-            self.inner.wake.notify_all();
-        }
-        self.inner.write_behind.wake();
-        self.inner.reclaim.wake();
-        for thread in self.threads.drain(..) {
-            // A panicked thread has already printed its message; its pending work is flushed below.
-            let _ = thread.join();
-        }
+        self.inner.stop_tasks();
         if self.inner.sync_all().is_err() {
             return;
         }
@@ -370,8 +346,9 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
         missing: MissingHandles::default(),
         failed: OnceLock::new(),
         stop: AtomicBool::new(false),
-        wake: Condvar::new(),
-        wake_lock: Mutex::new(Wake::default()),
+        tasks: background::Tasks::default(),
+        pending_sweep: Mutex::default(),
+        inode_index: inode_index::InodeIndex::default(),
         started: Instant::now(),
     })
 }
@@ -433,6 +410,21 @@ impl Store for Brick {
         self.inner
             .parent_of_dir(gfid)
             .map_err(|error| self.object_error(error, "looking up the parent of directory", gfid))
+    }
+
+    fn find_inode(&self, ino: u64, freshness: Freshness) -> Result<Option<Gfid>, BrickError> {
+        let found = self.inner.find_inode(ino, freshness);
+        self.map_errno("searching .mortar/handle", found)
+    }
+
+    fn name_of_dir(&self, gfid: Gfid) -> Result<Bytes, BrickError> {
+        let name = self.inner.name_of_dir(gfid);
+        name.map_err(|error| self.object_error(error, "looking up the name of directory", gfid))
+    }
+
+    fn directory_of_pointer(&self, pointer: Gfid, hint: LinkDir) -> Result<Gfid, BrickError> {
+        let found = self.inner.directory_of_pointer(pointer, hint);
+        found.map_err(|error| self.object_error(error, "searching the directory of", pointer))
     }
 
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError> {

@@ -3,6 +3,7 @@
 mod access_control;
 mod admin_adapters;
 mod connection_limits;
+mod heartbeats;
 mod listen;
 mod lock;
 mod relay;
@@ -20,6 +21,7 @@ use tokio_stream::StreamExt;
 use tonic::service::Routes;
 use tracing::info;
 
+use self::connection_limits::{ConnectionLimits, ControlConnection};
 use crate::host::BrickHost;
 use crate::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
 use crate::{admin, link, web};
@@ -66,6 +68,14 @@ pub struct Config {
         value_name = "N"
     )]
     pub max_clients: NonZeroU32,
+    /// Maximum number of mounts whose latencies /metrics reports, the busiest first
+    #[arg(
+        long,
+        env = "MORTAR_METRICS_CLIENTS",
+        default_value = "100",
+        value_name = "N"
+    )]
+    pub metrics_clients: usize,
     /// low: keep this host's CPUs out of deep idle states while serving requests; any: allow all
     /// idle states
     #[arg(
@@ -181,10 +191,15 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
         Incarnation::random(),
     );
     let stopping = Arc::new(AtomicBool::new(false));
-    let limits = connection_limits::ConnectionLimits::new(config.max_clients);
-    let grpc = listen::start(listener, limits, Arc::clone(&host), Arc::clone(&stopping))?;
+    let limits = Arc::new(ConnectionLimits::new(config.max_clients));
+    let grpc = listen::start(
+        listener,
+        Arc::clone(&limits),
+        Arc::clone(&host),
+        Arc::clone(&stopping),
+    )?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
-    serve_control(&control, config, &registry, &host, grpc, stopped);
+    serve_control(&control, config, &registry, &host, (grpc, limits), stopped);
     log_startup(config, &registry, &advertise_host, port);
     warn_if_old_kernel();
     notify_systemd(NotifyState::Ready);
@@ -221,12 +236,15 @@ fn serve_control(
     config: &Config,
     registry: &Registry,
     host: &Arc<BrickHost>,
-    connections: tokio::sync::mpsc::Receiver<connection_limits::ControlConnection>,
+    (connections, limits): (
+        tokio::sync::mpsc::Receiver<ControlConnection>,
+        Arc<ConnectionLimits>,
+    ),
     stopped: tokio::sync::watch::Receiver<bool>,
 ) {
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;
     let (raft, pool) = registry::services(registry, Arc::clone(&local));
-    let metrics = web::metrics_router(registry.clone(), Arc::clone(&local));
+    let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
     let service = admin::AdminService::new(
         Arc::new(admin_adapters::AdminRegistry(registry.clone())),
         Arc::new(admin_adapters::AdminPeers(registry.clone())),
@@ -245,11 +263,12 @@ fn serve_control(
     let pages = web::page_router(service.clone())
         .layer(guard_page)
         .merge(metrics);
+    let clients = heartbeats::HeartbeatService::server(Arc::clone(host), limits);
     let guarded = Arc::clone(host);
     let mut ended = stopped.clone();
     control.spawn(async move {
         let services = Routes::new(raft).add_service(pool).add_service(admin);
-        let services = services.add_service(claims).into_axum_router();
+        let services = services.add_service(claims).add_service(clients).into_axum_router();
         let guard = axum::middleware::from_fn_with_state(guarded, access_control::authorize_grpc);
         let services = services.layer(guard);
         let services = services.layer(axum::middleware::from_fn(web::only_http2));

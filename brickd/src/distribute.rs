@@ -138,7 +138,7 @@ impl Distributor {
 
     fn start_timer(&self) {
         let (this, mut seen_takeover, mut due_ms) = (Weak::clone(&self.this), None, 0);
-        self.replica.every("distribute", TICK, move |replica| {
+        self.replica.every(TICK, move |replica| {
             let Some(this) = this.upgrade().filter(|this| this.is_serving()) else {
                 return;
             };
@@ -146,7 +146,7 @@ impl Distributor {
             if std::mem::replace(&mut seen_takeover, takeover) != takeover {
                 this.recovery.on_takeover();
                 generation::on_takeover(&*this);
-                this.in_background("permissions", |this| {
+                this.in_background(|this| {
                     run(recovery::restrict_internal_dirs(this));
                 });
             }
@@ -161,7 +161,7 @@ impl Distributor {
     fn spawn_due_work(&self) {
         for kind in IntentKind::ALL {
             if recovery::begin_if_due(self, kind) {
-                self.in_background("recovery", move |this| run(recovery::recover(this, kind)));
+                self.in_background(move |this| run(recovery::recover(this, kind)));
             }
         }
         if generation::is_behind(self) {
@@ -174,10 +174,10 @@ impl Distributor {
         self.spawn_rebalance_round();
     }
 
-    /// Runs `work` on a new thread called `name`, unless the brick has stopped by then.
-    fn in_background(&self, name: &str, work: impl FnOnce(&Distributor) + Send + 'static) {
+    /// Runs `work` on a shared thread, unless the brick has stopped by then.
+    fn in_background(&self, work: impl FnOnce(&Distributor) + Send + 'static) {
         let this = Weak::clone(&self.this);
-        self.replica.in_background(name, move |_| {
+        self.replica.in_background(move |_| {
             if let Some(this) = this.upgrade() {
                 work(&this);
             }

@@ -11,6 +11,7 @@ mod overload;
 mod peer_addresses;
 mod ports;
 mod prepare;
+mod primaries;
 mod report;
 mod root_names;
 mod running;
@@ -86,6 +87,7 @@ pub struct BrickHost {
     denial_log: DenialLog,
     overload: Overload,
     fences: layout_fence::Fences,
+    preferred_primaries: primaries::PreferredPrimaries,
     scrubs: Mutex<scrub::Schedule>,
     storing_definition: Mutex<()>,
     peer_addresses: PeerAddresses,
@@ -144,6 +146,7 @@ impl BrickHost {
             denial_log: DenialLog::default(),
             overload: Overload::default(),
             fences: layout_fence::Fences::default(),
+            preferred_primaries: Default::default(),
             scrubs: Mutex::default(),
             storing_definition: Mutex::default(),
             peer_addresses: PeerAddresses::default(),
@@ -357,6 +360,7 @@ impl BrickHost {
                     }
                     self.record_sole_sync(volume, replica);
                     self.spawn_split_brain_merge(volume, replica);
+                    self.fail_back(view, volume, &distributor);
                 }
                 None if self.is_brick_still_open(BrickId(brick.id)) => {
                     outcome = ReconcileOutcome::Pending

@@ -21,3 +21,5 @@ pub mod salvage;
 pub mod split;
 pub mod steps;
 pub mod web;
+mod workers;
+mod xattr_size;

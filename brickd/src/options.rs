@@ -151,6 +151,25 @@ const PLACEMENT: Spec = Spec {
          the entries of wide ones; 'file' hashes every file, as GlusterFS does.",
 };
 
+const PRIMARY_PLACEMENT: Spec = Spec {
+    key: "cluster.primary-placement",
+    kind: Kind::Keyword(&["spread", "first"]),
+    min: 0,
+    max: 1,
+    default: "spread",
+    description: "Which brick of each replica set is preferred as primary: 'spread' balances the \
+         primaries over the hosts; 'first' picks the brick that is listed first.",
+};
+const FAILBACK_DELAY: Spec = Spec {
+    key: "cluster.failback-delay",
+    kind: Kind::Seconds,
+    min: 0,
+    max: 86_400,
+    default: "30",
+    description: "How long all bricks of a replica set must be in sync before the preferred brick \
+         becomes primary again; 0 never moves a working primary.",
+};
+
 const WRITE_BEHIND: Spec = Spec {
     key: "performance.write-behind",
     kind: Kind::Switch,
@@ -218,6 +237,8 @@ pub const TABLE: &[Spec] = &[
     SPLIT_UNIT,
     SCRUB_FREQUENCY,
     PLACEMENT,
+    PRIMARY_PLACEMENT,
+    FAILBACK_DELAY,
     REBAL_THROTTLE,
     REBAL_MIN_FILE_SIZE,
     WRITE_BEHIND,
@@ -388,6 +409,28 @@ impl Options {
 pub fn scrub_interval(volume: &Volume) -> Option<Duration> {
     let secs = SCRUB_INTERVAL_SECS.get(value(volume, &SCRUB_FREQUENCY) as usize);
     secs.copied().map(Duration::from_secs)
+}
+
+/// How the preferred primaries of a volume are chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PrimaryPlacement {
+    /// They are balanced over the hosts.
+    Spread,
+    /// The first brick of each replica set.
+    First,
+}
+
+/// Returns `cluster.primary-placement`.
+pub fn primary_placement(volume: &Volume) -> PrimaryPlacement {
+    match value(volume, &PRIMARY_PLACEMENT) {
+        0 => PrimaryPlacement::Spread,
+        _ => PrimaryPlacement::First,
+    }
+}
+
+/// Returns `cluster.failback-delay`, or `None` if primaries never fail back.
+pub fn failback_delay(volume: &Volume) -> Option<Duration> {
+    Some(Duration::from_secs(value(volume, &FAILBACK_DELAY))).filter(|it| !it.is_zero())
 }
 
 /// Returns whether the diverged replicas of `volume` are merged automatically, file by file, after

@@ -37,6 +37,7 @@ mod state_machine;
 mod status;
 mod transport;
 mod types;
+mod view_stream;
 
 use std::collections::BTreeSet;
 use std::future::Future;

@@ -8,13 +8,13 @@
 //! Lock order: order lock ([`streams`]), core, session state, heal tracker. The conflict
 //! scheduler's lock is never held together with another lock.
 
-mod background;
 pub mod backup;
 mod brick_health;
 pub mod clients;
 mod commands;
 pub mod core;
 mod epochs;
+mod handover;
 pub mod heal_tracker;
 mod heartbeats;
 pub mod keys;
@@ -36,7 +36,6 @@ use mortar_proto::data::{self, Goodbye, link_message};
 use mortar_proto::registry::{Epoch, Limits};
 use tracing::warn;
 
-use self::background::PostponedTasks;
 use self::backup::apply_pool::ApplyPool;
 use self::backup::follow::Follower;
 use self::clients::connections::Connections;
@@ -52,7 +51,7 @@ use self::primary::heal_driver::HealDriver;
 use self::primary::pending::Pending;
 use self::primary::recover::Tail;
 pub use self::primary::serve::{
-    Attempt, Executed, Lease, NotServed, Operation, RequestHandler, error_result,
+    Attempt, Executed, Lease, NotServed, Operation, RequestHandler, Summons, error_result,
 };
 use self::primary::serve::{CallbackChannels, KeyedMutex};
 pub use self::primary::space::SelfFenceReason;
@@ -76,7 +75,7 @@ pub struct ReplicaSettings {
     pub incarnation: Incarnation,
     /// The id of the volume that the brick belongs to.
     pub volume: VolumeId,
-    /// The volume's name, for logs, messages and thread names.
+    /// The volume's name, for logs and messages.
     pub volume_name: String,
     /// The index of the replica set within the volume.
     pub set: u32,
@@ -119,7 +118,6 @@ pub struct Replica {
     merge_wait: Mutex<MergeWait>,
     /// The epoch in which a merge last started reading this replica's standalone changes.
     merge_read_epoch: AtomicU64,
-    postponed: PostponedTasks,
     change_clock: Mutex<ChangeClock>,
     /// For each partner replica, the id of the newest state query that it has replied to.
     last_query_replies: Mutex<HashMap<BrickId, u64>>,
@@ -138,7 +136,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Starts a replica and its timer threads on an opened brick. The replica determines its own
+    /// Starts a replica and its timers on an opened brick. The replica determines its own
     /// role from the brick's stored state, from the other replicas, and from `view` (the registry's
     /// record of the replica set, if known yet).
     pub fn start(
@@ -176,7 +174,7 @@ impl Replica {
             callbacks: CallbackChannels::default(),
             leases: Default::default(),
             connections: Connections::default(),
-            apply_pool: ApplyPool::start(&setting.volume_name),
+            apply_pool: ApplyPool::default(),
             tail: Tail::default(),
             follower: Follower::default(),
             heal_driver: HealDriver::default(),
@@ -186,7 +184,6 @@ impl Replica {
             conflicts: Conflicts::default(),
             merge_wait: Mutex::default(),
             merge_read_epoch: AtomicU64::new(0),
-            postponed: PostponedTasks::default(),
             change_clock: Mutex::default(),
             last_query_replies: Mutex::default(),
             stored_epoch: Mutex::new(stored.epoch.as_ref().map_or(0, |epoch| epoch.number)),
@@ -393,11 +390,9 @@ impl Replica {
         self.connections.close_all();
     }
 
-    /// Completes a clean shutdown after [`Replica::halt`]: tells the apply threads to exit and
-    /// syncs the brick. If the sync succeeds, also stores the change number up to which each other
+    /// Completes a clean shutdown after [`Replica::halt`]: syncs the brick. If the sync succeeds, also stores the change number up to which each other
     /// replica has synced its disk. Failures are only logged.
     pub fn finish_stop(&self) {
-        self.apply_pool.stop();
         if let Err(error) = self.store.sync_all() {
             warn!(%error, "shutdown: cannot flush the brick's file system to disk");
             return;

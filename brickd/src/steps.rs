@@ -4,13 +4,18 @@
 //! split-brain conflict checks are all derived from it. A new kind of change needs one entry in
 //! [`step_info`] and one in [`kind_of`], which the compiler enforces.
 
+mod blocks;
+
 use std::ops::Range;
 
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
-    Change, CreateStep, DiskSpace, FallocateStep, HealNameStep, RenameMode, RenameStep, SetAttrStep,
+    Change, CreateStep, DiskSpace, FallocateStep, HealFileStep, HealNameStep, RenameMode,
+    RenameStep, SetAttrStep,
 };
+
+pub use blocks::{BLOCK_BYTES, partial_blocks};
 
 /// Range end that stands for the end of the file, whatever its size.
 pub const END_OF_FILE: u64 = u64::MAX;
@@ -244,6 +249,7 @@ fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepI
                 .with_space(bytes, 0)
         }
         Step::HealName(step) => heal_name(step, info),
+        Step::HealFile(step) => heal_file(step, info),
         Step::Sync(_) => info.called("sync"),
     }
 }
@@ -336,6 +342,22 @@ fn heal_name<'a, 'b>(step: &'a HealNameStep, info: &'b mut StepInfo<'a>) -> &'b 
         true => info.and(Effect::MovesDirectory),
         false => info,
     }
+}
+
+fn heal_file<'a, 'b>(step: &'a HealFileStep, info: &'b mut StepInfo<'a>) -> &'b mut StepInfo<'a> {
+    let object = step
+        .file
+        .as_ref()
+        .and_then(|it| it.object)
+        .unwrap_or_default();
+    let info = match &step.entry {
+        Some(entry) => heal_name(entry, info),
+        None => info,
+    };
+    info.called("heal file")
+        .with(object.gfid, Effect::Changes)
+        .with_written_range(object.gfid, 0..END_OF_FILE)
+        .with_space(object.size, INODES_PER_OBJECT)
 }
 
 impl<'a> StepInfo<'a> {
@@ -479,7 +501,9 @@ pub fn kind_of(step: &Step) -> StepKind {
         Step::SessionOpen(_) | Step::SessionEnd(_) | Step::Lock(_) | Step::Settled(_) => {
             StepKind::Memory
         }
-        Step::HealObject(_) | Step::HealData(_) | Step::HealName(_) => StepKind::Heal,
+        Step::HealObject(_) | Step::HealData(_) | Step::HealName(_) | Step::HealFile(_) => {
+            StepKind::Heal
+        }
         Step::Sync(_) => StepKind::Sync,
     }
 }
@@ -522,59 +546,6 @@ pub fn is_heal(change: &Change) -> bool {
 /// Returns whether `change` is a write that completes no request, so that more usually follow at once.
 pub fn is_batched(change: &Change) -> bool {
     change.session == 0 && matches!(change.step, Some(Step::Write(_)))
-}
-
-/// The block size at which unreadable data is detected and rewritten.
-pub const BLOCK_BYTES: u64 = 4096;
-
-/// Returns the file that `step` modifies and the byte ranges of the 4 KiB blocks that it overwrites
-/// only partially. The file system must read those blocks first. The ranges are clipped to the end
-/// of the file, and the list may be empty.
-///
-/// `size_of` returns a file's size before the step. Returns `None` if the size is unknown, or if
-/// the step is of a kind that changes neither file data nor size.
-pub fn partial_blocks(
-    step: &Step,
-    size_of: impl FnOnce(Gfid) -> Option<u64>,
-) -> Option<(Gfid, Vec<Range<u64>>)> {
-    let range = |offset: u64, len: u64| offset..offset.saturating_add(len);
-    let (gfid, range) = match step {
-        Step::Write(step) => (step.gfid, range(step.offset, step.len.into())),
-        Step::Fallocate(step) => (step.gfid, range(step.offset, step.len)),
-        Step::CopyRange(step) => (step.to, range(step.to_offset, step.len)),
-        Step::HealData(step) => (step.gfid, range(step.offset, step.len)),
-        Step::Setattr(step) => (step.gfid, range(step.size?, 0)),
-        Step::HealObject(step) | Step::TakeOver(step) => {
-            (step.object?.gfid, range(step.object?.size, 0))
-        }
-        Step::Create(_)
-        | Step::Link(_)
-        | Step::Unlink(_)
-        | Step::Rmdir(_)
-        | Step::Rename(_)
-        | Step::Setxattr(_)
-        | Step::Removexattr(_)
-        | Step::Fsync(_)
-        | Step::Free(_)
-        | Step::HealName(_)
-        | Step::Sync(_)
-        | Step::SessionOpen(_)
-        | Step::SessionEnd(_)
-        | Step::Open(_)
-        | Step::Release(_)
-        | Step::Lock(_)
-        | Step::Settled(_) => return None,
-    };
-    let size = size_of(gfid?)?;
-    // A step beyond the end of the file zeroes the rest of the last block.
-    let edges = [range.start.min(size), range.end].into_iter();
-    let starts = edges.filter(|at| at % BLOCK_BYTES != 0);
-    let starts = starts
-        .map(|at| at - at % BLOCK_BYTES)
-        .filter(|at| *at < size);
-    let mut blocks: Vec<_> = starts.map(|at| at..size.min(at + BLOCK_BYTES)).collect();
-    blocks.dedup();
-    Some((gfid?, blocks))
 }
 
 /// Returns whether `change` is an fsync or a synchronous write, whose acknowledgement guarantees

@@ -34,13 +34,23 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; conn
 struct MetricsSource {
     registry: Registry,
     local: Arc<dyn LocalBricks>,
+    clients_max: usize,
 }
 
-/// Returns the router for `/metrics`, which serves this host's metrics to any client.
-pub fn metrics_router(registry: Registry, local: Arc<dyn LocalBricks>) -> Router {
+/// Returns the router for `/metrics`, which serves this host's metrics to any client. They include
+/// the latencies of at most `clients_max` mounts.
+pub fn metrics_router(
+    registry: Registry,
+    local: Arc<dyn LocalBricks>,
+    clients_max: usize,
+) -> Router {
     Router::new()
         .route("/metrics", get(serve_metrics))
-        .with_state(MetricsSource { registry, local })
+        .with_state(MetricsSource {
+            registry,
+            local,
+            clients_max,
+        })
 }
 
 /// Returns the router for the status page: its static files and `/pool.json`.
@@ -146,6 +156,7 @@ impl MetricsSource {
             refused_connections: self.local.refused_connections().total,
             name: self.registry.local().host,
             peers: view.peers.len(),
+            clients_max: self.clients_max,
             bricks,
         }
     }

@@ -212,8 +212,7 @@ impl Fs {
                 }
             });
             let releases = releases.clone();
-            session
-                .spawn_callback_channel(callbacks::MountCallbacks::new(releases, weak.clone()))?;
+            session.set_callback_handler(callbacks::MountCallbacks::new(releases, weak.clone()));
             file_io::deferred_release::spawn_release_thread(&weak, session)
         });
         started

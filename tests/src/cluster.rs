@@ -18,6 +18,7 @@ mod net;
 mod pool;
 mod power;
 mod process;
+mod usage;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,6 +40,7 @@ pub use power::{FileSystem, PowerCutSymptom, cut_power};
 pub use process::{
     CommandOutput, Process, RunningCommand, program, run, signal_process, wait_until,
 };
+pub use usage::Usage;
 
 use churn::Churn;
 use net::{Switch, processes_in};

@@ -132,6 +132,8 @@ pub struct Summary {
     pub full_heals: usize,
     /// Number of replicas that rejoined after a heal.
     pub joins: usize,
+    /// Number of proposed handovers of the primary role.
+    pub handovers: usize,
     /// Number of fenced replicas that were merged.
     pub merges: usize,
     /// Number of replica sets that migrated to other disks.
@@ -159,6 +161,7 @@ impl Summary {
         self.heals += other.heals;
         self.full_heals += other.full_heals;
         self.joins += other.joins;
+        self.handovers += other.handovers;
         self.merges += other.merges;
         self.migrations += other.migrations;
         self.fenced += other.fenced;

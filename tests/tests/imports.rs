@@ -107,6 +107,14 @@ const RULES: &[Rule] = &[
         may_not_name: &["SystemTime", "Instant"],
     },
     Rule {
+        of: &[
+            "brickd/src/workers.rs",
+            "brickd/src/workers",
+            "brickd/src/xattr_size.rs",
+        ],
+        may_not_name: &["crate::"],
+    },
+    Rule {
         of: &["brickd/src/steps.rs"],
         may_not_name: &["crate::", "super::"],
     },

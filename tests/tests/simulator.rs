@@ -67,6 +67,7 @@ fn invariants_hold_under_faults() {
     );
     assert!(total.operations > 100 * summaries.len());
     assert!(count(|run| run.joins > 0) > summaries.len() / 2);
+    assert!(count(|run| run.handovers > 0) > summaries.len() / 2);
     assert!(count(|run| run.epochs > 4) > summaries.len() / 4);
     assert!(count(|run| run.split_brain) > 0 && count(|run| run.rolled_back) > 0);
     let merged = count(|run| run.merges > 0);

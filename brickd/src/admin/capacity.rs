@@ -1,6 +1,5 @@
-//! Checks that the disk of a new brick is large enough for the data of its replica set.
+//! Checks that the disk of a new brick can hold the data and the xattrs of its replica set.
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use mortar_common::BrickId;
@@ -8,9 +7,10 @@ use mortar_proto::control::{
     BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickRequest, PrepareStep,
 };
 use mortar_proto::data::DiskSpace;
-use mortar_proto::registry::{Peer, Volume};
+use mortar_proto::registry::{Limits, Peer, Volume};
 
 use super::{AdminService, Refusal};
+use crate::xattr_size::xattr_room;
 
 /// Time limit for summing the space used by a volume's objects. After it, the partial sum decides.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ impl AdminService {
         volume: &Volume,
         peer: &Peer,
         new: PrepareBrickRequest,
-        error_prefix: impl FnOnce() -> String,
+        error_prefix: impl Fn() -> String,
     ) -> Result<(), Refusal> {
         let set = new.set;
         // The directory's suitability is checked elsewhere. An older release reports no free space.
@@ -34,11 +34,55 @@ impl AdminService {
             force: true,
             ..new
         };
-        let Some(available) = self.send_prepare(peer, check).await?.room else {
+        let disk = self.send_prepare(peer, check).await?;
+        if let Some(available) = disk.room {
+            self.check_set_fits(volume, set, available, &error_prefix)
+                .await?;
+        }
+        let limits = disk.limits.unwrap_or_default();
+        self.check_xattrs_fit(volume, set, limits, error_prefix)
+            .await
+    }
+
+    /// Checks that the xattrs of each object of replica set `set` fit on a disk with `limits`. Reads
+    /// every object, but only if that disk has less room for them than the volume permits.
+    async fn check_xattrs_fit(
+        &self,
+        volume: &Volume,
+        set: u32,
+        limits: Limits,
+        error_prefix: impl FnOnce() -> String,
+    ) -> Result<(), Refusal> {
+        let permitted = volume.limits.unwrap_or_default();
+        if permitted.intersect(limits).xattr_bytes == permitted.xattr_bytes {
+            return Ok(());
+        }
+        let room = xattr_room(limits.xattr_bytes);
+        let replicas = self.in_sync_replicas(volume, set).await;
+        let Some(replica) = replicas.first() else {
             return Ok(());
         };
-        self.check_set_fits(volume, set, available, error_prefix)
-            .await
+        let Some(peer) = self.peer_of_replica(volume, replica) else {
+            return Ok(());
+        };
+        let mut request = CheckRequest {
+            xattr_room: room,
+            ..progress_request(volume, replica)
+        };
+        loop {
+            let page = self.check_page_on(&peer, request.clone()).await?;
+            if let Some(path) = page.oversized {
+                return Err(Refusal(format!(
+                    "{}: its file system holds {room} bytes of extended attributes per file, and \
+                     {path} has more: use the same file system and block size as the other bricks",
+                    error_prefix()
+                )));
+            }
+            request.after = page.next;
+            if request.after.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     /// Checks that the data of replica set `set` fits in `available`, if its size is known.
@@ -49,31 +93,16 @@ impl AdminService {
         available: DiskSpace,
         error_prefix: impl FnOnce() -> String,
     ) -> Result<(), Refusal> {
-        let view = self.registry.view();
-        let mut sets = view
-            .volumes
-            .get(&volume.name)
-            .into_iter()
-            .flat_map(|it| &it.sets);
-        let in_sync = sets
-            .find(|it| it.index == set)
-            .and_then(|it| it.epoch.as_ref());
-        let in_sync: HashSet<u64> = in_sync.map_or_else(HashSet::new, |epoch| {
-            epoch.in_sync.iter().map(|replica| replica.brick).collect()
-        });
-        let states = self.brick_states(&view, &volume.name).await;
-        let replicas = states
-            .values()
-            .filter(|state| state.online && in_sync.contains(&state.id));
+        let replicas = self.in_sync_replicas(volume, set).await;
         // A disk may hold other data besides its brick, so count the objects only if the whole
         // disk's usage does not fit.
         if replicas
-            .clone()
+            .iter()
             .any(|replica| shortfall(available, disk_usage(replica)).is_none())
         {
             return Ok(());
         }
-        for replica in replicas {
+        for replica in &replicas {
             if let Some(needed) = self.measure_brick_usage(volume, replica, available).await {
                 return match shortfall(available, needed) {
                     None => Ok(()),
@@ -88,6 +117,25 @@ impl AdminService {
         Ok(())
     }
 
+    /// Returns the online in-sync replicas of replica set `set`.
+    async fn in_sync_replicas(&self, volume: &Volume, set: u32) -> Vec<BrickState> {
+        let view = self.registry.view();
+        let current = view.volumes.get(&volume.name);
+        let set = current.and_then(|it| it.sets.iter().find(|it| it.index == set));
+        let Some(epoch) = set.and_then(|it| it.epoch.as_ref()) else {
+            return Vec::new();
+        };
+        let states = self.brick_states(&view, &volume.name).await.into_values();
+        states
+            .filter(|state| state.online && epoch.in_sync.iter().any(|it| it.brick == state.id))
+            .collect()
+    }
+
+    fn peer_of_replica(&self, volume: &Volume, replica: &BrickState) -> Option<Peer> {
+        let brick = volume.bricks.iter().find(|it| it.id == replica.id)?;
+        self.registry.view().peers.get(&brick.peer).cloned()
+    }
+
     /// Sums the bytes and inodes that the volume's files use on the brick `replica`. Returns `None`
     /// if the brick cannot report them. If counting times out, returns the partial sum only if it
     /// already exceeds `available`.
@@ -97,16 +145,11 @@ impl AdminService {
         replica: &BrickState,
         available: DiskSpace,
     ) -> Option<DiskSpace> {
-        let view = self.registry.view();
-        let brick = volume.bricks.iter().find(|it| it.id == replica.id)?;
-        let peer = view.peers.get(&brick.peer)?;
+        let peer = &self.peer_of_replica(volume, replica)?;
         let mut needed = DiskSpace::default();
         let mut request = CheckRequest {
-            volume: volume.name.clone(),
-            brick: replica.id,
-            ask: CheckAsk::CheckProgress.into(),
             taken: true,
-            ..CheckRequest::default()
+            ..progress_request(volume, replica)
         };
         let started = Instant::now();
         loop {
@@ -131,6 +174,15 @@ impl AdminService {
                 return shortfall(available, needed).map(|_| needed);
             }
         }
+    }
+}
+
+fn progress_request(volume: &Volume, replica: &BrickState) -> CheckRequest {
+    CheckRequest {
+        volume: volume.name.clone(),
+        brick: replica.id,
+        ask: CheckAsk::CheckProgress.into(),
+        ..CheckRequest::default()
     }
 }
 

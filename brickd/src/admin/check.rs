@@ -538,8 +538,8 @@ impl Check<'_> {
             ask: ask.into(),
             after,
             gfids: gfids.to_vec(),
-            taken: false,
             order: self.order.into(),
+            ..CheckRequest::default()
         };
         self.admin.check_page_on(&side.peer, request).await
     }

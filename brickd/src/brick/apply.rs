@@ -106,6 +106,7 @@ impl Inner {
             Step::TakeOver(step) => self.adopt_migrated(stamp, step),
             Step::HealData(step) => self.heal_data(step, payload),
             Step::HealName(step) => self.heal_entry(stamp, step),
+            Step::HealFile(step) => self.heal_file(stamp, step, payload),
             // The caller handles `Sync` by calling `Store::sync_all`. The other steps affect only
             // in-memory state.
             Step::Sync(_)
@@ -192,7 +193,7 @@ fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
 /// data: they get no emergency space, because they can be resent later.
 fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
-        Step::HealObject(_) | Step::HealData(_) => None,
+        Step::HealObject(_) | Step::HealData(_) | Step::HealFile(_) => None,
         Step::Create(_)
         | Step::Link(_)
         | Step::Write(_)

@@ -22,6 +22,7 @@ use super::durable::OPEN_DIR;
 use super::handle::DIR_BUFFER_BYTES;
 use super::inner::{Inner, is_disk_failure};
 use super::inode_cache::lock;
+use super::link_locks::InTransition;
 use super::read::gfid_of_name;
 use super::store::{BrickError, DeletionCheck};
 
@@ -102,7 +103,7 @@ impl Inner {
     }
 
     fn detect_deletion(&self, sample: &mut FileSample, mode: DeletionCheck) -> Result<bool, Errno> {
-        if mode == DeletionCheck::Immediate {
+        if mode == DeletionCheck::Immediate || self.is_sweep_pending() {
             return self.was_emptied();
         }
         // The sample includes files that have already lost their entries, and a suspicious sample
@@ -165,6 +166,9 @@ impl Inner {
     }
 
     fn was_emptied(&self) -> Result<bool, Errno> {
+        if self.is_sweep_pending() {
+            return self.lacks_most_entries();
+        }
         let files = self.sample_linked_files()?;
         Ok(indicates_deletion(
             self.files_without_entry(&files)?.len(),
@@ -237,9 +241,17 @@ impl Inner {
     /// Returns whether the file `gfid` has unexpectedly lost all its directory entries: its only
     /// hard link is its handle in `.mortar/handle`, and it is not marked as an orphan. Returns
     /// false for a directory, a missing handle, or a file that is being created or unlinked.
-    fn lacks_entry(&self, gfid: Gfid) -> Result<bool, Errno> {
+    pub(super) fn lacks_entry(&self, gfid: Gfid) -> Result<bool, Errno> {
+        self.lacks_entry_locked(gfid, &self.link_locks.of(gfid))
+    }
+
+    /// Like [`Inner::lacks_entry`], for a caller that holds the link lock of `gfid`.
+    pub(super) fn lacks_entry_locked(
+        &self,
+        gfid: Gfid,
+        in_transition: &InTransition,
+    ) -> Result<bool, Errno> {
         let name = HandleName::of(gfid);
-        let in_transition = self.link_locks.of(gfid);
         if in_transition.contains(gfid) {
             return Ok(false);
         }

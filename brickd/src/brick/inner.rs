@@ -1,5 +1,4 @@
-//! State shared by all parts of an open brick, failure handling, orphan markers and the
-//! housekeeping thread.
+//! State shared by all parts of an open brick, failure handling and orphan markers.
 
 mod write_back;
 
@@ -7,8 +6,8 @@ use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, RwLock};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
+use std::time::Instant;
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::Time;
@@ -30,14 +29,10 @@ use super::store::{BrickError, ErrorContext};
 use super::volume_file::{CrashWindow, StateFile};
 use super::write_behind::WriteBehindQueue;
 
-/// Wakeup interval of the housekeeping thread.
-const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 /// The file in `.mortar` that all orphan markers are hard links to.
 const MARKER: &CStr = c"marker";
 /// Number of lock stripes in [`ObjectLocks`].
 pub(super) const OBJECT_LOCKS: usize = 32;
-/// A cached directory listing is dropped after being unused for one to two times this interval.
-const LISTING_IDLE_MS: u64 = 10_000;
 
 /// The shared state of an open brick.
 pub(super) struct Inner {
@@ -94,8 +89,10 @@ pub(super) struct Inner {
     pub missing: MissingHandles,
     pub failed: OnceLock<Failure>,
     pub stop: AtomicBool,
-    pub wake: Condvar,
-    pub wake_lock: Mutex<Wake>,
+    pub tasks: super::background::Tasks,
+    /// The time of the last sync before a crash, until the files that it has leaked are freed.
+    pub pending_sweep: Mutex<Option<u64>>,
+    pub inode_index: super::inode_index::InodeIndex,
     pub started: Instant,
 }
 
@@ -130,13 +127,6 @@ impl ObjectLocks {
     pub fn of(&self, gfid: Gfid) -> MutexGuard<'_, ()> {
         lock(&self.0[gfid.lo as usize % OBJECT_LOCKS])
     }
-}
-
-/// Pending work for the background threads.
-#[derive(Default)]
-pub(super) struct Wake {
-    /// A large file is waiting in `txn/` to be freed.
-    pub free: bool,
 }
 
 impl Inner {
@@ -331,22 +321,6 @@ impl Inner {
         match rustix::fs::unlinkat(&self.orphan, name.gfid_c_str(), AtFlags::empty()) {
             Err(Errno::NOENT | Errno::ISDIR) => Ok(()),
             other => other,
-        }
-    }
-
-    /// Runs the housekeeping loop until the brick closes. Periodically writes back idle inodes,
-    /// and drops idle cached directory listings.
-    pub fn run_housekeeping(&self) {
-        let mut listings_from_ms = self.now_ms();
-        while !self.is_stopped() {
-            let guard = lock(&self.wake_lock);
-            drop(self.wake.wait_timeout(guard, HOUSEKEEPING_INTERVAL));
-            let now_ms = self.now_ms();
-            if now_ms.saturating_sub(listings_from_ms) >= LISTING_IDLE_MS {
-                self.listings.drop_idle();
-                listings_from_ms = now_ms;
-            }
-            self.write_back_idle(now_ms);
         }
     }
 

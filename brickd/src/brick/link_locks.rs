@@ -9,8 +9,8 @@ use super::inode_cache::lock;
 
 /// Striped per-object locks, held while linking or unlinking a file. They make the last-link check,
 /// the orphan marker update and the operation atomic. Conflict keys serialize the changes to one
-/// object, but a heal displaces entries without holding the displaced object's key. No other lock
-/// is taken under one of these.
+/// object, but a heal displaces entries without holding the displaced object's key. Only the
+/// inode cache is locked under one of these.
 #[derive(Default)]
 pub(super) struct LinkLocks([Mutex<InTransition>; OBJECT_LOCKS]);
 

@@ -21,6 +21,7 @@ use super::store::BrickError;
 use super::volume_file::VolumeFile;
 use super::xattr::{self, XattrTarget};
 use super::{BrickIdentity, Reserve, dirty_spans};
+use crate::xattr_size::EXT4_XATTR_BYTES_MAX;
 pub(super) use probe::supports_acls;
 use teardown::remove_metadata;
 pub(super) use teardown::{deinitialize, identity_if_unused};
@@ -44,9 +45,6 @@ const XFS_MAGIC: i64 = 0x5846_5342;
 const EXT4_LINKS_MAX: u32 = 64_999;
 /// Maximum number of blocks in an ext4 file.
 const EXT4_FILE_BLOCKS_MAX: u64 = u32::MAX as u64;
-/// ext4 stores all xattrs of an inode, including Mortar's, in one block. Users get half a block, up
-/// to this limit.
-const EXT4_XATTR_BYTES_MAX: u64 = 2_048;
 
 type SetupError = BrickError;
 
@@ -227,17 +225,6 @@ fn check_space(path: &Path, dir: &OwnedFd) -> Result<(), SetupError> {
         ));
     }
     Ok(())
-}
-
-/// Returns the space for an object's xattrs on disks whose [`Limits`] have `xattr_bytes`. Except on
-/// XFS, that field is half of the block in which ext4 stores them.
-pub fn xattr_room(xattr_bytes: u32) -> u32 {
-    /// The block's header, `trusted.mortar`, a security label and `trusted.mortar.lost`.
-    const RESERVED_BYTES: u32 = 1024;
-    match u64::from(xattr_bytes) <= EXT4_XATTR_BYTES_MAX {
-        true => xattr_bytes.max((2 * xattr_bytes).saturating_sub(RESERVED_BYTES)),
-        false => xattr_bytes,
-    }
 }
 
 fn limits_of(path: &Path, dir: &OwnedFd) -> Result<Limits, SetupError> {

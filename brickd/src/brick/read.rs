@@ -42,6 +42,14 @@ impl Inner {
             self.stat(&target)
                 .map(|it| (it, it.st_size.max(0).cast_unsigned()))
         })?;
+        // A leaked file is about to be freed.
+        if stat.st_nlink == 1
+            && !inode.is_dir()
+            && self.is_sweep_pending()
+            && self.lacks_entry(gfid)?
+        {
+            return Err(Errno::NOENT);
+        }
         let mut nlink = stat.st_nlink as u32;
         // Exclude a file's handle, and `.mortar` in the root, from the link count.
         if !inode.is_dir() || (gfid == Gfid::ROOT && nlink > 2) {
@@ -307,7 +315,7 @@ impl Inner {
     pub fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
         let (inode, fd) = self.file(gfid)?;
         let mut sum = Xxh3::new();
-        let mut buffer = Vec::with_capacity(SUM_BYTES);
+        let mut buffer = Vec::with_capacity(len.min(SUM_BYTES as u64) as usize);
         let mut done = 0;
         while done < len {
             buffer.clear();

@@ -2,7 +2,7 @@
 //!
 //! The file system frees an inode when its last descriptor is closed. That may involve reading
 //! allocation bitmaps and issuing discards (`mount -o discard`): 100 µs for a small file on such a
-//! disk, 30 µs on others. An unlink therefore queues a descriptor here, and a thread closes it. The
+//! disk, 30 µs on others. An unlink therefore queues a descriptor here, and a background task closes it. The
 //! object has no entry and no handle by then, so after a crash the file system frees it on its own.
 //!
 //! Queued space counts as free. An operation that still hits ENOSPC waits for the queue to drain.
@@ -21,7 +21,7 @@ use super::inode_cache::lock;
 
 /// Maximum queue length. Beyond it, the unlinking thread frees the object itself.
 const QUEUE_MAX: usize = 256;
-/// Time that the thread waits after its wakeup, to batch further objects. A wakeup costs as much
+/// Delay before queued objects are freed, to batch further ones. A wakeup costs as much
 /// as freeing two small files.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
@@ -35,7 +35,6 @@ pub(super) struct PinnedInode {
 #[derive(Default)]
 pub(super) struct ReclaimQueue {
     state: Mutex<State>,
-    enqueued: Signal,
     freed: Signal,
 }
 
@@ -59,9 +58,6 @@ impl ReclaimQueue {
         state.pending.bytes += removed.bytes;
         state.pending.objects += 1;
         state.waiting.push(removed);
-        if state.waiting.len() == 1 {
-            self.enqueued.notify_one();
-        }
     }
 
     /// Returns the bytes and inodes of unlinked objects that are queued but not yet freed.
@@ -79,7 +75,8 @@ impl ReclaimQueue {
         freed_any || others_free
     }
 
-    fn free_queued(&self) -> bool {
+    /// Frees the queued objects, and returns whether there were any.
+    pub fn free_queued(&self) -> bool {
         let mut state = lock(&self.state);
         let waiting = std::mem::take(&mut state.waiting);
         if waiting.is_empty() {
@@ -96,12 +93,6 @@ impl ReclaimQueue {
         lock(&self.state).freeing -= 1;
         self.freed.notify_all();
         true
-    }
-
-    /// Wakes the reclaim thread so that it notices that the brick is closing.
-    pub fn wake(&self) {
-        let _state = lock(&self.state);
-        self.enqueued.notify_all();
     }
 }
 
@@ -140,29 +131,12 @@ impl Inner {
         Some(PinnedInode { descriptor, bytes })
     }
 
-    /// Queues an unlinked object's descriptor for the reclaim thread, which frees the object by
+    /// Queues an unlinked object's descriptor for the reclaim task, which frees the object by
     /// closing it. If the queue is full, releases the descriptor at once. Does nothing for `None`.
     pub(super) fn queue_reclaim(&self, removed: Option<PinnedInode>) {
         if let Some(removed) = removed {
             self.reclaim.enqueue(removed);
-        }
-    }
-
-    /// Runs the background thread that frees small unlinked objects by closing their descriptors,
-    /// until the brick closes.
-    pub(super) fn run_reclaim(&self) {
-        loop {
-            {
-                let state = lock(&self.reclaim.state);
-                let is_idle = |state: &mut State| state.waiting.is_empty() && !self.is_stopped();
-                drop(self.reclaim.enqueued.wait_while(state, is_idle));
-            }
-            if !self.is_stopped() {
-                std::thread::sleep(BATCH_DELAY);
-            }
-            if !self.reclaim.free_queued() && self.is_stopped() {
-                return;
-            }
+            self.tasks.reclaim.schedule(BATCH_DELAY);
         }
     }
 }

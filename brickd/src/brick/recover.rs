@@ -3,24 +3,16 @@
 use std::ffi::CString;
 use std::os::fd::AsFd;
 
-use mortar_common::Gfid;
-use rustix::fs::{AtFlags, Mode};
+use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
 use super::apply::{FREE_PREFIX, PENDING_PREFIX};
 use super::ballast::BallastUse;
-use super::disk_format::HandleName;
-use super::durable::OPEN_DIR;
-use super::handle::{each_entry, millis};
+use super::handle::each_entry;
 use super::inner::{Inner, is_full};
 use super::inode_cache::lock;
 use super::read::gfid_of_name;
 use super::{dirty_spans, durable};
-use mortar_proto::data::Time;
-
-/// A handle bucket last modified this long before the last sync cannot contain a partially created
-/// object.
-const SWEEP_SLACK_MS: u64 = 60_000;
 
 impl Inner {
     /// Runs crash recovery when the brick is opened: completes or rolls back interrupted
@@ -53,7 +45,7 @@ impl Inner {
         if let Some(synced_ms) = swept_from_ms
             && !self.lacks_most_entries()?
         {
-            self.sweep(synced_ms)?;
+            self.begin_sweep(synced_ms)?;
         }
         if let Some(root_handle) = new_handles {
             self.sync_disk()?;
@@ -65,14 +57,15 @@ impl Inner {
         Ok(())
     }
 
-    /// Completes or rolls back the interrupted operations in `.mortar/txn`, and schedules pending
-    /// frees of large files.
+    /// Completes or rolls back the interrupted operations in `.mortar/txn`. Large files are freed
+    /// later, in the background.
     fn recover_txn(&self) -> Result<(), Errno> {
         for name in names_in(&self.txn)? {
             let bytes = name.to_bytes();
             if bytes.starts_with(FREE_PREFIX.as_bytes()) {
-                lock(&self.wake_lock).free = true;
-            } else if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
+                continue;
+            }
+            if bytes.starts_with(PENDING_PREFIX.as_bytes()) {
                 self.finish_pending(&name)?;
                 rustix::fs::unlinkat(&self.txn, &*name, AtFlags::empty())?;
             } else if let Some(gfid) = gfid_of_name(&name) {
@@ -90,69 +83,9 @@ impl Inner {
         }
         Ok(())
     }
-
-    /// Frees the files that interrupted creates and unlinks have leaked. A leaked file is in the
-    /// gfid index (`.mortar/handle`), but has neither a directory entry nor an orphan marker (the
-    /// record of an unlinked file that is still open). Also removes obsolete orphan markers.
-    ///
-    /// To save time, scans only the index directories modified since a minute before `synced_ms`,
-    /// the time of the last sync.
-    fn sweep(&self, synced_ms: u64) -> Result<(), Errno> {
-        let mut freed = 0;
-        for bucket in names_in(&self.handle)? {
-            let dir = rustix::fs::openat(&self.handle, &*bucket, OPEN_DIR, Mode::empty())?;
-            let stat = rustix::fs::fstat(&dir)?;
-            let changed = Time {
-                secs: stat.st_mtime,
-                nanos: stat.st_mtime_nsec as u32,
-            };
-            if millis(changed) + SWEEP_SLACK_MS < synced_ms {
-                continue;
-            }
-            for name in names_in(&dir)? {
-                let Some(gfid) = gfid_of_name(&name) else {
-                    continue;
-                };
-                freed += u64::from(self.sweep_handle(gfid)?);
-            }
-        }
-        for gfid in self.orphans()? {
-            self.sweep_marker(gfid)?;
-        }
-        if freed > 0 {
-            tracing::info!(brick = %self.path.display(), freed, "brick recovery freed files without a directory entry, as left by an interrupted \
-                 create or unlink");
-        }
-        Ok(())
-    }
-
-    fn sweep_handle(&self, gfid: Gfid) -> Result<bool, Errno> {
-        let name = HandleName::of(gfid);
-        let stat = self.stat_handle(&name)?;
-        if stat.st_nlink != 1 || self.is_orphan(gfid) {
-            return Ok(false);
-        }
-        let symlink = stat.st_mode & libc::S_IFMT == libc::S_IFLNK;
-        // A directory's handle is a symlink without a gfid; a user's symlink has one.
-        if symlink && self.gfid_at(self.handle.as_fd(), name.c_str())?.is_none() {
-            return Ok(false);
-        }
-        self.free(gfid)?;
-        Ok(true)
-    }
-
-    fn sweep_marker(&self, gfid: Gfid) -> Result<(), Errno> {
-        let name = HandleName::of(gfid);
-        match self.stat_handle(&name) {
-            Ok(stat) if stat.st_nlink > 1 => self.unmark_orphan(&name),
-            Err(Errno::NOENT) => self.unmark_orphan(&name),
-            Ok(_) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
 }
 
-fn names_in(dir: &std::os::fd::OwnedFd) -> Result<Vec<CString>, Errno> {
+pub(super) fn names_in(dir: &std::os::fd::OwnedFd) -> Result<Vec<CString>, Errno> {
     let mut names = Vec::new();
     each_entry(dir, &mut |name, _| {
         names.push(name.to_owned());

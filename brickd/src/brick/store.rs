@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
@@ -107,6 +108,13 @@ impl From<String> for ErrorContext {
 }
 
 impl BrickError {
+    fn unsupported(what: &'static str, gfid: Gfid) -> Self {
+        BrickError::Refused {
+            what: ErrorContext::Object(what, gfid),
+            error: FsError::NotSupported,
+        }
+    }
+
     /// Returns whether the error is a lack of disk space, quota, descriptors or memory.
     pub fn is_out_of_resources(&self) -> bool {
         matches!(
@@ -222,6 +230,23 @@ pub trait Store: Send + Sync {
     /// Returns the parent of the directory `gfid` on this brick. The root is its own parent. Fails
     /// with ENOENT if a heal has moved the directory out of the tree.
     fn parent_of_dir(&self, gfid: Gfid) -> Result<Gfid, BrickError>;
+    /// Returns the object whose [`Gfid::ino`] is `ino`. It may have been freed since. The default
+    /// implementation finds none.
+    fn find_inode(&self, _ino: u64, _freshness: Freshness) -> Result<Option<Gfid>, BrickError> {
+        Ok(None)
+    }
+    /// Returns the name of the directory `gfid` in its parent on this brick.
+    fn name_of_dir(&self, gfid: Gfid) -> Result<Bytes, BrickError> {
+        Err(BrickError::unsupported("looking up the name of", gfid))
+    }
+    /// Returns the directory in which clients see `pointer`. Directories whose new links go to `hint`
+    /// are searched first.
+    fn directory_of_pointer(&self, pointer: Gfid, _hint: LinkDir) -> Result<Gfid, BrickError> {
+        Err(BrickError::unsupported(
+            "searching the directory of",
+            pointer,
+        ))
+    }
     /// Returns the value of the xattr `name`. Internal xattrs such as `trusted.mortar`, and this
     /// host's security labels, are reported as missing.
     fn get_xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Bytes, BrickError>;
@@ -295,6 +320,15 @@ pub trait Store: Send + Sync {
     /// compare after a crash. Each of `codes` marks one group as dirty: the objects created in one
     /// time range. Codes beyond [`DIRTY_SPANS_MAX`] are dropped.
     fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError>;
+}
+
+/// How current the result of [`Store::find_inode`] must be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Freshness {
+    /// Only the objects that earlier searches have seen count.
+    Indexed,
+    /// Every object counts.
+    Current,
 }
 
 /// The reads that a heal performs on its source, and on its target for comparison.

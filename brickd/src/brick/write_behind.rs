@@ -7,8 +7,7 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-
-use mortar_common::Signal;
+use std::time::Duration;
 
 use super::durable;
 use super::inner::Inner;
@@ -50,15 +49,6 @@ impl SequentialWrites {
 #[derive(Default)]
 pub(super) struct WriteBehindQueue {
     waiting: Mutex<VecDeque<Arc<OwnedFd>>>,
-    enqueued: Signal,
-}
-
-impl WriteBehindQueue {
-    /// Wakes the write-behind thread so that it notices that the brick is closing.
-    pub fn wake(&self) {
-        let _waiting = lock(&self.waiting);
-        self.enqueued.notify_all();
-    }
 }
 
 impl Inner {
@@ -76,27 +66,16 @@ impl Inner {
             let mut waiting = lock(&self.write_behind.waiting);
             if waiting.len() < QUEUE_MAX {
                 waiting.push_back(Arc::clone(fd));
-                self.write_behind.enqueued.notify_one();
+                self.tasks.write_behind.schedule(Duration::ZERO);
             }
         }
     }
 
-    /// Runs the thread that starts writeback of the queued files, until the brick closes. It is a
-    /// separate thread because a slow disk can block the call.
-    pub(super) fn run_write_behind(&self) {
-        loop {
-            let next = {
-                let waiting = lock(&self.write_behind.waiting);
-                let idle = |waiting: &mut VecDeque<_>| waiting.is_empty() && !self.is_stopped();
-                self.write_behind
-                    .enqueued
-                    .wait_while(waiting, idle)
-                    .pop_front()
-            };
-            match next {
-                Some(fd) if !self.is_stopped() => durable::start_writeback(&fd),
-                _ => return,
-            }
+    /// Starts writeback of the queued files. A slow disk can block the call.
+    pub(super) fn start_due_writebacks(&self) {
+        let next = || lock(&self.write_behind.waiting).pop_front();
+        while let Some(fd) = next().filter(|_| !self.is_stopped()) {
+            durable::start_writeback(&fd);
         }
     }
 }

@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::{enclosing_remote_dir, pointers};
 use crate::brick::{Brick, BrickError, HealSource, Store, store::handle_bucket};
 use crate::heal::query::with_labels;
+use crate::xattr_size::xattr_bytes;
 
 /// Limits of one page: number of objects, bytes of entry gfids, and approximate duration.
 const OBJECTS_MAX: usize = 1_024;
@@ -55,9 +56,10 @@ pub fn page(
     }
     let cursor = request.after.clone().unwrap_or_default();
     if ask == CheckAsk::CheckProgress {
-        return match request.taken {
-            true => disk_usage(brick, cursor.bucket),
-            false => Ok(CheckPage::default()),
+        return match (request.taken, request.xattr_room) {
+            (true, _) => disk_usage(brick, cursor.bucket),
+            (false, 0) => Ok(CheckPage::default()),
+            (false, _) => find_oversized(brick, request, &cursor),
         };
     }
     let source = match ask {
@@ -105,6 +107,41 @@ fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
         taken.objects += more.objects;
     }
     page.taken = Some(taken);
+    Ok(page)
+}
+
+/// Looks for an object whose xattrs exceed `request.xattr_room`. Each call scans for about a second,
+/// and returns a cursor if objects remain.
+fn find_oversized(
+    brick: &Brick,
+    request: &CheckRequest,
+    cursor: &CheckCursor,
+) -> Result<CheckPage, BrickError> {
+    let started = Instant::now();
+    let mut handles = Handles::after(brick, request, cursor);
+    let mut page = CheckPage::default();
+    while let Some(gfid) = handles.next()? {
+        let xattrs = match brick.heal_object(gfid) {
+            Ok(step) => step.xattrs,
+            Err(error) if is_absent(&error) => continue,
+            Err(error) => return Err(error),
+        };
+        let sizes = xattrs
+            .iter()
+            .map(|it| xattr_bytes(&it.name, it.value.len()));
+        if sizes.sum::<usize>() > request.xattr_room as usize {
+            page.oversized = Some(brick.path_of(gfid).unwrap_or_else(|| gfid.to_string()));
+            break;
+        }
+        if started.elapsed() >= PAGE_TIME {
+            page.next = Some(CheckCursor {
+                bucket: handle_bucket(gfid),
+                gfid: Some(gfid),
+                ..CheckCursor::default()
+            });
+            break;
+        }
+    }
     Ok(page)
 }
 

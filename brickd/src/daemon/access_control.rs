@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use mortar_proto::control::{claims_server, pool_server};
+use mortar_proto::control::{claims_server, clients_server, pool_server};
 use tonic::Status;
 use tonic::transport::server::TcpConnectInfo;
 
@@ -23,6 +23,8 @@ const PUBLIC_METHODS: [&str; 4] = ["WatchView", "GetRootNames", "Identify", "Rec
 fn required_access(path: &str) -> Option<Access<'static>> {
     match path.trim_start_matches('/').split_once('/') {
         Some((pool_server::SERVICE_NAME, method)) if PUBLIC_METHODS.contains(&method) => None,
+        // It checks `auth.allow` itself.
+        Some((clients_server::SERVICE_NAME, "KeepAlive")) => None,
         Some((claims_server::SERVICE_NAME, _)) => Some(Access::Claims),
         Some(_) | None => Some(Access::Administration),
     }

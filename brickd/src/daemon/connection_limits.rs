@@ -28,6 +28,9 @@ const HTTP_CONNECTIONS_MAX: usize = 128;
 /// Idle timeout of an HTTP/1 connection.
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
+const TOO_FEW_DESCRIPTORS: &str =
+    "it has too few descriptors for more clients; raise brickd's LimitNOFILE";
+
 /// Counts open connections by the resource they use.
 pub struct ConnectionLimits {
     clients_max: usize,
@@ -56,27 +59,38 @@ impl ConnectionLimits {
     pub fn try_acquire_client(&self, client: Option<ClientKey>) -> Result<ClientPermit, String> {
         let max = CLIENT_CONNECTIONS_MAX.min(descriptor_limit() / 2);
         let out_of_connections = || match max < CLIENT_CONNECTIONS_MAX {
-            true => "it has too few descriptors for more clients; raise brickd's LimitNOFILE",
+            true => TOO_FEW_DESCRIPTORS,
             false => "it has too many client connections; spread the bricks over more hosts",
         };
         let connection =
             Permit::try_acquire(&self.client_connections, max).ok_or_else(out_of_connections)?;
-        if let Some(client) = client {
-            let mut clients = lock(&self.clients);
-            let is_new = !clients.contains_key(&client);
-            if is_new && clients.len() >= self.clients_max {
+        let is_new = client.is_some_and(|it| !lock(&self.clients).contains_key(&it));
+        if is_new && self.client_connections.load(Ordering::Relaxed) > max / 2 {
+            return Err(out_of_connections().to_owned());
+        }
+        Ok(ClientPermit {
+            _connection: connection,
+            _mount: client.map(|it| self.try_acquire_mount(it)).transpose()?,
+        })
+    }
+
+    /// Counts `client` against `--max-clients`. The error is the reason for the client's user.
+    pub fn try_acquire_mount(&self, client: ClientKey) -> Result<MountPermit, String> {
+        let mut clients = lock(&self.clients);
+        if !clients.contains_key(&client) {
+            if clients.len() >= self.clients_max {
                 return Err(format!(
                     "its limit of {} clients is reached; raise brickd's --max-clients",
                     self.clients_max
                 ));
             }
-            if is_new && self.client_connections.load(Ordering::Relaxed) > max / 2 {
-                return Err(out_of_connections().to_owned());
+            // Together with the data connections, this leaves an eighth for peers and administration.
+            if clients.len() >= descriptor_limit() / 8 {
+                return Err(TOO_FEW_DESCRIPTORS.to_owned());
             }
-            *clients.entry(client).or_default() += 1;
         }
-        Ok(ClientPermit {
-            _connection: connection,
+        *clients.entry(client).or_default() += 1;
+        Ok(MountPermit {
             clients: Arc::clone(&self.clients),
             client,
         })
@@ -117,16 +131,21 @@ fn lock(clients: &Clients) -> MutexGuard<'_, HashMap<ClientKey, usize>> {
     clients.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One connection of a mount, released on drop.
+/// One data connection of a client, released on drop.
 pub struct ClientPermit {
     _connection: Permit,
-    clients: Arc<Clients>,
-    client: Option<ClientKey>,
+    _mount: Option<MountPermit>,
 }
 
-impl Drop for ClientPermit {
+/// One connection or heartbeat stream of a mount, released on drop.
+pub struct MountPermit {
+    clients: Arc<Clients>,
+    client: ClientKey,
+}
+
+impl Drop for MountPermit {
     fn drop(&mut self) {
-        let Some(client) = self.client else { return };
+        let client = self.client;
         let mut clients = lock(&self.clients);
         match clients.get_mut(&client) {
             Some(count @ 2..) => *count -= 1,

@@ -38,12 +38,11 @@ const STACK_BYTES: usize = 512 << 10;
 /// delivers gRPC and HTTP/1 connections to the control plane.
 pub fn start(
     listener: TcpListener,
-    limits: ConnectionLimits,
+    limits: Arc<ConnectionLimits>,
     host: Arc<BrickHost>,
     stopping: Arc<AtomicBool>,
 ) -> io::Result<tokio::sync::mpsc::Receiver<ControlConnection>> {
     let (grpc, connections) = tokio::sync::mpsc::channel(CONTROL_BACKLOG);
-    let limits = Arc::new(limits);
     std::thread::Builder::new()
         .name("listen".to_owned())
         .spawn(move || {
@@ -159,13 +158,18 @@ fn serve(
         return frame::send(&mut connection, Kind::Hello, &reply, &[]);
     }
     let is_client = hello.role() == Role::Client;
-    let mount = || (!host.is_from_pool(&connection)).then(|| ClientKey::of(&hello));
+    let endpoints = (address, connection.local_addr()?.ip());
+    let mount = || (!host.is_from_pool(endpoints)).then(|| ClientKey::of(&hello));
     let acquire = || limits.try_acquire_client(mount());
     match is_client.then(acquire).transpose() {
         Ok(_permit) => dispatch(connection, hello, host),
         Err(refusal) => {
             host.overload().record_refusal(&refusal);
-            refuse(&mut connection, host, refusal)
+            let reply = Hello {
+                overloaded: true,
+                ..hello_reply(host, refusal)
+            };
+            frame::send(&mut connection, Kind::Hello, &reply, &[])
         }
     }
 }

@@ -44,7 +44,7 @@ impl Distributor {
         }
         state.is_running = true;
         drop(state);
-        self.in_background("aliases", move |this| {
+        self.in_background(move |this| {
             let began = Instant::now();
             let is_done = migration::load_table(this).is_ok()
                 && run(root_aliases::update(this, &root.entries)).is_ok();

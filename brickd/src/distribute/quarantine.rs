@@ -80,7 +80,7 @@ impl Distributor {
             return;
         };
         state.is_busy.store(true, Ordering::Release);
-        self.in_background("quarantine", move |this| {
+        self.in_background(move |this| {
             let state = &this.quarantine;
             let done = match pass {
                 QuarantinePass::Scan => {

@@ -124,7 +124,7 @@ impl Distributor {
         if is_paused || !self.may_rebalance() || state.is_busy.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.in_background("rebalance", |this| {
+        self.in_background(|this| {
             let state = &this.rebalancer;
             let settings = *lock(&state.settings);
             let mut progress = lock(&state.progress);

@@ -5,13 +5,14 @@
 //! (which creates the object if the target lacks it), then directory entries and data, and finally
 //! the attributes again, because entries and data disturb the timestamps. Each heal change is read
 //! and numbered while holding the conflict keys of what it touches, so the target applies it at the
-//! same position among client changes.
+//! same position among client changes. A new small file is sent whole, together with its entry.
 
 mod compare;
 mod deleted;
 mod entries;
 mod file_data;
 mod low_space;
+mod small_files;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -308,12 +309,16 @@ impl<'a> Healer<'a> {
     /// source. Objects for which the target has no free inode are skipped and noted in
     /// `lacking_inode`.
     fn ensure_on_target(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
-        let mut unknown: Vec<Gfid> = Vec::new();
-        for gfid in gfids {
-            if !self.target_cache.contains_key(gfid) && !unknown.contains(gfid) {
-                unknown.push(*gfid);
-            }
-        }
+        self.cache_target_objects(gfids)?;
+        self.create_on_target(gfids)
+    }
+
+    /// Adds those of `gfids` that exist on the target to the cache.
+    fn cache_target_objects(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
+        let mut unknown = gfids.to_vec();
+        unknown.retain(|gfid| !self.target_cache.contains_key(gfid));
+        unknown.sort_unstable();
+        unknown.dedup();
         for some in unknown.chunks(STATS_PER_REQUEST) {
             for (gfid, stat) in some.iter().zip(self.stat_on_target(some)?) {
                 if let Some(stat) = stat {
@@ -321,6 +326,11 @@ impl<'a> Healer<'a> {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// The part of [`Healer::ensure_on_target`] that follows [`Healer::cache_target_objects`].
+    fn create_on_target(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
         for gfid in gfids {
             self.lacking_inode.remove(gfid);
             let there = self.target_cache.get(gfid).map(|seen| seen.file_type);
@@ -432,7 +442,18 @@ impl<'a> Healer<'a> {
     /// Queries the heal target for the attributes of `gfids`. An element is `None` if the target
     /// lacks that object.
     fn stat_on_target(&self, gfids: &[Gfid]) -> Result<Vec<Option<TargetStat>>, HealError> {
-        let replies = self.query_target(gfids.iter().map(|gfid| stat_query(*gfid)).collect())?;
+        self.stat_on_target_during(gfids, &mut || ())
+    }
+
+    /// Like [`Healer::stat_on_target`], and runs `meanwhile` while the target works.
+    fn stat_on_target_during(
+        &self,
+        gfids: &[Gfid],
+        meanwhile: &mut dyn FnMut(),
+    ) -> Result<Vec<Option<TargetStat>>, HealError> {
+        let queries = gfids.iter().map(|gfid| stat_query(*gfid)).collect();
+        let replies = self.port.query_target_during(queries, meanwhile)?;
+        let replies = all_succeeded(replies, gfids.len())?;
         let stat = |reply: data::Result| {
             let sum = match reply.ok {
                 Some(Answer::Sum(sum)) => sum,
@@ -454,20 +475,7 @@ impl<'a> Healer<'a> {
     /// is missing or carries an errno.
     fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, HealError> {
         let expected = ops.len();
-        let replies = self.port.query_target(ops)?;
-        if let Some(failed) = replies.iter().find(|reply| reply.errno != 0) {
-            return Err(HealError::InvalidReply(format!(
-                "a heal query failed on the target replica with errno {}",
-                failed.errno
-            )));
-        }
-        if replies.len() != expected {
-            let got = replies.len();
-            return Err(HealError::InvalidReply(format!(
-                "the heal target returned {got} replies to {expected} queries"
-            )));
-        }
-        Ok(replies)
+        all_succeeded(self.port.query_target(ops)?, expected)
     }
 
     fn check_stopped(&self) -> Result<(), HealError> {
@@ -503,6 +511,26 @@ impl<'a> Healer<'a> {
         self.progress.add_records(gone as u64);
         Ok(())
     }
+}
+
+/// Checks that there are `expected` replies, and that none carries an errno.
+fn all_succeeded(
+    replies: Vec<data::Result>,
+    expected: usize,
+) -> Result<Vec<data::Result>, HealError> {
+    if let Some(failed) = replies.iter().find(|reply| reply.errno != 0) {
+        return Err(HealError::InvalidReply(format!(
+            "a heal query failed on the target replica with errno {}",
+            failed.errno
+        )));
+    }
+    if replies.len() != expected {
+        let got = replies.len();
+        return Err(HealError::InvalidReply(format!(
+            "the heal target returned {got} replies to {expected} queries"
+        )));
+    }
+    Ok(replies)
 }
 
 /// Runs `work` with client changes to the objects and directory entries in `keys` locked out, and

@@ -61,8 +61,8 @@ pub trait HealPort: Send + Sync {
     /// Returns [`TargetLost`] if the heal cannot continue; `work` is then not run.
     fn with_keys(&self, keys: &[Key], work: &mut dyn FnMut()) -> Result<(), TargetLost>;
 
-    /// Assigns the next change number to a heal step (`HealObject`, `HealData`, `HealName` or
-    /// `Free`) and sends it to the target after all earlier changes. Returns the number without
+    /// Assigns the next change number to a heal step (`HealObject`, `HealData`, `HealName`,
+    /// `HealFile` or `Free`) and sends it to the target after all earlier changes. Returns the number without
     /// waiting for a reply.
     ///
     /// # Errors
@@ -93,6 +93,24 @@ pub trait HealPort: Send + Sync {
     /// # Errors
     /// Returns [`TargetLost`] if the target is no longer available.
     fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, TargetLost>;
+
+    /// Like [`HealPort::query_target`], and runs `meanwhile` while the target works on the queries.
+    ///
+    /// # Errors
+    /// Returns [`TargetLost`] if the target is no longer available.
+    fn query_target_during(
+        &self,
+        ops: Vec<Op>,
+        meanwhile: &mut dyn FnMut(),
+    ) -> Result<Vec<data::Result>, TargetLost> {
+        meanwhile();
+        self.query_target(ops)
+    }
+
+    /// Returns whether the target applies `HealFile` steps.
+    fn takes_whole_files(&self) -> bool {
+        true
+    }
 
     /// Makes the heal target apply and sync all changes up to number `up_to` (0: all it has
     /// received), and waits for its confirmation.

@@ -193,14 +193,20 @@ impl BrickHost {
         admitted
     }
 
-    /// Returns whether `connection` comes from a host of the pool.
-    pub fn is_from_pool(&self, connection: &TcpStream) -> bool {
-        endpoints_of(connection).is_ok_and(|(address, local_address)| {
-            address == local_address
-                || self
-                    .peer_addresses
-                    .is_link_source(address, &self.registry.view())
-        })
+    /// Returns whether a connection with these remote and local addresses comes from a host of the pool.
+    pub fn is_from_pool(&self, (address, local_address): (IpAddr, IpAddr)) -> bool {
+        address == local_address
+            || self
+                .peer_addresses
+                .is_link_source(address, &self.registry.view())
+    }
+
+    /// Returns `None` if every host may mount `volume`, and otherwise a number that changes whenever
+    /// its access lists may have.
+    pub fn mount_restriction(&self, volume: &[u8]) -> Option<u64> {
+        let view = self.registry.view();
+        let volume = view.volumes.values().find(|it| it.id == volume)?;
+        MountAccess::of(volume).map(|_| view.index)
     }
 
     /// Rejects a client that is too old to enforce `server.root-squash` if the volume has that

@@ -28,7 +28,8 @@ impl BrickHost {
         Ok(running)
     }
 
-    pub(super) fn running_replica(&self, brick: BrickId) -> Option<Arc<Replica>> {
+    /// Returns the replica on the local `brick`, if that is running.
+    pub fn running_replica(&self, brick: BrickId) -> Option<Arc<Replica>> {
         Some(Arc::clone(self.lock_running().get(&brick)?.replica()))
     }
 

@@ -28,10 +28,13 @@ impl BrickHost {
     ) -> Option<RegistryView> {
         let mut sets = volume.sets.iter();
         let set = sets.find(|candidate| candidate.index == set)?;
+        let preferred = self.preferred_primaries.of(view, set);
+        let mut bricks: Vec<BrickId> = set.bricks.iter().copied().map(BrickId).collect();
+        bricks.sort_by_key(|it| Some(it.0) != preferred);
         Some(RegistryView {
             epoch: set.epoch.clone().unwrap_or_default(),
             history: history_for(set, brick.0),
-            bricks: set.bricks.iter().copied().map(BrickId).collect(),
+            bricks,
             votes: self.votes(view),
             synced: set
                 .sole_sync

@@ -27,7 +27,7 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
 pub(super) fn limits_of(volume: &Volume, level: u32) -> Limits {
     let mut limits = volume.limits.unwrap_or_default();
     if level >= LEVEL_OPTIONS {
-        limits.xattr_bytes = crate::brick::xattr_room(limits.xattr_bytes);
+        limits.xattr_bytes = crate::xattr_size::xattr_room(limits.xattr_bytes);
     }
     limits
 }

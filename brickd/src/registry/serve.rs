@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, stream};
+use futures::{Stream, StreamExt};
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::raft_server::{Raft, RaftServer};
 use mortar_proto::control::{
@@ -189,9 +189,8 @@ impl Pool for RegistryService {
         request: Request<WatchViewRequest>,
     ) -> Result<Response<Self::WatchViewStream>, Status> {
         let views = self.registry.subscribe();
-        let after = request.into_inner().after_index;
         let stopping = self.registry.inner.stopping.subscribe();
-        let stream = stream::unfold((views, Some(after)), next_view)
+        let stream = super::view_stream::stream(views, request.into_inner())
             .map(Ok)
             .take_until(stopped(stopping));
         Ok(Response::new(Box::pin(stream)))
@@ -380,28 +379,6 @@ impl Pool for RegistryService {
         let recalled = self.registry.inner.handle_recall(request.get_ref());
         recalled.map(Response::new).map_err(detached_status)
     }
-}
-
-type Watch = tokio::sync::watch::Receiver<Arc<View>>;
-
-/// Produces the next item of a client's watch stream: waits for the registry to change, then
-/// returns its snapshot and the arguments for the next call. Returns `None` once the registry has
-/// shut down.
-///
-/// On the first call only, `first` holds the registry version that the client already has, or 0 for
-/// none. A client that is not up to date gets the current snapshot without waiting.
-async fn next_view(
-    (mut views, first): (Watch, Option<u64>),
-) -> Option<(View, (Watch, Option<u64>))> {
-    if let Some(has) = first {
-        let now = Arc::clone(&views.borrow_and_update());
-        if has == 0 || now.index != has {
-            return Some((View::clone(&now), (views, None)));
-        }
-    }
-    views.changed().await.ok()?;
-    let now = Arc::clone(&views.borrow_and_update());
-    Some((View::clone(&now), (views, None)))
 }
 
 async fn stopped(mut stopping: tokio::sync::watch::Receiver<bool>) {

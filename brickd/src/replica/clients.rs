@@ -2,6 +2,7 @@
 //! cache in [`session_state`], which are identical on every replica.
 
 pub mod connections;
+pub mod heartbeats;
 pub mod invalidated_dentries;
 pub mod lease_table;
 pub mod page_caches;

@@ -53,7 +53,7 @@ impl Replica {
                 self.ports.send(to, self.build_heartbeat_reply(to, sent))
             }
             Command::Query(to) => self.ports.send(to, self.build_state_query(to)),
-            Command::ReadRegistry => self.in_background("registry-read", |replica| {
+            Command::ReadRegistry => self.in_background(|replica| {
                 if let Some(view) = replica.ports.read_registry() {
                     replica.on_registry_view(view);
                 }
@@ -64,7 +64,7 @@ impl Replica {
                 next,
                 unregistered_ancestors,
             } => {
-                self.in_background("propose", move |replica| {
+                self.in_background(move |replica| {
                     let outcome = replica.propose(expect, &next, &unregistered_ancestors);
                     replica.event(|core, now| core.on_proposal_outcome(expect, outcome, now));
                 });
@@ -98,7 +98,10 @@ impl Replica {
             Command::StartHeal(brick) => self.start_heal(brick),
             Command::StopHeal(brick) => self.stop_heal(brick),
             Command::SendSessionState(brick) => self.transfer_session_state(brick),
-            Command::Recover => self.in_background("recover", |replica| replica.recover()),
+            Command::Recover => self.in_background(|replica| replica.recover()),
+            Command::SkipOrdered(number) => {
+                self.follower.note_fetched(number);
+            }
             Command::RoleChanged(role) => self.role_changed(&role),
         }
     }

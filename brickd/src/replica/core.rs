@@ -21,6 +21,7 @@ mod awaited;
 mod divergence_tests;
 mod epoch;
 mod failures;
+mod handover;
 mod history;
 mod join;
 mod lease;
@@ -116,8 +117,11 @@ pub struct Core {
     links: BTreeMap<BrickId, Link>,
     syncing: BTreeMap<BrickId, Syncing>,
     join: Option<PendingJoin>,
+    /// The number of the last change that this primary sent to its backups; 0 if none.
+    last_replicated: u64,
+    handover: Option<handover::Handover>,
     /// The disk failed while other replicas were in sync: one of them must be made primary.
-    hand_over: bool,
+    needs_successor: bool,
     /// This replica was chosen as the survivor, and the epoch for that is not proposed yet.
     survivor_choice: Option<SurvivorChoice>,
 
@@ -209,6 +213,8 @@ struct Link {
     /// The last change inherited from the previous primary. No read is served until the replica has
     /// acknowledged it.
     unacked_tail: Option<InheritedTail>,
+    /// The replica has received every change up to this number.
+    received: u64,
     failed: bool,
 }
 

@@ -42,6 +42,7 @@ impl Replica {
                     .heal_tracker
                     .applied_change_ids(from, &query.unanswered);
                 self.ports.send(from, link_message::What::State(state));
+                self.event(|core, now| core.on_query(from, now));
             }
             link_message::What::State(state) => {
                 let newest = {

@@ -1,10 +1,12 @@
 //! A replica's periodic tasks: core ticks, syncs and session expiry.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Replica;
 use super::core::Role;
+use crate::workers;
 
 /// Interval between ticks of the core state machine.
 const TICK: Duration = Duration::from_millis(50);
@@ -19,16 +21,16 @@ const SYNC_QUIET: Duration = Duration::from_secs(3);
 const SESSIONS_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) fn start(replica: &Arc<Replica>) {
-    replica.every("clock", TICK, |replica| {
-        replica.spawn_postponed();
+    replica.every(TICK, |replica| {
         replica.refresh_siblings();
         replica.event(|core, now| core.tick(now));
     });
-    replica.every("sessions", SESSIONS_EVERY, |replica| {
-        replica.maintain_sessions()
+    replica.every(SESSIONS_EVERY, |replica| {
+        replica.maintain_sessions();
+        replica.streams.flush();
     });
     let (mut due, mut seen) = (SyncSchedule::new(), (Role::Starting, 0));
-    replica.every("syncer", Duration::from_secs(1), move |replica| {
+    replica.every(Duration::from_secs(1), move |replica| {
         replica.check_brick_health();
         let number = replica.newest_change_number();
         let written = replica.written_bytes();
@@ -90,28 +92,25 @@ impl SyncSchedule {
 }
 
 impl Replica {
-    /// Runs `work` at intervals of `interval` on a new thread, until the replica stops.
+    /// Runs `work` once per `interval` on a shared thread, until the replica stops.
     pub fn every(
         self: &Arc<Self>,
-        name: &str,
         interval: Duration,
         mut work: impl FnMut(&Arc<Replica>) + Send + 'static,
     ) {
-        let stop = Arc::clone(&self.stop);
         let weak = Arc::downgrade(self);
-        let spawned = std::thread::Builder::new()
-            .name(format!("{name}-{}", self.setting.volume_name))
-            .spawn(move || {
-                while !stop.sleep(interval) {
-                    let Some(replica) = weak.upgrade() else {
-                        return;
-                    };
-                    work(&replica);
-                }
-            })
-            .map(drop);
-        if let Err(error) = spawned {
-            tracing::error!(%error, name, "cannot spawn a timer thread for the replica");
-        }
+        workers::every(interval, move || {
+            let Some(replica) = weak.upgrade().filter(|it| !it.is_stopped()) else {
+                return ControlFlow::Break(());
+            };
+            work(&replica);
+            ControlFlow::Continue(())
+        });
+    }
+
+    /// Runs `work` on a shared thread. It may block.
+    pub fn in_background(self: &Arc<Self>, work: impl FnOnce(&Arc<Replica>) + Send + 'static) {
+        let replica = Arc::clone(self);
+        workers::spawn(move || work(&replica));
     }
 }

@@ -1,5 +1,6 @@
 //! Operation latencies as Prometheus histograms.
 
+use std::cmp::Reverse;
 use std::fmt;
 
 use mortar_common::latency::BOUNDS_US;
@@ -59,22 +60,32 @@ pub fn brick_histograms(bricks: &[BrickMetrics]) -> impl Collector {
 /// Returns a Prometheus collector of the operation latency histograms that mounts have reported. To
 /// avoid duplicates across hosts, it uses only those of `bricks` that are the primary of their
 /// volume's first replica set.
-pub fn client_histograms(bricks: &[BrickMetrics]) -> impl Collector {
+///
+/// Only the `clients_max` mounts with the most operations are included.
+pub fn client_histograms(bricks: &[BrickMetrics], clients_max: usize) -> impl Collector {
     let exports_clients =
         |brick: &&BrickMetrics| brick.set == 0 && brick.state.role() == CopyRole::CopyPrimary;
+    let bricks = bricks.iter().filter(exports_clients);
+    let clients = bricks.flat_map(|brick| brick.state.clients.iter().map(move |it| (brick, it)));
+    let mut clients: Vec<_> = clients.collect();
+    clients.sort_by_cached_key(|(_, it)| {
+        Reverse(
+            it.operations
+                .iter()
+                .fold(0, |sum: u64, it| sum.saturating_add(it.count())),
+        )
+    });
     let mut all = Vec::new();
-    for brick in bricks.iter().filter(exports_clients) {
-        for client in &brick.state.clients {
-            all.extend(client.operations.iter().map(|it| {
-                let labels = ClientLabels {
-                    volume: brick.volume.clone(),
-                    client: format!("{}:{}", client.host, client.pid),
-                    mount_point: client.mount_point.clone(),
-                    operation: it.operation.clone(),
-                };
-                (labels, it.clone())
-            }));
-        }
+    for (brick, client) in clients.into_iter().take(clients_max) {
+        all.extend(client.operations.iter().map(|it| {
+            let labels = ClientLabels {
+                volume: brick.volume.clone(),
+                client: format!("{}:{}", client.host, client.pid),
+                mount_point: client.mount_point.clone(),
+                operation: it.operation.clone(),
+            };
+            (labels, it.clone())
+        }));
     }
     Histograms {
         name: "client_operation",

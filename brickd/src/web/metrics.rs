@@ -26,6 +26,8 @@ pub struct HostMetrics {
     pub has_quorum: bool,
     /// Number of connections refused for lack of file descriptors or threads.
     pub refused_connections: u64,
+    /// Maximum number of mounts whose latencies are reported.
+    pub clients_max: usize,
     /// The bricks of this host.
     pub bricks: Vec<BrickMetrics>,
 }
@@ -250,7 +252,10 @@ pub fn encode_metrics(host: &HostMetrics) -> Result<String, fmt::Error> {
         register(&mut registry, spec, family);
     }
     registry.register_collector(Box::new(latencies::brick_histograms(&host.bricks)));
-    registry.register_collector(Box::new(latencies::client_histograms(&host.bricks)));
+    registry.register_collector(Box::new(latencies::client_histograms(
+        &host.bricks,
+        host.clients_max,
+    )));
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
@@ -308,6 +313,7 @@ mod tests {
             peers_up: 1,
             has_quorum: false,
             refused_connections: 4,
+            clients_max: 0,
             bricks: vec![BrickMetrics {
                 volume: "v01".to_owned(),
                 is_started: true,

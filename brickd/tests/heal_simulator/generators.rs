@@ -90,6 +90,7 @@ every_kind! {
     HealObject => [],
     HealData => [],
     HealName => [],
+    HealFile => [],
     Sync => [],
 }
 

@@ -226,7 +226,9 @@ impl Rig {
         for (change, payload) in line.queue.drain(..count) {
             let is_heal = matches!(
                 change.step,
-                Some(Step::HealObject(_) | Step::HealName(_) | Step::HealData(_))
+                Some(
+                    Step::HealObject(_) | Step::HealName(_) | Step::HealData(_) | Step::HealFile(_)
+                )
             );
             match self.target.apply(&change, &payload) {
                 Ok(()) => {}
@@ -369,7 +371,10 @@ impl HealPort for Rig {
         let (mut has_bytes, mut has_objects) = self.target.tree.lock().unwrap().space_used();
         for (change, payload) in &line.queue {
             has_bytes += payload.len() as u64;
-            has_objects += u64::from(matches!(change.step, Some(Step::HealObject(_))));
+            has_objects += u64::from(matches!(
+                change.step,
+                Some(Step::HealObject(_) | Step::HealFile(_))
+            ));
         }
         has_bytes + bytes <= most_bytes && has_objects + objects <= most_objects
     }

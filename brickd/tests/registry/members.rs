@@ -417,6 +417,7 @@ async fn a_view_is_watched_and_resumed() {
     }
     let resume = WatchViewRequest {
         after_index: last.index,
+        ..Default::default()
     };
     let mut resumed = client.watch_view(resume).await.unwrap().into_inner();
     host.registry.propose(option("v01", "x")).await.unwrap();

@@ -51,6 +51,14 @@ pub enum ConnectionError {
         /// Human-readable reason for the rejection.
         reason: String,
     },
+    /// The host is at a limit on clients.
+    #[error("the connection to {address} was rejected: {reason}")]
+    Overloaded {
+        /// The remote address, as `HOST:PORT`.
+        address: String,
+        /// The limit, and how to raise it.
+        reason: String,
+    },
     /// The volume's access control does not allow this client to mount it.
     #[error("{address} denied access to this client: {reason}")]
     NotAllowed {
@@ -145,13 +153,10 @@ impl Connection {
             is_relayed: to.brick != brick,
             page_caches: Vec::new(),
         };
-        static PROCESS: LazyLock<Incarnation> = LazyLock::new(Incarnation::random);
         let hello = Hello {
-            from_incarnation: PROCESS.0,
-            volume: Bytes::copy_from_slice(volume),
             to_brick: brick.0,
             session,
-            ..Hello::new(Role::Client)
+            ..client_hello(volume)
         };
         connection.handshake(&hello, brick, should_cancel)?;
         Ok(connection)
@@ -261,6 +266,12 @@ impl Connection {
                 reason: answer.refusal,
             });
         }
+        if answer.overloaded {
+            return Err(ConnectionError::Overloaded {
+                address: self.address.clone(),
+                reason: answer.refusal,
+            });
+        }
         if !answer.refusal.is_empty() {
             return Err(self.refused(answer.refusal));
         }
@@ -296,6 +307,16 @@ impl Connection {
         } else {
             ConnectionError::Broken { address, source }
         }
+    }
+}
+
+/// Returns the handshake that identifies this process as a client of `volume`.
+pub(crate) fn client_hello(volume: &[u8]) -> Hello {
+    static PROCESS: LazyLock<Incarnation> = LazyLock::new(Incarnation::random);
+    Hello {
+        from_incarnation: PROCESS.0,
+        volume: Bytes::copy_from_slice(volume),
+        ..Hello::new(Role::Client)
     }
 }
 

@@ -5,9 +5,11 @@ mod call;
 mod callbacks;
 mod connections;
 mod establish;
+mod heartbeats;
 mod incarnation;
 mod keepalive;
 mod leases;
+mod liveness;
 pub mod open_state;
 mod page_caches;
 mod route;
@@ -15,7 +17,7 @@ mod wait_policy;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use mortar_common::latency::Latencies;
@@ -33,6 +35,7 @@ use route::Route;
 
 pub use call::{Call, CallReply, Idempotency, Precondition, Requester};
 pub use callbacks::CallbackHandler;
+pub(crate) use heartbeats::Heartbeats;
 pub use incarnation::IncarnationNumber;
 pub use leases::{Caching, LocalOpen};
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
@@ -72,6 +75,9 @@ pub struct Session {
     view: Arc<ViewWatch>,
     set: SetIndex,
     route: Route,
+    liveness: Mutex<liveness::Liveness>,
+    keepalives: keepalive::Threads,
+    callbacks: callbacks::Poller,
     mount: MountInfo,
     incarnation: Mutex<Arc<SessionIncarnation>>,
     /// Held by the thread that opens a new incarnation after the old one was fenced.
@@ -95,6 +101,8 @@ pub struct Session {
     sole_client: AtomicBool,
     /// Whether access has been denied since the last reply. That is logged once.
     is_denied: AtomicBool,
+    /// Whether the primary's host was at a limit on clients when it was last tried.
+    is_turned_away: AtomicBool,
 }
 
 /// Counts how many times a replica set may have lost unsynced writes.
@@ -158,9 +166,12 @@ impl Session {
         match session.establish(&waiting) {
             Ok(incarnation) => {
                 session.set_incarnation(incarnation);
-                session.finish_open()?;
+                session.finish_open();
             }
-            Err(problem) if session.brick_reachable.load(Ordering::Acquire) => {
+            Err(problem)
+                if session.brick_reachable.load(Ordering::Acquire)
+                    && !session.is_turned_away.load(Ordering::Relaxed) =>
+            {
                 tracing::warn!(
                     set = set.0,
                     "no brick of the replica set is serving yet; I/O on the mount blocks until \
@@ -194,6 +205,9 @@ impl Session {
             view,
             set,
             route: Route::default(),
+            liveness: Mutex::default(),
+            keepalives: Default::default(),
+            callbacks: Default::default(),
             mount,
             incarnation: Mutex::new(Arc::new(SessionIncarnation::new(
                 IncarnationNumber::default(),
@@ -211,6 +225,7 @@ impl Session {
             brick_reachable: AtomicBool::new(false),
             sole_client: AtomicBool::new(false),
             is_denied: AtomicBool::new(false),
+            is_turned_away: AtomicBool::new(false),
         })
     }
 
@@ -223,12 +238,10 @@ impl Session {
             .map_err(|error| format!("cannot spawn the thread that opens the session: {error}"))
     }
 
-    fn finish_open(self: &Arc<Self>) -> Result<(), String> {
-        keepalive::start(self)
-            .map_err(|error| format!("cannot spawn the session's keepalive thread: {error}"))?;
+    fn finish_open(self: &Arc<Self>) {
+        Heartbeats::cover(self);
         self.opened.store(true, Ordering::Release);
         self.route.wake();
-        Ok(())
     }
 
     /// Returns whether the session's initial open at the primary has completed. Stays `true` after
@@ -324,6 +337,10 @@ impl Session {
             .incarnation
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = incarnation;
+    }
+
+    fn liveness(&self) -> MutexGuard<'_, liveness::Liveness> {
+        self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn incarnation(&self) -> Arc<SessionIncarnation> {

@@ -3,6 +3,7 @@
 //! A background thread streams `Pool.WatchView` from any peer, bootstrap hosts first, and moves to
 //! the next peer when the stream ends. Other threads read the cached view.
 
+mod channels;
 mod path_info;
 mod peer_addresses;
 mod root_entries;
@@ -19,6 +20,8 @@ use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{BrickId, values};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
+
+pub(crate) use channels::Channels;
 
 /// The volume option that maps root on hosts outside the pool to `nobody`.
 const ROOT_SQUASH: &str = "server.root-squash";
@@ -45,7 +48,7 @@ impl fmt::Display for BrickAddress {
 }
 
 /// The address of a peer from which the registry view can be fetched.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Host {
     /// Host name or IP address.
     pub name: String,
@@ -116,6 +119,9 @@ pub struct ViewWatch {
     shared: Arc<Shared>,
     /// Whether this host is a peer of the pool. Computed on first use.
     is_pool_member: OnceLock<bool>,
+    /// Runs on the background thread.
+    runtime: tokio::runtime::Handle,
+    pub(crate) heartbeats: OnceLock<Arc<crate::session::Heartbeats>>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
@@ -127,6 +133,7 @@ struct Shared {
     changed: Condvar,
     /// The volume's `server.root-squash`.
     root_squash: AtomicBool,
+    channels: Arc<Channels>,
 }
 
 #[derive(Debug, Default)]
@@ -171,12 +178,13 @@ impl ViewWatch {
             state: Mutex::new(state),
             changed: Condvar::new(),
             root_squash: AtomicBool::new(false),
+            channels: Arc::default(),
         });
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let (stop, stopped) = tokio::sync::oneshot::channel();
-        let for_thread = shared.clone();
+        let (for_thread, handle) = (shared.clone(), runtime.handle().clone());
         let thread = std::thread::Builder::new()
             .name("view".to_owned())
             .spawn(move || {
@@ -194,6 +202,8 @@ impl ViewWatch {
         Ok(ViewWatch {
             shared,
             is_pool_member: OnceLock::new(),
+            runtime: handle,
+            heartbeats: OnceLock::new(),
             stop: Some(stop),
             thread: Some(thread),
         })
@@ -252,6 +262,14 @@ impl ViewWatch {
         }
     }
 
+    /// Returns the lowest index of the volume's replica sets.
+    pub fn first_set(&self) -> Option<SetIndex> {
+        match &self.shared.lock().volume {
+            Some(Volume::Present(volume)) => volume.sets.first().map(|it| it.index),
+            Some(Volume::Absent) | None => None,
+        }
+    }
+
     /// Returns whether replica set `set` has been emptied and removed.
     pub fn is_retired(&self, set: SetIndex) -> bool {
         matches!(&self.shared.lock().volume, Some(Volume::Present(it)) if it.layout.is_retired(set))
@@ -292,7 +310,10 @@ impl ViewWatch {
 impl Drop for ViewWatch {
     fn drop(&mut self) {
         drop(self.stop.take());
-        if let Some(thread) = self.thread.take() {
+        // A heartbeat on that thread may have held the last reference.
+        let is_other =
+            |it: &std::thread::JoinHandle<()>| it.thread().id() != std::thread::current().id();
+        if let Some(thread) = self.thread.take().filter(is_other) {
             let _ = thread.join();
         }
     }
@@ -473,107 +494,4 @@ fn read_set(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn view(index: u64, primary: u64) -> View {
-        let peer = registry::Peer {
-            id: 5,
-            host: "gfs01".into(),
-            port: 7,
-            ..Default::default()
-        };
-        let epoch = registry::Epoch {
-            number: index,
-            id: 1,
-            primary,
-            ..Default::default()
-        };
-        let set = registry::ReplicaSet {
-            bricks: vec![9],
-            epoch: Some(epoch),
-            ..Default::default()
-        };
-        let brick = registry::Brick {
-            id: 9,
-            peer: 5,
-            ..Default::default()
-        };
-        let volume = registry::Volume {
-            name: "v".into(),
-            id: vec![1; 16],
-            status: VolumeStatus::VolumeStarted.into(),
-            bricks: vec![brick],
-            sets: vec![set],
-            layout: mortar_proto::layout::to_ranges(&Layout::even(1)),
-            ..Default::default()
-        };
-        View {
-            index,
-            pool: 3,
-            peers: [(5, peer)].into(),
-            volumes: [("v".to_owned(), volume)].into(),
-            ..Default::default()
-        }
-    }
-
-    #[test]
-    fn address_override_lasts_until_the_peer_advertises_a_new_address() {
-        let shared = Shared {
-            name: "v".to_owned(),
-            state: Mutex::default(),
-            changed: Condvar::new(),
-            root_squash: AtomicBool::new(false),
-        };
-        let address = || match &shared.lock().volume {
-            Some(Volume::Present(volume)) => volume.sets[0].bricks[0].to_string(),
-            _ => panic!("no volume"),
-        };
-        shared.apply_view(&view(1, 9)).unwrap();
-        let inner = shared.advertised(5).unwrap();
-        let outer = Host {
-            name: "192.0.2.1".to_owned(),
-            port: 8,
-        };
-        shared.override_address(5, inner, outer);
-        assert_eq!(address(), "192.0.2.1:8");
-        shared.apply_view(&view(2, 9)).unwrap();
-        assert_eq!(
-            address(),
-            "192.0.2.1:8",
-            "a new view dropped the address override"
-        );
-        let mut moved = view(3, 9);
-        moved.peers.get_mut(&5).unwrap().host = "gfs01.example".to_owned();
-        shared.apply_view(&moved).unwrap();
-        assert_eq!(address(), "gfs01.example:7");
-    }
-
-    #[test]
-    fn older_view_is_ignored() {
-        let shared = Shared {
-            name: "v".to_owned(),
-            state: Mutex::default(),
-            changed: Condvar::new(),
-            root_squash: AtomicBool::new(false),
-        };
-        shared.apply_view(&view(2, 9)).unwrap();
-        shared.apply_view(&view(1, 0)).unwrap();
-        let state = shared.lock();
-        let Some(Volume::Present(volume)) = &state.volume else {
-            panic!("no volume")
-        };
-        assert_eq!(volume.sets[0].primary, Some(BrickId(9)));
-        assert_eq!(volume.sets[0].bricks[0].to_string(), "gfs01:7");
-        assert_eq!(state.version, 1);
-        drop(state);
-        assert!(
-            shared
-                .apply_view(&View {
-                    pool: 4,
-                    ..view(3, 9)
-                })
-                .is_err()
-        );
-    }
-}
+mod tests;

@@ -4,6 +4,7 @@ pub(super) mod attr;
 pub(super) mod create;
 pub(super) mod dir;
 mod entry;
+mod file_handles;
 pub(super) mod lookup;
 pub(super) mod setgid;
 pub(super) mod statfs;

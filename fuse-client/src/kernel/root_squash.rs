@@ -71,6 +71,8 @@ impl PermissionChecker<'_> {
 
     fn check_operation(&self, node: NodeId, op: &Operation<'_>) -> FsResult<()> {
         match op {
+            // The kernel resolves a file handle.
+            Operation::Lookup { name: b"." | b".." } => Ok(()),
             Operation::Lookup { .. } => self.check_access(node, SEARCH),
             Operation::MkNod { mode, .. } if is_device(*mode) => Err(FsError::NotPermitted),
             Operation::Symlink { .. }

@@ -379,7 +379,7 @@ impl Host {
         self.in_network(|| {
             block_on_rpc(async {
                 let mut pool = PoolClient::new(connect(to).await?);
-                let views = pool.watch_view(WatchViewRequest { after_index: 0 }).await;
+                let views = pool.watch_view(WatchViewRequest::default()).await;
                 let first = views
                     .map_err(|status| status.to_string())?
                     .into_inner()

@@ -26,6 +26,8 @@ use super::split::Merge;
 use super::world::{KEYS, World};
 
 const TICK_MS: u64 = 50;
+/// Mean number of ticks between attempts to hand over the primary role.
+const HANDOVER_TICKS: usize = 100;
 
 /// The contents of a disk, including its page cache.
 #[derive(Clone, Debug, PartialEq)]
@@ -296,6 +298,10 @@ impl World {
         if self.random.chance(10) {
             self.check_heal_log(host);
         }
+        if self.random.below(HANDOVER_TICKS) == 0 {
+            let to = World::brick(self.random.below(self.replicas.len()));
+            self.with_core(host, |core, now| core.hand_over(to, 0, now));
+        }
     }
 
     pub fn on_gone(&mut self, at: HostNo, of: HostNo, incarnation: u64) {
@@ -377,6 +383,11 @@ impl World {
                 self.send_to_peer(host, other, PeerMessage::Query(id));
             }
             Command::ReadRegistry => self.read_registry(host),
+            Command::SkipOrdered(number) => {
+                self.summary.handovers += 1;
+                let memory = &mut self.replicas[host].memory;
+                memory.received_to = memory.received_to.max(number);
+            }
             Command::Propose {
                 expect,
                 next,

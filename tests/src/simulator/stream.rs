@@ -43,6 +43,7 @@ impl World {
             PeerMessage::Query(id) => {
                 let state = Box::new(self.state_of(host));
                 self.send_to_peer(host, from, PeerMessage::State(id, state));
+                self.with_core(host, |core, now| core.on_query(World::brick(from), now));
             }
             PeerMessage::State(id, state) => {
                 if self.replicas[host].memory.queries.get(&from) == Some(&id) {

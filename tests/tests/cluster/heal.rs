@@ -8,3 +8,4 @@ mod heal_disabled;
 mod lost_brick;
 mod restored_brick;
 mod reused_gfids;
+mod xattr_room;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mortar_common::Gfid;
 use mortar_common::labels::is_host_label;
-use mortar_proto::data::{HealDataStep, HealObjectStep, Object, Xattr};
+use mortar_proto::data::{HealDataStep, HealFileStep, HealObjectStep, Object, Xattr};
 use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno;
 
@@ -64,6 +64,77 @@ impl Inner {
             (state.on_dirty_list, state.freed) = (listed, gone);
             state.mark_dirty(Dirty::Times);
         });
+        Ok(())
+    }
+
+    pub(super) fn heal_file(
+        &self,
+        stamp: ChangeStamp,
+        step: &HealFileStep,
+        content: &[u8],
+    ) -> Result<(), Errno> {
+        let (file, entry) = step
+            .file
+            .as_ref()
+            .zip(step.entry.as_ref())
+            .ok_or(Errno::INVAL)?;
+        let object = file.object.as_ref().ok_or(Errno::INVAL)?;
+        let gfid = required_gfid(object.gfid)?;
+        if object.mode & libc::S_IFMT != libc::S_IFREG || object.size != content.len() as u64 {
+            return Err(Errno::INVAL);
+        }
+        if file.xattrs.is_empty() {
+            let parent = required_gfid(entry.parent)?;
+            let name = disk_format::EntryName::new(parent, &entry.name)?;
+            let new = new_object(stamp, gfid, object, &[]);
+            match self.create_with_content(&new, (parent, &name), content) {
+                // The general steps replace what is in the way.
+                Err(Errno::EXIST) => {}
+                created => return created,
+            }
+        }
+        self.heal_object(stamp, file)?;
+        let data = HealDataStep {
+            gfid: Some(gfid),
+            len: object.size,
+            ..HealDataStep::default()
+        };
+        self.heal_data(&data, content)?;
+        // The write has cleared a file capability.
+        self.heal_object(stamp, file)?;
+        self.heal_entry(stamp, entry)
+    }
+
+    /// Creates a regular file with `content` as the entry `name` of `parent`. Changes nothing if the
+    /// file or the entry exists.
+    fn create_with_content(
+        &self,
+        new: &NewObject<'_>,
+        (parent, name): (Gfid, &disk_format::EntryName),
+        content: &[u8],
+    ) -> Result<(), Errno> {
+        let (parent_inode, dir) = self.dir(parent)?;
+        let _creating = self.link_locks.begin_transition(new.gfid);
+        let inode = self.create_node_at_handle(new)?;
+        let handle = HandleName::of(new.gfid);
+        let linked = inode.descriptor().ok_or(Errno::INVAL).and_then(|fd| {
+            durable::write_all(&fd, 0, content)?;
+            self.set_times(&Target::Fd(fd), None, Some(new.state.mtime))?;
+            rustix::fs::linkat(
+                &self.handle,
+                handle.c_str(),
+                &dir,
+                name.c_str(),
+                AtFlags::empty(),
+            )
+        });
+        if let Err(error) = linked {
+            self.drop_handle(new.gfid)?;
+            return Err(error);
+        }
+        self.insert_new(inode);
+        self.update(&parent_inode, |state| state.mark_dirty(Dirty::Times));
+        self.listings.add_entry(parent, name.bytes(), libc::S_IFREG);
         Ok(())
     }
 
@@ -129,19 +200,7 @@ impl Inner {
     ) -> Result<Arc<CachedInode>, Errno> {
         let gfid = required_gfid(object.gfid)?;
         let handle = HandleName::of(gfid);
-        let new = NewObject {
-            gfid,
-            mode: object.mode,
-            uid: object.uid,
-            gid: object.gid,
-            rdev: object.rdev,
-            target,
-            acl_access: &[],
-            acl_default: &[],
-            placement: &[],
-            state: state_of(object, 0),
-            atime: object.atime.unwrap_or(stamp.time),
-        };
+        let new = new_object(stamp, gfid, object, target);
         if object.mode & libc::S_IFMT == libc::S_IFDIR {
             let inode = self.stage_dir(&new)?;
             let name = handle.gfid_c_str();
@@ -205,7 +264,7 @@ impl Inner {
 
     /// Returns the parent of the directory `gfid` and the directory's name in that parent. Scans
     /// the parent to find the name, and fails with ENOENT if it is not there.
-    pub(super) fn locate_dir(&self, gfid: Gfid) -> Result<DirLocation, Errno> {
+    pub(in crate::brick) fn locate_dir(&self, gfid: Gfid) -> Result<DirLocation, Errno> {
         let (_, dir) = self.dir(gfid)?;
         let ino = rustix::fs::fstat(&dir)?.st_ino;
         let flags = durable::OPEN_DIR;
@@ -235,11 +294,32 @@ impl Inner {
 }
 
 /// The parent and entry name of a directory.
-pub(super) struct DirLocation {
+pub(in crate::brick) struct DirLocation {
     pub parent: std::os::fd::OwnedFd,
     /// `None` if the parent is inside `.mortar`.
     pub parent_gfid: Option<Gfid>,
     pub name: disk_format::EntryName,
+}
+
+fn new_object<'a>(
+    stamp: ChangeStamp,
+    gfid: Gfid,
+    object: &Object,
+    target: &'a [u8],
+) -> NewObject<'a> {
+    NewObject {
+        gfid,
+        mode: object.mode,
+        uid: object.uid,
+        gid: object.gid,
+        rdev: object.rdev,
+        target,
+        acl_access: &[],
+        acl_default: &[],
+        placement: &[],
+        state: state_of(object, 0),
+        atime: object.atime.unwrap_or(stamp.time),
+    }
 }
 
 fn state_of(object: &Object, presence: u32) -> InodeState {

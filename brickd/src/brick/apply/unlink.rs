@@ -1,6 +1,7 @@
 //! Removes directory entries and frees objects that have none left.
 
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use mortar_common::Gfid;
 use mortar_proto::data::{RmDirStep, Time, UnlinkStep};
@@ -12,7 +13,7 @@ use crate::brick::disk_format::{EntryName, HandleName};
 use crate::brick::durable::{OPEN, OPEN_DIR};
 use crate::brick::handle::each_entry;
 use crate::brick::inner::{Inner, is_full};
-use crate::brick::inode_cache::{Dirty, Touch, lock};
+use crate::brick::inode_cache::{Dirty, Touch};
 
 /// Largest file that is freed in one go ([`crate::brick::reclaim`]). Larger files are truncated
 /// incrementally.
@@ -226,8 +227,7 @@ impl Inner {
             Err(error) if is_full(error) => return self.drop_handle(gfid),
             other => other?,
         }
-        lock(&self.wake_lock).free = true;
-        self.wake.notify_all();
+        self.tasks.large_file_reclaim.schedule(Duration::ZERO);
         Ok(())
     }
 
@@ -325,24 +325,11 @@ impl Inner {
         if is_free { self.free(gfid) } else { Ok(()) }
     }
 
-    /// Runs the background thread that incrementally frees large unlinked files, until the brick
-    /// closes.
-    pub(in crate::brick) fn run_large_file_reclaim(&self) {
-        while !self.is_stopped() {
-            {
-                let mut wake = lock(&self.wake_lock);
-                while !wake.free && !self.is_stopped() {
-                    wake = self
-                        .wake
-                        .wait(wake)
-                        .unwrap_or_else(std::sync::PoisonError::into_inner);
-                }
-                wake.free = false;
-            }
-            if let Err(error) = self.free_queued_large_files() {
-                tracing::info!(brick = %self.path.display(), %error, "cannot free the space of large deleted files in .mortar/txn: will retry \
-                     when the next large file is deleted or the brick restarts");
-            }
+    /// Incrementally frees the large unlinked files in `txn/`, until the brick closes.
+    pub(in crate::brick) fn reclaim_large_files(&self) {
+        if let Err(error) = self.free_queued_large_files() {
+            tracing::info!(brick = %self.path.display(), %error, "cannot free the space of large deleted files in .mortar/txn: will retry \
+                 when the next large file is deleted or the brick restarts");
         }
     }
 

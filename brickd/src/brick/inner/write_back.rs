@@ -181,7 +181,10 @@ impl Inner {
         self.sync_disk()
             .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
         self.check_failed()?;
-        lock(&self.state).record_sync(begun_ms);
+        // After another crash, the sweep must start from the same time.
+        if !self.is_sweep_pending() {
+            lock(&self.state).record_sync(begun_ms);
+        }
         Ok(())
     }
 

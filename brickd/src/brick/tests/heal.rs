@@ -465,7 +465,7 @@ fn lost_ranges_stay_exact_beside_the_largest_xattrs() {
         &fix,
         file,
         "user.a",
-        crate::brick::xattr_room(2_048) as usize - 20,
+        crate::xattr_size::xattr_room(2_048) as usize - 20,
     );
     let is_readable = |at| fix.brick().read(file, at, 1, &mut Vec::new()).is_ok();
     assert!(offsets().all(|at| !is_readable(at) && is_readable(at + 4_096)));

@@ -229,6 +229,25 @@ fn crash_leaves_no_partially_created_object() {
 
 #[test_macros::needs_root]
 #[test]
+fn leak_among_many_new_files_is_hidden_and_then_freed() {
+    let mut fix = Fixture::new();
+    let names = (0..2_500).map(|number| number.to_string());
+    let mut expected: Vec<Gfid> = names.map(|name| fix.file(Gfid::ROOT, &name)).collect();
+    expected.sort();
+    let leaked = fix.file(Gfid::ROOT, "leaked");
+    let root = fix.root();
+    fix.crash_then(|| std::fs::remove_file(root.join("leaked")).unwrap());
+    let error = fix.brick().object(leaked).unwrap_err();
+    assert_eq!(error.fs_error(), FsError::NotFound);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+    while fix.handles() != expected {
+        assert!(std::time::Instant::now() < deadline, "not freed");
+        std::thread::yield_now();
+    }
+}
+
+#[test_macros::needs_root]
+#[test]
 fn restored_brick_rebuilds_its_handles() {
     let mut fix = Fixture::new();
     let outer = fix.dir(Gfid::ROOT, "outer");

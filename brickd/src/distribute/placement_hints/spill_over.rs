@@ -52,7 +52,7 @@ impl Distributor {
         let is_due = now >= cache.queried_ms.load(Ordering::Relaxed) + QUERY_INTERVAL_MS;
         if is_due && !cache.is_busy.swap(true, Ordering::AcqRel) {
             let layout = layout.clone();
-            self.in_background("room", move |this| {
+            self.in_background(move |this| {
                 let found = this.find_spill_over_slot(&layout);
                 let cache = &this.placement_hints.spill_over;
                 *lock(&cache.slot) = found;

@@ -15,7 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::result::Ok as Answer;
-use mortar_proto::data::{DirEntry, HealObjectStep, Object, ReadDir};
+use mortar_proto::data::{self, DirEntry, HealObjectStep, Object, ReadDir};
 
 use super::super::dirty::CompareScope;
 use super::super::dirty_spans::{Span, read_dirty_spans};
@@ -27,6 +27,7 @@ use super::super::query::{
     parse_dirty_spans, parse_seek_reply, sum_query, with_labels,
 };
 use super::entries::first_page;
+use super::small_files::SMALL_FILE_BYTES_MAX;
 use super::{Healer, STATS_PER_REQUEST, TargetObject, TargetStat, is_reusable};
 use crate::brick::store::handle_bucket;
 use crate::brick::{BrickError, HealSource};
@@ -156,10 +157,7 @@ impl Healer<'_> {
             .queue
             .drain(..walk.queue.len().min(STATS_PER_REQUEST))
             .collect();
-        for (gfid, stat) in some.iter().zip(self.stat_on_target(&some)?) {
-            self.check_stopped()?;
-            self.compare(*gfid, stat)?;
-        }
+        self.compare_all(&some)?;
         walk.since_checkpoint += some.len();
         walk.compared = some.last().copied().or(walk.compared);
         self.progress.add_compared(some.len() as u64);
@@ -216,10 +214,83 @@ impl Healer<'_> {
         }))
     }
 
-    fn compare(&mut self, gfid: Gfid, stat: Option<TargetStat>) -> Result<(), HealError> {
-        let Some(step) = if_exists(self.port.source().heal_object(gfid))? else {
-            return Ok(());
+    /// Compares `gfids`. Both replicas read them at the same time, and small files share their requests.
+    fn compare_all(&mut self, gfids: &[Gfid]) -> Result<(), HealError> {
+        let (source, mut steps) = (self.port.source(), Ok(Vec::new()));
+        let stats = self.stat_on_target_during(gfids, &mut || {
+            steps = gfids
+                .iter()
+                .map(|it| if_exists(source.heal_object(*it)))
+                .collect();
+        })?;
+        let objects = gfids.iter().zip(steps?).zip(stats);
+        let objects: Vec<_> = objects
+            .filter_map(|((gfid, step), stat)| Some((*gfid, step?, stat)))
+            .collect();
+        let small = objects.iter().filter_map(|(gfid, step, stat)| {
+            let (ours, theirs) = (step.object?, stat.as_ref()?.object);
+            let is_comparable = [ours, theirs]
+                .iter()
+                .all(|it| file_type(it) == libc::S_IFREG)
+                && ours.size == theirs.size
+                && (1..=SMALL_FILE_BYTES_MAX).contains(&ours.size);
+            is_comparable.then_some((*gfid, 0..ours.size))
+        });
+        let small: Vec<_> = small.collect();
+        let equal = small.iter().zip(self.are_equal(&small)?).filter(|it| it.1);
+        let equal: Vec<Gfid> = equal.map(|((gfid, _), _)| *gfid).collect();
+        for (gfid, step, stat) in objects {
+            self.check_stopped()?;
+            match stat {
+                Some(stat) if equal.contains(&gfid) => {
+                    self.cache_target_object(gfid, TargetObject::from_stat(&stat.object));
+                    self.compare_attributes(gfid, &step, &stat)?;
+                }
+                stat => self.compare(gfid, &step, stat)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns for each file range whether its checksums agree. A range that the source cannot read,
+    /// or that only one side has, counts as different.
+    fn are_equal(&self, ranges: &[(Gfid, Range<u64>)]) -> Result<Vec<bool>, HealError> {
+        if ranges.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (source, mut sums) = (self.port.source(), Vec::new());
+        let pieces = || {
+            ranges
+                .iter()
+                .map(|(gfid, it)| (*gfid, it.start, it.end - it.start))
         };
+        let queries = pieces().map(|(gfid, at, len)| sum_query(gfid, at, len));
+        let replies = self.port.query_target_during(queries.collect(), &mut || {
+            sums = pieces()
+                .map(|(gfid, at, len)| source.checksum(gfid, at, len))
+                .collect();
+        })?;
+        let is_equal = |(number, own)| {
+            let theirs = replies
+                .get(number)
+                .and_then(|reply: &data::Result| match reply.ok {
+                    Some(Answer::Sum(sum)) => Some(sum),
+                    _ => None,
+                });
+            match own {
+                Err(BrickError::Unreadable(_)) => Ok(false),
+                own => Ok(if_exists(own)? == theirs),
+            }
+        };
+        sums.into_iter().enumerate().map(is_equal).collect()
+    }
+
+    fn compare(
+        &mut self,
+        gfid: Gfid,
+        step: &HealObjectStep,
+        stat: Option<TargetStat>,
+    ) -> Result<(), HealError> {
         let object = step.object.unwrap_or_default();
         let Some(stat) = stat else {
             return self.mark_fully_dirty(gfid, &object);
@@ -228,7 +299,7 @@ impl Healer<'_> {
         if file_type(&stat.object) != file_type(&object) {
             return self.mark_fully_dirty(gfid, &object);
         }
-        self.compare_attributes(gfid, &step, &stat)?;
+        self.compare_attributes(gfid, step, &stat)?;
         match file_type(&object) {
             libc::S_IFDIR => self.compare_entries(gfid),
             libc::S_IFREG => self.compare_bytes(gfid, &object, &stat.object),
@@ -288,8 +359,7 @@ impl Healer<'_> {
     }
 
     /// Splits a file range into chunks of `step` bytes and returns those whose checksums differ
-    /// between heal source and target. A chunk counts as different if the source cannot read it, or
-    /// if only one side returns a checksum.
+    /// between heal source and target.
     fn differing_chunks(
         &self,
         gfid: Gfid,
@@ -303,26 +373,17 @@ impl Healer<'_> {
             let mut pieces = Vec::with_capacity(SUMS_PER_REQUEST);
             while at < range.end && pieces.len() < SUMS_PER_REQUEST {
                 let end = (at + step).min(range.end);
-                pieces.push(at..end);
+                pieces.push((gfid, at..end));
                 at = end;
             }
-            let queries = pieces
-                .iter()
-                .map(|piece| sum_query(gfid, piece.start, piece.end - piece.start));
-            let replies = self.port.query_target(queries.collect())?;
-            for (number, piece) in pieces.into_iter().enumerate() {
-                // A missing or failed reply counts as a difference too: the file is gone on the
-                // target.
-                let sum = replies.get(number).and_then(|reply| match reply.ok {
-                    Some(Answer::Sum(sum)) => Some(sum),
-                    _ => None,
-                });
-                let len = piece.end - piece.start;
-                let own = self.port.source().checksum(gfid, piece.start, len);
-                if matches!(own, Err(BrickError::Unreadable(_))) || if_exists(own)? != sum {
-                    differing.push(piece);
-                }
-            }
+            let equal = self.are_equal(&pieces)?;
+            differing.extend(
+                pieces
+                    .into_iter()
+                    .zip(equal)
+                    .filter(|it| !it.1)
+                    .map(|it| it.0.1),
+            );
         }
         Ok(differing)
     }

@@ -28,12 +28,12 @@ pub(super) const PAGE_BYTES: u32 = 64 * 1024;
 
 /// A snapshot of a dirty directory entry that is about to be healed.
 #[derive(Clone)]
-struct PendingEntry {
-    parent: Gfid,
-    name: Bytes,
-    counter: u64,
+pub(super) struct PendingEntry {
+    pub parent: Gfid,
+    pub name: Bytes,
+    pub counter: u64,
     /// The object that the entry refers to on the source.
-    object: Option<Object>,
+    pub object: Option<Object>,
 }
 
 impl PendingEntry {
@@ -96,7 +96,10 @@ impl Healer<'_> {
                 });
             }
             let gfids: Vec<Gfid> = pending.iter().filter_map(PendingEntry::gfid).collect();
-            self.ensure_on_target(&gfids)?;
+            self.cache_target_objects(&gfids)?;
+            let pending = self.send_small_files(pending)?;
+            let gfids: Vec<Gfid> = pending.iter().filter_map(PendingEntry::gfid).collect();
+            self.create_on_target(&gfids)?;
             let empty = self.new_empty_dirs_on_target(&pending)?;
             for pending in pending {
                 // Keep going: later entries may be removals that free space.

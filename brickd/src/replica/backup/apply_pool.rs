@@ -1,88 +1,46 @@
-//! A thread pool that applies a backup's slow changes, so that the stream's reader does not block.
+//! Applies a backup's slow changes on shared threads, so that the stream's reader does not block.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use tracing::error;
+use crate::replica::lock;
+use crate::workers;
 
 /// Number of slow changes applied concurrently. Concurrent fsyncs of different files can share one
 /// journal commit of the underlying file system.
-const WORKERS: usize = 16;
+const CONCURRENCY_MAX: usize = 16;
 
 /// A task for the pool, which applies one change.
 pub type Job = Box<dyn FnOnce() + Send>;
 
-/// A fixed-size thread pool. Its queue is bounded by the primary's window of unacknowledged
-/// changes.
-pub struct ApplyPool {
-    shared: Arc<Shared>,
-}
+/// Starts jobs in order. Its queue is bounded by the primary's window of unacknowledged changes.
+#[derive(Default)]
+pub struct ApplyPool(Arc<Mutex<State>>);
 
 #[derive(Default)]
-struct Shared {
-    jobs: Mutex<(VecDeque<Job>, bool)>,
-    woken: Condvar,
+struct State {
+    jobs: VecDeque<Job>,
+    workers: usize,
 }
 
 impl ApplyPool {
-    /// Spawns the pool's worker threads; `volume` is used in the thread names. Spawn failures are
-    /// only logged.
-    pub fn start(volume: &str) -> Self {
-        let shared = Arc::new(Shared::default());
-        for number in 0..WORKERS {
-            let shared = Arc::clone(&shared);
-            let spawned = std::thread::Builder::new()
-                .name(format!("lane{number}-{volume}"))
-                .spawn(move || shared.work())
-                .map(drop);
-            if let Err(error) = spawned {
-                error!(%error, "cannot spawn a worker thread for applying replicated changes");
-            }
-        }
-        ApplyPool { shared }
-    }
-
-    /// Queues `job` for a worker thread and returns immediately.
+    /// Queues `job` and returns immediately.
     pub fn submit(&self, job: Job) {
-        self.shared
-            .jobs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .0
-            .push_back(job);
-        self.shared.woken.notify_one();
-    }
-
-    /// Tells the worker threads to exit once the queue is empty, without waiting for them.
-    pub fn stop(&self) {
-        self.shared
-            .jobs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .1 = true;
-        self.shared.woken.notify_all();
+        let mut state = lock(&self.0);
+        state.jobs.push_back(job);
+        if state.workers < CONCURRENCY_MAX {
+            state.workers += 1;
+            drop(state);
+            let state = Arc::clone(&self.0);
+            workers::spawn(move || std::iter::from_fn(|| next_job(&state)).for_each(|job| job()));
+        }
     }
 }
 
-impl Shared {
-    fn work(&self) {
-        loop {
-            let job = {
-                let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-                loop {
-                    if let Some(job) = jobs.0.pop_front() {
-                        break job;
-                    }
-                    if jobs.1 {
-                        return;
-                    }
-                    jobs = self
-                        .woken
-                        .wait(jobs)
-                        .unwrap_or_else(PoisonError::into_inner);
-                }
-            };
-            job();
-        }
-    }
+/// Takes the oldest job, or counts the calling worker as ended.
+fn next_job(state: &Mutex<State>) -> Option<Job> {
+    let mut state = lock(state);
+    let job = state.jobs.pop_front();
+    state.workers -= usize::from(job.is_none());
+    job
 }

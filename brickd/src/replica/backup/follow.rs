@@ -418,9 +418,9 @@ impl State {
 }
 
 /// Returns whether the primary waits for the ack of `step` before replying to its client. It does
-/// not for opens and releases.
+/// not for opens, releases and heals.
 fn is_waited_for(step: &Step) -> bool {
-    kind_of(step) != StepKind::Open
+    !matches!(kind_of(step), StepKind::Open | StepKind::Heal)
 }
 
 /// Returns whether the backup should acknowledge a change on receipt, so that primary and backup

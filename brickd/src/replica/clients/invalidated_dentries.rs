@@ -173,6 +173,7 @@ mod tests {
                 for_open: true,
                 by_name,
                 held: false,
+                search: None,
             })),
         };
         assert!(names.may_be_stale(&get(true), two, 100));

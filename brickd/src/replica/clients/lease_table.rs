@@ -71,6 +71,8 @@ struct Outstanding {
 struct Holder {
     session: SessionId,
     lease_ms: u64,
+    /// At some moment after this time, the session had no unregistered open and no buffered write.
+    settled_ms: u64,
     keys: usize,
     last_recall: u64,
     acked: LeaseRequest,
@@ -78,6 +80,11 @@ struct Holder {
 }
 
 impl Holder {
+    /// Returns whether the session has settled since its last lease ended.
+    fn is_idle(&self) -> bool {
+        self.lease_ms < self.settled_ms
+    }
+
     /// Returns the recalls for other sessions' changes that have not reached `stage`.
     fn awaited(&self, stage: RecallStage) -> impl Iterator<Item = &Outstanding> {
         let acked = match stage {
@@ -85,7 +92,9 @@ impl Holder {
             RecallStage::Settled => self.acked.settled,
         };
         self.recalls.iter().filter(move |it| {
-            it.recall.number > acked && it.recall.cause() != RecallCause::RecallOwn
+            it.recall.number > acked
+                && it.recall.cause() != RecallCause::RecallOwn
+                && it.lease_ms >= self.settled_ms
         })
     }
 }
@@ -152,6 +161,15 @@ impl LeaseTable {
         self.changes.now()
     }
 
+    /// Records that `session` had no unregistered open and no buffered write at some moment after
+    /// `since_ms`. Both need a running lease, so it owes nothing for leases that ended before. An idle
+    /// client thus need not fetch its recalls until it next uses its cache.
+    pub fn record_settled(&mut self, session: SessionId, since_ms: u64) {
+        if let Some(index) = self.indexes.get(&session) {
+            self.holders[*index].settled_ms = since_ms;
+        }
+    }
+
     /// Forgets a session that was closed or has expired.
     pub fn end_session(&mut self, session: SessionId) {
         if let Some(index) = self.indexes.remove(&session) {
@@ -214,7 +232,10 @@ impl LeaseTable {
         stage: RecallStage,
         now_ms: u64,
     ) -> Option<u64> {
-        let others = self.holders.iter().filter(|it| it.session != session);
+        let others = self
+            .holders
+            .iter()
+            .filter(|it| it.session != session && !it.is_idle());
         let awaited = others.flat_map(|it| it.awaited(stage));
         let awaited = awaited.filter(|it| {
             keys.iter()
@@ -229,6 +250,7 @@ impl LeaseTable {
         let mut awaited = self
             .holders
             .iter()
+            .filter(|it| !it.is_idle())
             .flat_map(|it| it.awaited(RecallStage::Settled));
         awaited.any(|it| LeaseKey::of(&it.recall).covers(LeaseKey::object(file)))
     }

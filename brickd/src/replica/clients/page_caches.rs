@@ -3,6 +3,7 @@
 use mortar_proto::data::PageCache;
 
 use crate::replica::Replica;
+use crate::replica::primary::streams::OutgoingStream;
 
 impl Replica {
     /// Returns the brick id and host boot id of this replica, and of each in-sync backup whose boot
@@ -10,9 +11,20 @@ impl Replica {
     /// rebooted and may have lost unsynced data. Losing a disk without a reboot is detected
     /// separately, as a brick failure.
     pub fn page_caches(&self) -> Vec<PageCache> {
+        self.page_caches_of(self.streams.lock().values())
+    }
+
+    /// Like [`Replica::page_caches`], but returns `None` instead of waiting for a replication stream.
+    pub(super) fn try_page_caches(&self) -> Option<Vec<PageCache>> {
+        Some(self.page_caches_of(self.streams.try_lock()?.values()))
+    }
+
+    fn page_caches_of<'a>(
+        &self,
+        streams: impl Iterator<Item = &'a OutgoingStream>,
+    ) -> Vec<PageCache> {
         let mut caches = vec![self.own_page_cache()];
-        let streams = self.streams.lock();
-        let joined = streams.values().filter(|stream| stream.joined);
+        let joined = streams.filter(|stream| stream.joined);
         caches.extend(joined.filter_map(|stream| stream.page_cache.clone()));
         caches
     }

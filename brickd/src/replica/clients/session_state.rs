@@ -149,6 +149,7 @@ impl SessionTable {
                 | Step::HealObject(_)
                 | Step::HealData(_)
                 | Step::HealName(_)
+                | Step::HealFile(_)
                 | Step::Sync(_),
             )
             | None => {}

@@ -135,9 +135,10 @@ impl Usage {
         }
     }
 
+    /// `sessions` must be sorted.
     fn retain_sessions(&self, sessions: &[SessionId]) {
         self.clients()
-            .retain(|session, _| sessions.contains(session));
+            .retain(|session, _| sessions.binary_search(session).is_ok());
     }
 
     fn clients(&self) -> MutexGuard<'_, HashMap<SessionId, Arc<ClientStats>>> {

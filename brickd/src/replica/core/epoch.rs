@@ -406,7 +406,7 @@ impl Core {
             self.newer = None;
         }
         if matches!(self.role, Role::Stopped(_)) {
-            self.hand_over &= self.is_member() && self.epoch.primary == self.me.0;
+            self.needs_successor &= self.is_member() && self.epoch.primary == self.me.0;
             return;
         }
         let was_serving = self.is_primary();
@@ -517,7 +517,8 @@ impl Core {
     pub(super) fn begin_recovery(&mut self, old: &Epoch, now_ms: u64, out: &mut Vec<Command>) {
         self.mark_evicted(old, out);
         self.incoming = None;
-        self.hand_over = false;
+        self.needs_successor = false;
+        self.last_replicated = 0;
         self.links = self
             .epoch
             .in_sync
@@ -575,25 +576,5 @@ impl Core {
             epoch: epoch_ref(old),
             cleared_by: (primary_unchanged && !was_primary).then_some(cleared_by),
         });
-    }
-}
-
-impl Link {
-    fn new(incarnation: Incarnation, now_ms: u64) -> Self {
-        Link {
-            incarnation,
-            up: false,
-            down_ms: now_ms,
-            heard_ms: now_ms,
-            replied_ms: now_ms,
-            lease_ms: None,
-            unacked_tail: None,
-            failed: false,
-        }
-    }
-
-    pub(super) fn record_reply(&mut self, now_ms: u64) {
-        self.heard_ms = self.heard_ms.max(now_ms);
-        self.replied_ms = self.replied_ms.max(now_ms);
     }
 }

@@ -134,7 +134,7 @@ impl Core {
     pub fn stop(&mut self, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.fail("the brick was stopped".to_owned(), &mut out);
-        self.hand_over = false;
+        self.needs_successor = false;
         self.reconcile(now_ms, &mut out);
         out
     }
@@ -152,7 +152,7 @@ impl Core {
             self.lose_primaryship(out);
             // With two voters the other replica takes over by itself, after a goodbye or a timeout.
             // A handover proposal could be committed late, after that replica has gone standalone.
-            self.hand_over = !self.is_two_voter_pair();
+            self.needs_successor = !self.is_two_voter_pair();
         }
         self.incoming = None;
         self.become_role(Role::Stopped(reason), out);
@@ -166,6 +166,7 @@ impl Core {
             out.push(Command::Abandon(abandoned));
         }
         self.join = None;
+        self.handover = None;
         for brick in std::mem::take(&mut self.syncing).into_keys() {
             out.push(Command::StopHeal(brick));
             out.push(Command::CloseStream(brick));

@@ -44,6 +44,7 @@ impl Core {
             .filter(|link| link.incarnation == incarnation)
         {
             link.up = true;
+            link.received = link.received.max(last_number);
             link.record_reply(now_ms);
             // A replica that lacks part of the previous primary's tail is sent that part first.
             if let Some(behind) = &mut link.unacked_tail
@@ -302,6 +303,7 @@ impl Core {
                 // before now.
                 lease_ms: Some(now_ms),
                 unacked_tail: None,
+                received: self.last_number,
                 failed: false,
             };
             self.links.insert(brick, link);

@@ -1,6 +1,6 @@
 //! Heartbeats, the primary's read lease, and failure detection.
 
-use mortar_common::BrickId;
+use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 
 use mortar_proto::registry::Epoch;
@@ -19,6 +19,9 @@ impl Core {
         if self.role != Role::Primary || self.newer.is_some() {
             return Err(self.not_serving_reason());
         }
+        if self.has_proposed_handover() {
+            return Err(NotServing::Wait);
+        }
         let grants_lease = |link: &Link| {
             let fresh = |sent: u64| now_ms < sent.saturating_add(self.timing.lease_ms);
             link.unacked_tail.is_none() && link.lease_ms.is_some_and(fresh)
@@ -28,6 +31,13 @@ impl Core {
         } else {
             Err(NotServing::Wait)
         }
+    }
+
+    /// Returns whether another replica may be serving as primary, as far as this backup can tell.
+    /// With two voters it may be serving standalone.
+    pub fn may_have_primary(&self, now_ms: u64) -> bool {
+        let is_heard = now_ms < self.primary_heard_ms + 3 * self.timing.heartbeat_ms;
+        self.votes() == VotingMode::Two || self.role == Role::Backup && is_heard
     }
 
     /// Records a client's report that the primary has just replied to it. In a two-voter pool, this
@@ -271,5 +281,26 @@ impl Core {
                     .apply_ms
                     .is_some_and(|since_ms| now_ms >= since_ms + self.timing.stall_timeout_ms)
         })
+    }
+}
+
+impl Link {
+    pub(super) fn new(incarnation: Incarnation, now_ms: u64) -> Self {
+        Link {
+            incarnation,
+            up: false,
+            down_ms: now_ms,
+            heard_ms: now_ms,
+            replied_ms: now_ms,
+            lease_ms: None,
+            unacked_tail: None,
+            received: 0,
+            failed: false,
+        }
+    }
+
+    pub(super) fn record_reply(&mut self, now_ms: u64) {
+        self.heard_ms = self.heard_ms.max(now_ms);
+        self.replied_ms = self.replied_ms.max(now_ms);
     }
 }

@@ -43,6 +43,7 @@ impl Core {
                     applied_here: false,
                 };
                 self.pending.insert(number, pending);
+                self.last_replicated = number;
                 self.advance_pending(now_ms, &mut commands);
                 self.record_recipients(number, now_ms)
             }
@@ -100,6 +101,7 @@ impl Core {
             link.unacked_tail = None;
         }
         // Streams are ordered, so an ack implies receipt of all earlier changes.
+        link.received = link.received.max(number);
         for pending in self
             .pending
             .range_mut(..=number)
@@ -113,7 +115,7 @@ impl Core {
             pending.to_apply.remove(&from);
         }
         self.advance_pending(now_ms, &mut out);
-        if self.join.is_some() {
+        if self.is_draining() {
             self.reconcile(now_ms, &mut out);
         }
         out
@@ -127,7 +129,7 @@ impl Core {
             pending.applied_here = true;
             self.advance_pending(now_ms, &mut out);
         }
-        if self.join.is_some() {
+        if self.is_draining() {
             self.reconcile(now_ms, &mut out);
         }
         out
@@ -157,11 +159,16 @@ impl Core {
         }
     }
 
+    /// Returns whether ordering is paused for a join or a handover.
+    fn is_draining(&self) -> bool {
+        self.join.is_some() || self.handover.is_some()
+    }
+
     fn may_order(&self, wait: WaitFor, now_ms: u64) -> Result<(), NotServing> {
         if self.role != Role::Primary || self.newer.is_some() {
             return Err(self.not_serving_reason());
         }
-        if self.join.is_some() || self.pending.len() >= IN_FLIGHT_MAX {
+        if self.is_draining() || self.pending.len() >= IN_FLIGHT_MAX {
             return Err(NotServing::Wait);
         }
         match wait {

@@ -24,6 +24,8 @@ use super::{Command, Core, JoinStage, Proposal, Role, VotingMode};
 const TURN_MS: u64 = 200;
 /// Interval between state queries to other replicas.
 const QUERY_MS: u64 = 500;
+/// Minimum interval between them.
+const QUERY_MIN_MS: u64 = 20;
 /// A gap between ticks of at least this long means that the process was paused.
 const PAUSE_MS: u64 = 1_000;
 
@@ -152,6 +154,7 @@ impl Core {
         if self.proposal.is_none() {
             self.register_current_epoch(now_ms, out);
         }
+        self.advance_handover(now_ms, out);
         self.begin_join(now_ms);
         self.advance_join(now_ms, out);
         if self.proposal.is_none() {
@@ -323,7 +326,7 @@ impl Core {
     }
 
     fn reconcile_stopped(&mut self, now_ms: u64, out: &mut Vec<Command>) {
-        if !self.hand_over || self.proposal.is_some() {
+        if !self.needs_successor || self.proposal.is_some() {
             return;
         }
         let mut in_sync = self.epoch.in_sync.clone();
@@ -336,7 +339,7 @@ impl Core {
                 let primary = BrickId(next.brick);
                 self.propose_members(in_sync, primary, now_ms, out);
             }
-            None => self.hand_over = false,
+            None => self.needs_successor = false,
         }
     }
 
@@ -519,6 +522,19 @@ impl Core {
         let primary = BrickId(self.epoch.primary);
         let incarnation = history::member_incarnation(&self.epoch, primary);
         incarnation.is_some_and(|incarnation| self.is_dead(primary, incarnation))
+    }
+
+    /// Handles a state query from replica `from`. If nothing recent is known of it, it has just
+    /// started or become reachable, and is queried at once.
+    pub fn on_query(&mut self, from: BrickId, now_ms: u64) -> Vec<Command> {
+        let mut out = Vec::new();
+        let is_recent = |it: &super::ReportedState| now_ms < it.at_ms + QUERY_MS;
+        let is_due = now_ms + QUERY_MS >= self.next_query_ms + QUERY_MIN_MS;
+        if is_due && !self.states.get(&from).is_some_and(is_recent) {
+            self.next_query_ms = now_ms + QUERY_MS;
+            self.query_others(&mut out);
+        }
+        out
     }
 
     fn query_others(&self, out: &mut Vec<Command>) {

@@ -85,7 +85,9 @@ impl Core {
             links: BTreeMap::new(),
             syncing: BTreeMap::new(),
             join: None,
-            hand_over: false,
+            last_replicated: 0,
+            handover: None,
+            needs_successor: false,
             survivor_choice: None,
             last_heartbeat_ms: now_ms,
             longest_lease_ms: timing.lease_ms,
@@ -123,6 +125,14 @@ impl Core {
             self.remember_dead(brick, old, Death { how, at_ms: now_ms });
         }
         self.detect_rollback(&state);
+        if self
+            .states
+            .get(&brick)
+            .is_none_or(|it| it.state.incarnation != state.incarnation)
+        {
+            // Its heal can start at once.
+            self.next_open_ms = now_ms;
+        }
         let reported = ReportedState {
             state: state.clone(),
             at_ms: now_ms,

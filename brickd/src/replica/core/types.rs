@@ -197,6 +197,9 @@ pub enum Command {
     /// primary. The command is repeated if the epoch changes meanwhile; the newest epoch's members
     /// count.
     Recover,
+    /// Count the changes up to this number as received and applied. This primary has ordered them, and
+    /// may become a backup whose new primary sends them again.
+    SkipOrdered(u64),
     /// Wake the threads that wait for a role change, and log the role. Also emitted on a backup
     /// when a replica joins the epoch, since that replica no longer lacks any change.
     RoleChanged(Role),
@@ -233,7 +236,7 @@ pub struct OrderedChange {
 pub enum NotServing {
     /// This replica is not the primary. Holds the primary, if known.
     NotPrimary(Option<BrickId>),
-    /// A transient condition: recovery, a join in progress, an expired lease or too many changes in
+    /// A transient condition: recovery, a join or handover, an expired lease or too many changes in
     /// flight. Retry after the core's state changes.
     Wait,
     /// Blocked until the condition is met or the administrator intervenes.
@@ -272,7 +275,7 @@ pub struct RegistryView {
     pub epoch: Epoch,
     /// Its ancestors, newest last.
     pub history: Vec<EpochRef>,
-    /// The set's bricks, in the order of `volume create`.
+    /// The set's bricks. The first becomes the primary of a new set.
     pub bricks: Vec<BrickId>,
     /// The registry's voting mode.
     pub votes: VotingMode,

@@ -5,49 +5,23 @@
 //! log, interleaved with new changes. Once the heal log is empty, the core adds the replica to the
 //! epoch (`core/join.rs`).
 
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+mod port;
 
-use bytes::Bytes;
-use mortar_common::placement::name_hash;
-use mortar_common::{BrickId, Gfid, Signal};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mortar_common::{BrickId, Signal};
 use mortar_proto::control::{BrickHeal, HealEntry};
-use mortar_proto::data::change::Step;
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::result::Ok as Answer;
-use mortar_proto::data::{self, AloneMarks, Op, SyncStep};
-use prost::Message;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use super::order::Origin;
-use super::replica_client::{REPLY_TIMEOUT, ReplicaClient};
-use super::scrub::{ScrubError, Verifier};
-use super::streams::{OrderedChange, lock_unacked};
-use crate::brick::{BrickError, DeletionCheck, HealSource};
-use crate::heal::record::DirtyBatch;
-use crate::heal::{
-    CompareScope, HealControl, HealError, HealLog, HealPort, Healer, Progress, TargetLost,
-};
+use self::port::DriverPort;
+use crate::brick::DeletionCheck;
+use crate::heal::{CompareScope, HealControl, HealError, HealLog, Healer, Progress};
 use crate::options::{RebalanceThrottle, SelfHeal};
-use crate::replica::core::{Role, WaitFor};
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::{Replica, lock, now_ms};
-
-/// Maximum payload bytes in flight to one heal target.
-const WINDOW_BYTES: usize = 8 << 20;
-/// Maximum number of changes in flight to one heal target.
-const WINDOW_CHANGES: usize = 512;
-/// Timeout for a heal target to acknowledge changes or make them durable.
-const SYNC_TIMEOUT_MS: u64 = 120_000;
-/// A throttled heal works for at least this long before it pauses.
-const WORK_MIN: Duration = Duration::from_millis(10);
-/// Maximum work time that counts towards the length of one throttling pause.
-const WORK_MAX: Duration = Duration::from_millis(100);
-/// Poll interval while waiting for the send window or a confirmed sync.
-const POLL: Duration = Duration::from_millis(20);
+use crate::replica::core::Role;
+use crate::replica::{Replica, lock};
 
 /// Tracks the heals that this primary is running, one per out-of-sync replica.
 #[derive(Default)]
@@ -161,7 +135,7 @@ impl Replica {
             progress: Progress::new(),
         });
         self.heal_driver.runs().insert(target, Arc::clone(&run));
-        self.in_background(&format!("heal-{target}"), move |replica| {
+        self.in_background(move |replica| {
             replica.run_heal(target, &run, marks);
         });
     }
@@ -173,17 +147,7 @@ impl Replica {
             marks = marks.with_records(|marks| marks.len()),
             "heal started"
         );
-        let port = DriverPort {
-            replica: Arc::downgrade(self),
-            source: Arc::clone(&self.store),
-            target,
-            marks,
-            run: Arc::clone(run),
-            client: ReplicaClient::new(self, target),
-            verifier: Mutex::default(),
-            last_sent: AtomicU64::new(0),
-            paused_at: Mutex::new(Instant::now()),
-        };
+        let port = DriverPort::new(self, target, marks, Arc::clone(run));
         // A heal from a brick that has just been emptied would remove the last copy of its files.
         let intact = self.check_entries_if_healable(DeletionCheck::Immediate);
         let intact = intact.map_err(HealError::Source);
@@ -224,7 +188,7 @@ impl Replica {
             self.heal_tracker.on_partner_in_sync(target);
             // The healed data is durable on the target. Make it durable here too, so that it can be
             // distinguished from later changes.
-            self.in_background("sync", |replica| replica.sync_and_confirm());
+            self.in_background(|replica| replica.sync_and_confirm());
         } else {
             self.heal_tracker.on_heal_aborted(target);
         }
@@ -318,257 +282,5 @@ impl Replica {
         let mut bricks = self.ports.bricks();
         bricks.retain(|brick| !reported.contains(brick) && !is_in_sync(brick));
         bricks
-    }
-}
-
-/// The healer's interface to the primary, for the heal of one replica.
-struct DriverPort {
-    replica: Weak<Replica>,
-    source: Arc<dyn HealSource>,
-    target: BrickId,
-    marks: Arc<HealLog>,
-    run: Arc<HealRun>,
-    client: ReplicaClient,
-    verifier: Mutex<Verifier>,
-    /// Number of the last heal change sent.
-    last_sent: AtomicU64,
-    /// When the last throttling pause ended.
-    paused_at: Mutex<Instant>,
-}
-
-impl DriverPort {
-    fn replica(&self) -> Result<Arc<Replica>, TargetLost> {
-        self.replica
-            .upgrade()
-            .filter(|replica| !replica.is_stopped())
-            .ok_or(TargetLost)
-    }
-
-    fn check_running(&self) -> Result<Arc<Replica>, TargetLost> {
-        if self.stopped() || self.run.failed.load(Ordering::Relaxed) {
-            Err(TargetLost)
-        } else {
-            self.replica()
-        }
-    }
-
-    /// Blocks until `done` returns true. `done` receives the heal target's progress: the sequence
-    /// number of the last change that it has flushed to disk, and its unacknowledged changes. Fails
-    /// after `SYNC_TIMEOUT_MS`, if the heal stops, or if the replication stream is gone.
-    fn wait_for(
-        &self,
-        done: impl Fn(u64, &BTreeMap<u64, Arc<OrderedChange>>) -> bool,
-    ) -> Result<(), TargetLost> {
-        let deadline_ms = now_ms() + SYNC_TIMEOUT_MS;
-        while now_ms() < deadline_ms {
-            let replica = self.check_running()?;
-            let unacked = {
-                let streams = replica.streams.lock();
-                Arc::clone(&streams.get(&self.target).ok_or(TargetLost)?.unacked)
-            };
-            let synced = lock(&replica.heal_driver.record_sync);
-            let confirmed = synced.get(&self.target).copied().unwrap_or(0);
-            if done(confirmed, &lock_unacked(&unacked)) {
-                return Ok(());
-            }
-            drop(replica.heal_driver.progressed.wait_timeout(synced, POLL));
-        }
-        Err(TargetLost)
-    }
-
-    /// Sleeps to give client I/O priority if this heal is migrating data to a new brick. Sleeps
-    /// only after at least `WORK_MIN` of work since the last pause. Heals that restore redundancy
-    /// are not throttled. Fails if the heal has stopped.
-    fn throttle_if_moving(&self) -> Result<(), TargetLost> {
-        let replica = self.check_running()?;
-        let brick_move = lock(&replica.heal_driver.brick_move).clone();
-        let Some(brick_move) = brick_move.filter(|brick_move| brick_move.to.contains(&self.target))
-        else {
-            return Ok(());
-        };
-        let worked = lock(&self.paused_at).elapsed();
-        if worked >= WORK_MIN {
-            let activity = replica.usage.activity();
-            let rest = brick_move.pace.pause_after(worked.min(WORK_MAX), activity);
-            replica.stop.sleep(rest);
-            *lock(&self.paused_at) = Instant::now();
-        }
-        Ok(())
-    }
-
-    /// Fetches the heal target's list of the objects that it changed during a split-brain, and adds
-    /// them to the local heal log for that target.
-    ///
-    /// Only the target knows of those changes. It keeps the list until it is in sync, so this call
-    /// can be repeated.
-    fn import_standalone_records(&self) -> Result<(), HealError> {
-        let me = self.replica()?.setting().me;
-        let mut after = None;
-        loop {
-            let ask = AloneMarks {
-                of_brick: me.0,
-                after,
-            };
-            let op = Op {
-                op: Some(OpKind::AloneMarks(ask)),
-            };
-            let invalid_reply = |what: &str| HealError::InvalidReply(what.to_owned());
-            let answer = self.query_target(vec![op])?.pop().unwrap_or_default();
-            let record = match answer.ok {
-                Some(Answer::Bytes(bytes)) if answer.errno == 0 => bytes,
-                None if answer.errno == 0 => return Ok(()),
-                _ => {
-                    return Err(invalid_reply(
-                        "the heal target did not return the list of objects that it changed \
-                         during a split-brain",
-                    ));
-                }
-            };
-            let record = DirtyBatch::decode(&record[..])
-                .map_err(|error| HealError::InvalidReply(error.to_string()))?;
-            self.marks.merge_batch(&record)?;
-            let last = answer.objects.first().and_then(|object| object.gfid);
-            after = Some(last.ok_or_else(|| {
-                invalid_reply(
-                    "the heal target's list of objects changed during a split-brain has a page \
-                     without a continuation cursor",
-                )
-            })?);
-        }
-    }
-}
-
-impl HealPort for DriverPort {
-    fn source(&self) -> &dyn HealSource {
-        &*self.source
-    }
-
-    fn heal_log(&self) -> &HealLog {
-        &self.marks
-    }
-
-    fn with_keys(
-        &self,
-        keys: &[crate::heal::Key],
-        work: &mut dyn FnMut(),
-    ) -> Result<(), TargetLost> {
-        let replica = self.check_running()?;
-        let mut wanted = Keys::none();
-        for key in keys {
-            match key {
-                crate::heal::Key::Object(gfid) => wanted.add(Key::Object(*gfid), Mode::Remove),
-                crate::heal::Key::Name(dir, name) => {
-                    wanted.add(Key::Name(*dir, name_hash(*dir, name)), Mode::Change);
-                }
-            }
-        }
-        let guard = replica.scheduler.acquire(wanted);
-        work();
-        drop(guard);
-        Ok(())
-    }
-
-    fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, TargetLost> {
-        let replica = self.check_running()?;
-        let (numbered, _) = replica
-            .order(
-                &mut |_| Some(step.clone()),
-                Bytes::from(payload),
-                Origin::default(),
-                WaitFor::Heal(self.target),
-                REPLY_TIMEOUT,
-            )
-            .map_err(|_| TargetLost)?;
-        self.last_sent
-            .store(numbered.change.number, Ordering::Relaxed);
-        Ok(numbered.change.number)
-    }
-
-    fn wait_for_window(&self, _bytes: u64) -> Result<(), TargetLost> {
-        self.throttle_if_moving()?;
-        self.wait_for(|_, unacked| {
-            let bytes: usize = unacked.values().map(|n| n.payload.len()).sum();
-            unacked.len() < WINDOW_CHANGES && bytes < WINDOW_BYTES
-        })
-    }
-
-    fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool {
-        // A stopped heal is detected by the next call.
-        let Ok(replica) = self.check_running() else {
-            return true;
-        };
-        let fits = replica.reserve_heal_space(self.target, bytes, objects);
-        if fits && self.run.waits_for_space.swap(false, Ordering::Relaxed) {
-            info!(
-                copy = replica.ports.name_of(self.target),
-                "heal resumed: the target brick has free space again"
-            );
-        }
-        fits
-    }
-
-    fn report_waiting_for_space(&self) {
-        if let Ok(replica) = self.check_running()
-            && !self.run.waits_for_space.swap(true, Ordering::Relaxed)
-        {
-            info!(
-                copy = replica.ports.name_of(self.target),
-                "heal paused: the target brick has too little free space or too few inodes; the \
-                 heal resumes when space is freed"
-            );
-        }
-    }
-
-    fn query_target(&self, ops: Vec<Op>) -> Result<Vec<data::Result>, TargetLost> {
-        // The reply must reflect all changes sent so far.
-        let sent = self.last_sent.load(Ordering::Relaxed);
-        self.wait_for(|_, unacked| unacked.keys().next().is_none_or(|first| *first > sent))?;
-        self.check_running()?;
-        self.client.query(ops).map(|(results, _)| results)
-    }
-
-    fn sync_target(&self, up_to: u64) -> Result<(), TargetLost> {
-        // The sync step is numbered after every change sent so far.
-        let number = self.send(Step::Sync(SyncStep {}), Vec::new())?;
-        debug!(copy = %self.target, up_to, number, "heal: asked the target replica to flush the healed data to disk");
-        self.wait_for(|synced, _| synced >= number)
-    }
-
-    fn report_unreadable(&self, gfid: Gfid, range: Range<u64>) {
-        if let Ok(replica) = self.check_running() {
-            // The healer retries the range later, whatever the outcome.
-            let _ = replica.read_and_repair(gfid, range);
-        }
-    }
-
-    fn verify(&self, gfid: Gfid, range: Range<u64>) -> Result<(), HealError> {
-        let replica = self.check_running()?;
-        let mut verifier = std::mem::take(&mut *lock(&self.verifier));
-        let verified = verifier.verify(&replica, gfid, range, Some(&self.client));
-        *lock(&self.verifier) = verifier;
-        match verified {
-            // The heal detects a bad block itself when it reads it.
-            Ok(()) | Err(ScrubError::Unreadable) => Ok(()),
-            Err(ScrubError::Brick(failure @ BrickError::Disk { .. })) => Err(failure.into()),
-            Err(_) => Err(TargetLost.into()),
-        }
-    }
-
-    fn records_losses(&self) -> bool {
-        let level = self
-            .check_running()
-            .map(|replica| replica.ports.min_peer_level());
-        level.is_ok_and(|level| level >= mortar_proto::wire::LEVEL_INTEGRITY)
-    }
-
-    fn stopped(&self) -> bool {
-        self.run.stopped.load(Ordering::Relaxed)
-    }
-
-    fn report_caught_up(&self) {
-        if let Ok(replica) = self.check_running() {
-            let target = self.target;
-            replica.event(|core, now| core.on_heal_complete(target, now));
-        }
     }
 }

@@ -79,7 +79,7 @@ pub fn author_of(request: &Request) -> Author {
 impl Replica {
     /// Locks the session state, after starting the lease table over if this replica has just become
     /// primary.
-    fn lock_leases(&self) -> MutexGuard<'_, SessionTable> {
+    pub(in crate::replica) fn lock_leases(&self) -> MutexGuard<'_, SessionTable> {
         let tenure = self.lock_core().tenure();
         let mut state = self.lock_session_state();
         if self

@@ -176,7 +176,9 @@ impl Replica {
             // end.
             WaitFor::Nothing => FlushMode::Deferred,
             WaitFor::Everyone if is_batched(change) => FlushMode::Deferred,
-            WaitFor::Everyone | WaitFor::Heal(_) => FlushMode::Now,
+            // The healer flushes before it waits, and a timer does if it idles.
+            WaitFor::Heal(_) => FlushMode::Deferred,
+            WaitFor::Everyone => FlushMode::Now,
         };
         if flush == FlushMode::Deferred {
             self.streams.mark_unflushed();

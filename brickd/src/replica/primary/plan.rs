@@ -35,6 +35,7 @@ mod rename_intent;
 mod rename_pointer;
 mod rename_source;
 mod reply;
+mod search;
 mod session;
 mod setattr;
 mod space;

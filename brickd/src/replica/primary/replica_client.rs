@@ -45,6 +45,18 @@ impl ReplicaClient {
     /// [`TargetLost`] if the remote replica refuses the connection or does not reply, or the local
     /// replica is stopped.
     pub fn query(&self, ops: Vec<Op>) -> Result<(Vec<data::Result>, Bytes), TargetLost> {
+        self.query_during(ops, &mut || ())
+    }
+
+    /// Like [`ReplicaClient::query`], and runs `meanwhile` between the request and its reply.
+    ///
+    /// # Errors
+    /// Same as [`ReplicaClient::query`].
+    pub fn query_during(
+        &self,
+        ops: Vec<Op>,
+        meanwhile: &mut dyn FnMut(),
+    ) -> Result<(Vec<data::Result>, Bytes), TargetLost> {
         let replica = self.replica.upgrade().ok_or(TargetLost)?;
         if replica.is_stopped() {
             return Err(TargetLost);
@@ -54,7 +66,7 @@ impl ReplicaClient {
             Some(connection) => connection,
             None => connect_to(&replica, self.brick)?,
         };
-        let (reply, payload) = exchange(&mut connection, ops)?;
+        let (reply, payload) = exchange(&mut connection, ops, meanwhile)?;
         *lock(&self.connection) = Some(connection);
         Ok((reply.results, payload))
     }
@@ -81,12 +93,17 @@ fn connect_to(replica: &Replica, remote: BrickId) -> Result<TcpStream, TargetLos
     }
 }
 
-fn exchange(connection: &mut TcpStream, ops: Vec<Op>) -> Result<(Reply, Bytes), TargetLost> {
+fn exchange(
+    connection: &mut TcpStream,
+    ops: Vec<Op>,
+    meanwhile: &mut dyn FnMut(),
+) -> Result<(Reply, Bytes), TargetLost> {
     let request = Request {
         ops,
         ..Default::default()
     };
     frame::send(connection, Kind::Request, &request, &[]).map_err(|_| TargetLost)?;
+    meanwhile();
     let answer = frame::receive(connection).map_err(|_| TargetLost)?;
     let reply = answer.decode().map_err(|_| TargetLost)?;
     Ok((reply, answer.payload))

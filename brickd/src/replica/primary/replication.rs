@@ -37,7 +37,7 @@ impl Replica {
         // never be closed, and its `joined` flag would make the replica reject every later heal.
         let is_wanted = || self.lock_core().wants_stream(to, incarnation, joined);
         if let Some(serial) = self.streams.register(to, incarnation, joined, is_wanted) {
-            self.in_background(&format!("stream-{to}"), move |replica| {
+            self.in_background(move |replica| {
                 replica.maintain_stream(to, incarnation, serial);
             });
         }

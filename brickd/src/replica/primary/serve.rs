@@ -32,7 +32,7 @@ use crate::replica::clients::session_state::{SessionAccess, SessionStatus};
 use crate::replica::core::NotServing;
 use crate::replica::keys::Keys;
 use crate::replica::{Replica, now_ms};
-pub use callbacks::CallbackChannels;
+pub use callbacks::{CallbackChannels, Summons};
 pub use change::Attempt;
 pub use keyed_mutex::KeyedMutex;
 pub use not_served::NotServed;
@@ -359,7 +359,7 @@ impl Replica {
     /// Helps a backup to tell a dead primary from a network partition, by recording when a client
     /// last reached the primary. The client reports that time in its keepalive `alive`. Does
     /// nothing on the primary, or if the client names a different primary.
-    fn record_primary_contact(&self, alive: &KeepAlive) {
+    pub(in crate::replica) fn record_primary_contact(&self, alive: &KeepAlive) {
         let mut core = self.lock_core();
         let primary = core.primary().map_or(0, |primary| primary.0);
         if primary != 0 && primary == alive.primary && primary != self.setting().me.0 {

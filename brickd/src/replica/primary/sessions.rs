@@ -38,7 +38,7 @@ impl Replica {
         session_state.set_reclaim(Reclaim::Running);
         drop(session_state);
         self.maintain_leases();
-        self.in_background("orphans", |replica| match replica.store.orphans() {
+        self.in_background(|replica| match replica.store.orphans() {
             Ok(orphans) => replica.lock_session_state().add_orphans(orphans),
             Err(failure) => replica.disk_failed(&failure),
         });

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -86,6 +86,15 @@ impl Streams {
     /// stream table.
     pub fn lock(&self) -> MutexGuard<'_, HashMap<BrickId, OutgoingStream>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Like [`Streams::lock`], but returns `None` instead of waiting.
+    pub fn try_lock(&self) -> Option<MutexGuard<'_, HashMap<BrickId, OutgoingStream>>> {
+        match self.table.try_lock() {
+            Ok(table) => Some(table),
+            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
     }
 
     /// Registers a replication stream to brick `to` and returns the stream's id. The caller must

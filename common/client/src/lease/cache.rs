@@ -369,6 +369,11 @@ impl LeaseCache {
         self.dirty.remove(&file);
     }
 
+    /// Returns whether the primary knows of every open, and has every write.
+    pub fn is_settled(&self) -> bool {
+        self.dirty.is_empty() && self.opens.is_empty()
+    }
+
     /// Returns the files whose buffered changes hold up the acknowledgement.
     pub fn files_to_flush(&self) -> Vec<Gfid> {
         self.dirty

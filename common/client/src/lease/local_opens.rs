@@ -107,6 +107,10 @@ impl LocalOpens {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.opens.is_empty()
+    }
+
     pub(super) fn first_unsettled(&self) -> Option<u64> {
         self.opens.values().filter_map(|open| open.recall).min()
     }

@@ -316,6 +316,7 @@ impl Session {
     ) -> Result<SendOutcome, FsError> {
         loop {
             self.check_wait(waiting)?;
+            self.callbacks.record_use();
             let set = self.refresh_set_view()?;
             let version = self.route.version();
             let Some(brick) = self.route.choose(&set, search) else {
@@ -333,6 +334,7 @@ impl Session {
             match self.exchange(&set, &brick, incarnation, message, attempts, &keep_waiting) {
                 Ok((reply, payload)) => match reply.status() {
                     ReplyStatus::ReplyOk => {
+                        self.callbacks.record_use();
                         self.update_lease(ticket, request, &reply);
                         self.is_denied.store(false, Ordering::Relaxed);
                         self.route
@@ -388,7 +390,11 @@ impl Session {
                     if matches!(lost, ConnectionError::Cancelled { .. }) {
                         self.brick_reachable.store(true, Ordering::Release);
                     }
-                    if matches!(lost, ConnectionError::Refused { .. }) {
+                    let is_overloaded = matches!(lost, ConnectionError::Overloaded { .. });
+                    if self.route.primary_and_silence().0 == Some(brick.brick) {
+                        self.is_turned_away.store(is_overloaded, Ordering::Relaxed);
+                    }
+                    if is_overloaded || matches!(lost, ConnectionError::Refused { .. }) {
                         search.rejected(lost.to_string());
                     }
                     search.failed(brick.brick, lost.to_string());

@@ -4,8 +4,12 @@
 //!
 //! The client long-polls with a keepalive, and the primary sends its callback as the reply. A brick
 //! of an older release replies at once and never sends a callback.
+//!
+//! A poll holds a connection and a thread of brickd, so an idle session does not poll. Its lease has
+//! ended, and a primary that needs it sends a summons over the heartbeat stream.
 
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::Gfid;
@@ -32,6 +36,57 @@ const OPENING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A session that is not open after this long has no serving brick, and is polled less often.
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(10);
 
+/// A session is idle after this long without a request.
+const IDLE_AFTER_MS: u64 = 5_000;
+
+/// Runs the thread that polls for callbacks while the session is in use.
+#[derive(Default)]
+pub(super) struct Poller {
+    handler: OnceLock<(Weak<Session>, Arc<dyn CallbackHandler>)>,
+    used_ms: AtomicU64,
+    is_running: AtomicBool,
+}
+
+impl std::fmt::Debug for Poller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Poller")
+    }
+}
+
+impl Poller {
+    /// Records a request or a summons, and starts to poll.
+    pub fn record_use(&self) {
+        self.used_ms.store(now_ms(), Ordering::SeqCst);
+        let Some((session, handler)) = self.handler.get() else {
+            return;
+        };
+        if self.is_running.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let (session, handler) = (session.clone(), handler.clone());
+        let thread = std::thread::Builder::new().name("callbacks".to_owned());
+        if let Err(error) = thread.spawn(move || run_callback_channel(&session, &*handler)) {
+            tracing::warn!("cannot spawn the thread that receives callbacks; will retry: {error}");
+            self.is_running.store(false, Ordering::SeqCst);
+        }
+    }
+
+    /// Returns whether the session has had no recent request or summons.
+    pub fn is_idle(&self) -> bool {
+        now_ms() >= self.used_ms.load(Ordering::SeqCst) + IDLE_AFTER_MS
+    }
+
+    /// Returns whether the polling thread must exit. A concurrent use either prevents that or starts
+    /// another thread.
+    fn stops(&self) -> bool {
+        if !self.is_idle() {
+            return false;
+        }
+        self.is_running.store(false, Ordering::SeqCst);
+        self.is_idle() || self.is_running.swap(true, Ordering::SeqCst)
+    }
+}
+
 /// The callback connection to the primary, valid for one incarnation of the session.
 struct CallbackConnection {
     to: BrickAddress,
@@ -56,7 +111,7 @@ struct CallbackResponse {
 }
 
 /// Handles callbacks from a primary on behalf of the mount.
-pub trait CallbackHandler: Send {
+pub trait CallbackHandler: Send + Sync {
     /// Blocks until every file close that the kernel has reported so far has been sent to the
     /// primary.
     fn flush_closes(&self);
@@ -70,19 +125,13 @@ pub trait CallbackHandler: Send {
 }
 
 impl Session {
-    /// Spawns the thread that receives the primary's callbacks and passes them to `handler`.
-    ///
-    /// # Errors
-    /// Fails if the thread cannot be spawned.
-    pub fn spawn_callback_channel(
-        self: &Arc<Self>,
-        handler: impl CallbackHandler + 'static,
-    ) -> std::io::Result<()> {
-        let weak = Arc::downgrade(self);
-        std::thread::Builder::new()
-            .name("attendant".to_owned())
-            .spawn(move || run_callback_channel(&weak, &handler))?;
-        Ok(())
+    /// Starts to pass the primary's callbacks to `handler`. Only the first handler is used.
+    pub fn set_callback_handler(self: &Arc<Self>, handler: impl CallbackHandler + 'static) {
+        let _ = self
+            .callbacks
+            .handler
+            .set((Arc::downgrade(self), Arc::new(handler)));
+        self.callbacks.record_use();
     }
 
     fn complete_recalls(&self, handler: &dyn CallbackHandler) {
@@ -109,9 +158,8 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
     let (mut channel, mut answered) = (None, CallbackResponse::default());
     let started = Instant::now();
     while let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) {
-        if session.view.is_retired(session.set) {
-            // A removed set cannot report that it had evicted this mount.
-            return session.open_state.suspect_lock_holders();
+        if session.view.is_retired(session.set) || session.callbacks.stops() {
+            return;
         }
         let is_new = started.elapsed() < FAST_POLL_PERIOD;
         let delay = if is_new {

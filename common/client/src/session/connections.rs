@@ -10,7 +10,7 @@ use crate::view::{BrickAddress, SetView};
 /// Maximum size of the idle connection pool: one per FUSE thread, plus some spare.
 const IDLE_CONNECTIONS_MAX: usize = 32;
 /// A connection is closed after this long without a request, because it holds a thread of brickd.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
     /// Connects to the brick `to`. If its host is unreachable, connects through the host of another

@@ -202,7 +202,7 @@ fn session_open(mount: &MountInfo) -> Op {
 }
 
 /// Retries opening the session until it succeeds or the session is closed or dropped. On success,
-/// starts the keepalives and wakes blocked calls. Runs on a background thread.
+/// starts the heartbeats and wakes blocked calls. Runs on a background thread.
 pub(super) fn open_when_serving(weak: &Weak<Session>) {
     loop {
         let Some(session) = weak
@@ -215,17 +215,12 @@ pub(super) fn open_when_serving(weak: &Weak<Session>) {
         match session.establish(&waiting) {
             Ok(incarnation) => {
                 session.set_incarnation(incarnation);
-                match session.finish_open() {
-                    Ok(()) => {
-                        let set = session.set.0;
-                        tracing::info!(
-                            set,
-                            "session opened: a brick of the replica set is now serving, and \
-                             blocked requests resume"
-                        );
-                    }
-                    Err(problem) => tracing::error!("{problem}"),
-                }
+                session.finish_open();
+                tracing::info!(
+                    set = session.set.0,
+                    "session opened: a brick of the replica set is now serving, and blocked \
+                     requests resume"
+                );
                 return;
             }
             Err(problem) => {

@@ -1,17 +1,19 @@
-//! Session keepalives. One thread per brick reports every second that this client is alive and
-//! which brick it considers primary. The replies let the client find the successor of a hung
-//! primary.
+//! Keepalives of a session that no heartbeat covers. One thread per brick reports every second that
+//! this client is alive and which brick it considers primary. The replies let the client find the
+//! successor of a hung primary. Unlike heartbeats, keepalives can be relayed.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::BrickId;
 use mortar_proto::data::{Caller, KeepAlive, Op, OperationTimes, ReplyStatus, Request, op};
 
 use super::call::EndReason;
+use super::liveness::Activity;
 use super::route::PRIMARY_SUSPECT_MS;
 use super::{Session, WaitPolicy};
 use crate::connection::Connection;
+use crate::lease::now_ms;
 use crate::view::{BrickAddress, SetView};
 
 /// Keepalive interval. A session expires after about 8 s of silence, so seven keepalives may be
@@ -24,49 +26,94 @@ const LATENCY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for the reply to a keepalive.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Spawns the keepalive threads of `session`. They exit when the session closes.
-pub fn start(session: &Arc<Session>) -> std::io::Result<()> {
-    let weak = Arc::downgrade(session);
-    std::thread::Builder::new()
-        .name("keeper".to_owned())
-        .spawn(move || spawn_brick_threads(&weak))?;
-    Ok(())
-}
+/// The bricks that have a keepalive thread.
+#[derive(Debug, Default)]
+pub struct Threads(Mutex<Vec<BrickId>>);
 
-/// Runs until the session closes, spawning one keepalive thread for each current or newly added
-/// brick of the replica set. Also closes the connections that requests no longer use.
-fn spawn_brick_threads(weak: &Weak<Session>) {
-    let mut kept: Vec<BrickId> = Vec::new();
-    while let Some(session) = alive(weak) {
-        if let Some(set) = session.set_view() {
-            kept.retain(|kept| set.bricks.iter().any(|address| address.brick == *kept));
-            for address in &set.bricks {
-                if kept.contains(&address.brick) {
-                    continue;
-                }
-                let (weak, brick) = (weak.clone(), address.brick);
-                let thread = std::thread::Builder::new().name("keeper-brick".to_owned());
-                match thread.spawn(move || keepalive_loop(&weak, brick)) {
-                    Ok(_) => kept.push(brick),
-                    Err(error) => tracing::error!("cannot spawn a keepalive thread: {error}"),
-                }
-            }
-        } else {
-            kept.clear();
-        }
-        session.close_unused_connections();
-        session.route.sleep(INTERVAL);
+impl Threads {
+    fn lock(&self) -> MutexGuard<'_, Vec<BrickId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Sends periodic keepalives to `brick` until the brick leaves the replica set or the session
-/// closes. Uses a shorter interval while no primary replies. Every few seconds, keepalives to the
-/// volume's first replica set also carry the mount's latency histograms.
+/// The latency histograms that were last considered for a report, and when.
+#[derive(Default)]
+pub struct LatencyReports(Option<(Instant, Vec<OperationTimes>)>);
+
+impl Session {
+    pub(super) fn activity(&self) -> Activity {
+        match self.callbacks.is_idle() {
+            true => Activity::Idle,
+            false => Activity::Busy,
+        }
+    }
+
+    /// A relayed primary gets them too, because they detect when it is directly reachable again.
+    fn needs_keepalives(&self) -> bool {
+        let (primary, activity) = (self.route.primary_and_silence().0, self.activity());
+        primary.is_some_and(|it| self.route.is_relayed(it))
+            || self.liveness().needs_keepalives(activity, now_ms())
+    }
+
+    /// Spawns the missing keepalive threads if no heartbeat covers this session. They exit when one does.
+    pub(super) fn start_keepalives_if_needed(self: &Arc<Self>) {
+        let Some(set) = self.set_view().filter(|_| self.needs_keepalives()) else {
+            return;
+        };
+        let mut running = self.keepalives.lock();
+        for brick in set.bricks.iter().map(|it| it.brick) {
+            if running.contains(&brick) {
+                continue;
+            }
+            let weak = Arc::downgrade(self);
+            let spawned = std::thread::Builder::new()
+                .name("keepalive".to_owned())
+                .spawn(move || {
+                    keepalive_loop(&weak, brick);
+                    if let Some(session) = weak.upgrade() {
+                        session.keepalives.lock().retain(|it| *it != brick);
+                    }
+                });
+            match spawned {
+                Ok(_) => running.push(brick),
+                Err(error) => tracing::error!("cannot spawn a keepalive thread: {error}"),
+            }
+        }
+    }
+
+    /// Builds a keepalive for `brick`. Every few seconds, that for the primary of the volume's first
+    /// replica set also carries the mount's latency histograms, if they have changed.
+    pub(super) fn keepalive(&self, brick: BrickId, reports: &mut LatencyReports) -> KeepAlive {
+        let (primary, heard_ms_ago) = self.route.primary_and_silence();
+        let mut keepalive = KeepAlive {
+            primary: primary.map_or(0, |primary| primary.0),
+            heard_ms_ago: heard_ms_ago.min(u64::from(u32::MAX)) as u32,
+            ..Default::default()
+        };
+        let is_due = reports
+            .0
+            .as_ref()
+            .is_none_or(|it| it.0.elapsed() >= LATENCY_REPORT_INTERVAL);
+        if is_due && primary == Some(brick) && self.view.first_set() == Some(self.set) {
+            let times = OperationTimes::of(&self.mount.latencies);
+            if reports.0.as_ref().is_none_or(|it| it.1 != times) {
+                keepalive.times.clone_from(&times);
+            }
+            reports.0 = Some((Instant::now(), times));
+        }
+        keepalive
+    }
+}
+
+/// Sends periodic keepalives to `brick` while they are needed and the brick is in the replica set. Uses
+/// a shorter interval while no primary replies.
 fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     let mut connection: Option<(u64, Connection)> = None;
-    let mut last_report: Option<Instant> = None;
-    loop {
-        let Some(session) = alive(weak) else { return };
+    let mut reports = LatencyReports::default();
+    while let Some(session) = weak
+        .upgrade()
+        .filter(|it| !it.is_closing() && it.needs_keepalives())
+    {
         let Some(set) = session.set_view() else {
             return;
         };
@@ -74,17 +121,7 @@ fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
             return;
         };
         let began = Instant::now();
-        // The latencies cover the whole mount, so only the first replica set gets them.
-        let report_due = last_report.is_none_or(|it| it.elapsed() >= LATENCY_REPORT_INTERVAL)
-            && session.view.sets().first() == Some(&session.set);
-        let times = match report_due {
-            true => OperationTimes::of(&session.mount.latencies),
-            false => Vec::new(),
-        };
-        if report_due {
-            last_report = Some(began);
-        }
-        connection = send_keepalive(&session, &set, address, connection, times);
+        connection = send_keepalive(&session, &set, address, connection, &mut reports);
         let (_, silent_ms) = session.route.primary_and_silence();
         let interval = if silent_ms > PRIMARY_SUSPECT_MS {
             FAILOVER_INTERVAL
@@ -101,7 +138,7 @@ fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
     }
 }
 
-/// Sends one keepalive, with the latency histograms `times`, to the brick at `address`. Updates the
+/// Sends one keepalive to the brick at `address`. Updates the
 /// presumed primary from the reply, and reopens the session if it is expired or unknown.
 ///
 /// Returns the connection and its session id, to pass as `connection` next time. Returns `None` if
@@ -111,7 +148,7 @@ fn send_keepalive(
     set: &SetView,
     address: &BrickAddress,
     connection: Option<(u64, Connection)>,
-    times: Vec<OperationTimes>,
+    reports: &mut LatencyReports,
 ) -> Option<(u64, Connection)> {
     let incarnation = session.incarnation();
     let connect_deadline = Instant::now() + REPLY_TIMEOUT * 3;
@@ -126,13 +163,9 @@ fn send_keepalive(
                 .ok()?,
         },
     };
-    let (primary, heard_ms_ago) = session.route.primary_and_silence();
-    let keepalive = KeepAlive {
-        primary: primary.map_or(0, |primary| primary.0),
-        heard_ms_ago: heard_ms_ago.min(u64::from(u32::MAX)) as u32,
-        times,
-        ..Default::default()
-    };
+    let keepalive = session.keepalive(address.brick, reports);
+    // A keepalive that is not processed must not count as a report.
+    let reported = std::mem::take(reports);
     let mut request = Request {
         session: incarnation.id(),
         caller: Some(Caller::default()),
@@ -148,6 +181,7 @@ fn send_keepalive(
     let (reply, _) = connection.exchange(&request, &[], &should_cancel).ok()?;
     match reply.status() {
         ReplyStatus::ReplyOk => {
+            *reports = reported;
             session
                 .route
                 .record_primary_claim(address.brick, reply.epoch.as_ref());
@@ -176,8 +210,4 @@ fn send_keepalive(
         }
     }
     Some((incarnation.id(), connection))
-}
-
-fn alive(weak: &Weak<Session>) -> Option<Arc<Session>> {
-    weak.upgrade().filter(|session| !session.is_closing())
 }

@@ -5,13 +5,11 @@ use std::time::Duration;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, WatchViewRequest};
 use mortar_proto::wire::{self, VersionSupport};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use super::{Host, Shared};
+use super::{Host, Shared, advertised, channels, effective_address};
 
-/// Timeout for connecting to a peer.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A peer that does not respond for this long is skipped. A ping is sent after half this time.
+/// A peer that does not respond for this long is skipped.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Initial backoff after a round in which no peer responded.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
@@ -68,7 +66,8 @@ fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
 /// Applies the cluster configuration updates streamed by `host` until the stream ends. Fails if the
 /// host is unreachable, runs an incompatible release, sends no update or belongs to another pool.
 async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<(), String> {
-    let mut pool = connect(host).await?;
+    let channel = shared.channels.get(host).await?;
+    let mut pool = pool_client(Channel::clone(&channel));
     let identity = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await {
         Ok(Ok(identity)) => identity.into_inner(),
         Ok(Err(status)) => {
@@ -81,7 +80,10 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
     };
     let us = ("this client", &VersionSupport::ours());
     wire::negotiate(us, (&host.to_string(), &identity.version_support()))?;
-    let request = WatchViewRequest { after_index: 0 };
+    let request = WatchViewRequest {
+        after_index: 0,
+        volume: shared.name.clone(),
+    };
     let mut views = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.watch_view(request)).await {
         Ok(Ok(views)) => views.into_inner(),
         Ok(Err(status)) => {
@@ -111,6 +113,12 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
                     .apply_view(&view)
                     .map_err(|problem| format!("{host}: {problem}"))?;
                 received = true;
+                // Heartbeats use the peer's own address, which may differ from a bootstrap address.
+                if let Some(peer) = view.peers.get(&identity.peer) {
+                    let address =
+                        effective_address(&shared.lock().overrides, peer.id, advertised(peer));
+                    shared.channels.share(address, &channel);
+                }
             }
             Ok(None) if received => return Ok(()),
             Ok(None) => {
@@ -135,26 +143,11 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
     }
 }
 
+/// Connects to `host` for a single call.
 pub(super) async fn connect(host: &Host) -> Result<PoolClient<Channel>, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{host}"))
-        .map_err(|_| format!("'{host}' is not a valid host name"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(RESPONSE_TIMEOUT / 2)
-        .keep_alive_timeout(RESPONSE_TIMEOUT / 2)
-        .keep_alive_while_idle(true);
-    match tokio::time::timeout(CONNECT_TIMEOUT * 2, endpoint.connect()).await {
-        Ok(Ok(channel)) => Ok(PoolClient::new(channel).max_decoding_message_size(VIEW_BYTES_MAX)),
-        Ok(Err(error)) => Err(format!("cannot reach {host}: {}", root_cause(&error))),
-        Err(_) => Err(format!("cannot reach {host}: connection timed out")),
-    }
+    Ok(pool_client(channels::connect(host).await?))
 }
 
-/// Returns the message of the root cause of `error`. tonic's own message is only "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
+fn pool_client(channel: Channel) -> PoolClient<Channel> {
+    PoolClient::new(channel).max_decoding_message_size(VIEW_BYTES_MAX)
 }

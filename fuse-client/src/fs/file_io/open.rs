@@ -138,6 +138,7 @@ impl Fs {
                 for_open: true,
                 by_name: !unnamed,
                 held: false,
+                search: None,
             };
             (op::Op::Getattr(get), Idempotency::Read)
         };

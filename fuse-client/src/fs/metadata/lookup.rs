@@ -30,7 +30,11 @@ impl Fs {
     /// being freed before the retry uses it. If `name` is a directory that another mount has moved,
     /// arranges to invalidate the dentry at its old location.
     pub fn lookup(&self, caller: Caller, parent: NodeId, name: &[u8]) -> FsResult<Entry> {
-        check_entry_name(name)?;
+        match name {
+            b"." => return self.lookup_self(caller, parent),
+            b".." => return self.lookup_parent(caller, parent),
+            _ => check_entry_name(name)?,
+        }
         self.invalidate_deferred_dentry(caller.pid);
         let parent_gfid = self.inodes.gfid(parent)?;
         let lookup = Lookup {

@@ -12,6 +12,7 @@ pub fn negotiate(config: &mut KernelConfig, listing: ListingAttributes) {
     // No FUSE_ASYNC_DIO: the chunks of one append would arrive concurrently, and fuser does not
     // expose their order.
     let mut wanted = InitFlags::FUSE_ATOMIC_O_TRUNC
+        | InitFlags::FUSE_EXPORT_SUPPORT
         | InitFlags::FUSE_PARALLEL_DIROPS
         | InitFlags::FUSE_POSIX_LOCKS
         | InitFlags::FUSE_FLOCK_LOCKS

@@ -13,6 +13,7 @@ const MINOR_MIN: u32 = 33;
 const ASYNC_READ: u64 = 1 << 0;
 const POSIX_LOCKS: u64 = 1 << 1;
 const ATOMIC_O_TRUNC: u64 = 1 << 3;
+const EXPORT_SUPPORT: u64 = 1 << 4;
 const BIG_WRITES: u64 = 1 << 5;
 const DONT_MASK: u64 = 1 << 6;
 const FLOCK_LOCKS: u64 = 1 << 10;
@@ -30,10 +31,11 @@ pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
 
 /// Optional capabilities to request, with their kernel names. WRITEBACK_CACHE must never be among
 /// them: the kernel would keep its own sizes and timestamps and ignore the server's.
-const WANTED: [(&str, u64); 15] = [
+const WANTED: [(&str, u64); 16] = [
     ("ASYNC_READ", ASYNC_READ),
     ("POSIX_LOCKS", POSIX_LOCKS),
     ("ATOMIC_O_TRUNC", ATOMIC_O_TRUNC),
+    ("EXPORT_SUPPORT", EXPORT_SUPPORT),
     ("BIG_WRITES", BIG_WRITES),
     ("DONT_MASK", DONT_MASK),
     ("FLOCK_LOCKS", FLOCK_LOCKS),

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use tests::cluster::{Cluster, Host, wait_until};
+use tests::cluster::{Cluster, Host, Mount, Process, wait_until};
 
 const WITHIN: Duration = Duration::from_secs(60);
 
@@ -142,4 +142,25 @@ fn metrics_reflect_io_and_an_offline_host() {
     assert!(!trouble("is down"));
     mount.unmount();
     cluster.assert_logs_clean(&[]);
+}
+
+#[test]
+fn only_the_busiest_mounts_are_reported() {
+    let cluster = Cluster::one_host();
+    let host = cluster.host("gfs01");
+    host.stop_brickd();
+    let mut limited = host.brickd_command();
+    limited.env("MORTAR_METRICS_CLIENTS", "2");
+    let _brickd = Process::start(limited, &host.log());
+    let mounts = [(); 4].map(|()| cluster.mount("client", "gfs01:/v01", ""));
+    for (at, mount) in mounts.iter().enumerate() {
+        for number in 0..[1, 100, 1, 100][at] {
+            fs::create_dir(mount.join(format!("{at}-{number}"))).unwrap();
+        }
+    }
+    wait_until(WITHIN, "only the two busy mounts are reported", || {
+        let (_, text) = get(host, "/metrics");
+        let is_reported = |it: &Mount| text.contains(&format!("\"{}\"", it.path().display()));
+        mounts.each_ref().map(is_reported) == [false, true, false, true]
+    });
 }

@@ -222,8 +222,8 @@ fn suggested_fix_for_a_content_mismatch_outside_the_first_set_works() {
     file.set_modified(written).unwrap();
     hosts[0].mortar("volume heal v01 full").ok();
     wait_until(WITHIN, "both sets are scrubbed", || {
-        let log = fs::read_to_string(hosts[0].log()).unwrap();
-        log.matches("scrub finished").count() == 2
+        let logs = hosts.map(|host| fs::read_to_string(host.log()).unwrap());
+        logs.concat().matches("scrub finished").count() == 2
     });
     let listed = hosts[0].mortar("volume heal v01 info").ok();
     assert!(listed.contains("correct version from a brick"), "{listed}");

@@ -132,7 +132,7 @@ impl LeaseTable {
             .lease_ms
             .max(active_ms + LEASE_WAIT_MS)
             .min(recalled_ms + FLUSH_WAIT_MAX_MS);
-        if holder.acked.dropped < number && now_ms < until_ms {
+        if holder.acked.dropped < number && !holder.is_idle() && now_ms < until_ms {
             return Some(until_ms);
         }
         self.remove_writer(file);

@@ -14,8 +14,9 @@ use super::context::{
     group_of_new, has_xattr_kind, is_dir, is_file,
 };
 use super::remote::{Dentry, OtherSets, PointerEntry};
-use super::xattr::{stored_bytes, xattr_value};
+use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
+use crate::xattr_size::xattr_bytes;
 
 /// The maximum length of a symlink target, in bytes.
 const TARGET_BYTES_MAX: usize = 4095;
@@ -66,10 +67,10 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         (PlacementPolicy::XATTR, placement.len()),
     ];
     let present = xattrs.iter().filter(|(_, len)| *len != 0);
-    let xattr_bytes: usize = present
-        .map(|(name, len)| stored_bytes(name.as_bytes(), *len))
+    let total: usize = present
+        .map(|(name, len)| xattr_bytes(name.as_bytes(), *len))
         .sum();
-    if context.limits.xattr_bytes != 0 && xattr_bytes > context.limits.xattr_bytes as usize {
+    if context.limits.xattr_bytes != 0 && total > context.limits.xattr_bytes as usize {
         return Err(FsError::NoSpace.into());
     }
     let bytes = METADATA_BYTES + op.target.len() as u64;

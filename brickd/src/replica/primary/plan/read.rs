@@ -4,8 +4,8 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, DirEntry, GetLock, GetXattr, LockType, Lookup, Object, Op, Read, ReadDir, ReadDirPage,
-    Result as Answered, Seek, Whence, result,
+    self, DirEntry, GetAttr, GetLock, GetXattr, LockType, Lookup, Object, Op, Read, ReadDir,
+    ReadDirPage, Result as Answered, Seek, Whence, result,
 };
 
 use super::context::{check_name, is_dir, is_file, is_symlink, missing_as_stale};
@@ -36,6 +36,10 @@ pub fn read(
             context.object(context.gfid_or_previous(op.gfid)?)?,
             None,
         )),
+        OpKind::Getattr(GetAttr {
+            search: Some(search),
+            ..
+        }) => super::search::search(search, context),
         OpKind::Getattr(op) => {
             let gfid = context.gfid_or_previous(op.gfid)?;
             if gfid.is_pointer() {

@@ -12,13 +12,12 @@ use mortar_proto::data::{
 use super::acl::{self, Acl};
 use super::context::{METADATA_BYTES, S_ISGID, has_xattr_kind, is_dir, is_file, is_symlink};
 use super::{Context, PlanError, Planned};
+use crate::xattr_size::xattr_bytes;
 
 /// The maximum length of an xattr name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 /// The maximum size of an xattr value, in bytes.
 const VALUE_BYTES_MAX: usize = 65_536;
-/// The on-disk overhead of an xattr in addition to its name and value, in bytes.
-const ENTRY_BYTES: usize = 16;
 
 /// The class of an xattr name, which determines the rules that apply to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -229,12 +228,6 @@ fn step(
     Ok(planned)
 }
 
-/// Returns the size of an xattr in ext4, which stores the namespace as a number and pads the rest.
-pub(super) fn stored_bytes(name: &[u8], value_bytes: usize) -> usize {
-    let suffix = name.splitn(2, |it| *it == b'.').last().unwrap_or(name);
-    ENTRY_BYTES + suffix.len().next_multiple_of(4) + value_bytes.next_multiple_of(4)
-}
-
 /// Fails with ENOSPC if setting the xattr `name` to a value of `value_bytes` bytes would take the
 /// object's total xattr size above the volume's limit. A limit of 0 disables the check.
 fn check_total_size(
@@ -248,13 +241,13 @@ fn check_total_size(
     if max == 0 {
         return Ok(());
     }
-    let mut total = stored_bytes(name, value_bytes);
+    let mut total = xattr_bytes(name, value_bytes);
     if object.presence != 0 && total <= max {
         let names = context.store.list_xattr(gfid)?;
         for other in names.split(|byte| *byte == 0) {
             if !other.is_empty() && other != name {
                 let bytes = xattr_value(gfid, other, context)?.map_or(0, |value| value.len());
-                total += stored_bytes(other, bytes);
+                total += xattr_bytes(other, bytes);
             }
         }
     }

@@ -151,7 +151,7 @@ impl Replica {
         if is_stored || !is_primary || self.damaged.is_storing.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.in_background("damaged", move |replica| {
+        self.in_background(move |replica| {
             let sums = StoreSums {
                 bucket: DAMAGED_BUCKET,
                 files: list.1.clone(),

@@ -4,11 +4,11 @@
 //! The kernel completes a close without waiting for it to reach the primary, so a lock may outlive
 //! its holder's close. A non-blocking lock request therefore fails only after the holder's client
 //! has forwarded every close it knows of. To receive callbacks, a client keeps a long-poll request
-//! open, whose reply carries the callback's number. Clients of older releases do not, and get no
-//! callbacks.
+//! open, whose reply carries the callback's number. An idle client does not, and is first
+//! summoned over its heartbeat stream. Clients of release 0.1.0 get no callbacks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
@@ -32,6 +32,14 @@ const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct CallbackChannels {
     state: Mutex<HashMap<SessionId, CallbackChannel>>,
     changed: Signal,
+    /// The sessions that have a heartbeat stream. Ended streams are purged when the map is full.
+    summons: Mutex<HashMap<SessionId, Weak<dyn Summons>>>,
+}
+
+/// Reaches a client that is not polling.
+pub trait Summons: Send + Sync {
+    /// Asks the client to poll for callbacks, without blocking.
+    fn send(&self);
 }
 
 struct CallbackChannel {
@@ -39,6 +47,7 @@ struct CallbackChannel {
     issued: u64,
     acked: u64,
     polled_at: Instant,
+    is_polling: bool,
     /// Wakes the long poll.
     wakeup: Arc<Signal>,
     /// The pending migration notice. A callback carries only one, so others wait until it is
@@ -87,13 +96,14 @@ impl CallbackChannels {
             issued: acked,
             acked,
             polled_at: began,
+            is_polling: true,
             wakeup: Arc::default(),
             migration: None,
         });
         // A previous primary may have used higher numbers.
         channel.issued = channel.issued.max(acked);
         channel.acked = acked;
-        channel.polled_at = began;
+        (channel.polled_at, channel.is_polling) = (began, true);
         let wakeup = channel.wakeup.clone();
         if let Some(migration) = &mut channel.migration
             && migration.callback <= acked
@@ -111,10 +121,47 @@ impl CallbackChannels {
             };
             let left = timeout.saturating_sub(began.elapsed());
             if callback.number > acked || left.is_zero() || !keep_waiting() {
+                if let Some(channel) = state.get_mut(&session) {
+                    channel.is_polling = false;
+                }
                 return callback;
             }
             state = wakeup.wait_timeout(state, left);
         }
+    }
+
+    /// Registers how to reach the client of `session` while it is not polling.
+    pub fn set_summons(&self, session: SessionId, summons: Weak<dyn Summons>) {
+        let mut all = crate::replica::lock(&self.summons);
+        if all.len() == all.capacity() {
+            all.retain(|_, it| it.strong_count() > 0);
+        }
+        all.insert(session, summons);
+    }
+
+    /// Returns the lock guard once `session` has a live channel, after summoning its client if
+    /// necessary. Returns `None` if the client takes no callbacks or does not come in time.
+    fn reach(
+        &self,
+        session: SessionId,
+    ) -> Option<MutexGuard<'_, HashMap<SessionId, CallbackChannel>>> {
+        let summons = crate::replica::lock(&self.summons)
+            .get(&session)
+            .and_then(Weak::upgrade);
+        let mut state = self.lock();
+        let is_polling = state.get(&session).is_some_and(|it| it.is_polling);
+        if let Some(summons) = summons.filter(|_| !is_polling) {
+            summons.send();
+            // A client that has just polled may not do so again, but then it follows the summons.
+            if let Some(channel) = live_channel(&mut state, session) {
+                channel.polled_at = Instant::now();
+            }
+            let is_away = |state: &mut _| live_channel(state, session).is_none();
+            state = self
+                .changed
+                .wait_timeout_while(state, CALLBACK_TIMEOUT, is_away);
+        }
+        live_channel(&mut state, session).is_some().then_some(state)
     }
 
     /// Makes the long poll of `session` check whether it should keep waiting.
@@ -129,10 +176,12 @@ impl CallbackChannels {
     }
 
     /// Calls back the client of `session` so that it flushes its pending closes, which may release
-    /// locks. Returns whether it replied in time. Returns `false` at once if the client is not
-    /// polling for callbacks.
+    /// locks. Returns whether it replied in time. Returns `false` at once if the client takes no
+    /// callbacks.
     fn flush_closes(&self, session: SessionId) -> bool {
-        let mut state = self.lock();
+        let Some(mut state) = self.reach(session) else {
+            return false;
+        };
         let Some(channel) = live_channel(&mut state, session) else {
             return false;
         };
@@ -143,10 +192,10 @@ impl CallbackChannels {
 
     /// Asks the client of `session` for its session id with replica set `to`, so that its opens and
     /// locks on file `gfid` can migrate there. Blocks until the client replies; such notices go to
-    /// a client one at a time. Returns `None` if the client has no such session, is not polling for
+    /// a client one at a time. Returns `None` if the client has no such session, takes no
     /// callbacks, or does not reply in time.
     fn notify_migration(&self, session: SessionId, gfid: Gfid, to: SetIndex) -> Option<SessionId> {
-        let state = self.lock();
+        let state = self.reach(session)?;
         let mut state = self.wait(state, session, |channel| channel.migration.is_none())?;
         let channel = live_channel(&mut state, session)?;
         let callback = channel.next_callback();

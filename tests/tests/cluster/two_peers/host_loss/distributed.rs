@@ -196,6 +196,12 @@ fn host_without_standalone_changes_is_healed_automatically() {
     let cluster = cluster(&[]);
     let mounts = SIDES.map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
     populate(mounts[0].path());
+    // A change in flight would count for the side of its primary.
+    wait_until(TIMEOUT, "the root aliases exist", || {
+        let host = cluster.host(SIDES[0]);
+        let exists = |number| BRICKS.map(|it| host.brick(&format!("{it}/folder{number}")).is_dir());
+        (0..DIRS).all(|number| exists(number).contains(&true))
+    });
     cluster.wait_in_sync(VOLUME);
     diverge(&cluster, &mounts, |mount, tag| {
         if tag == SIDES[0] {

@@ -1,0 +1,124 @@
+//! Frees the files that a crash has leaked. An interrupted create or unlink leaves a handle that has
+//! neither a directory entry nor an orphan marker.
+//!
+//! Finding them takes a stat of every recent handle. If there are many, that continues in the
+//! background while the brick serves, and leaked files are hidden until they are freed.
+
+use std::os::fd::AsFd;
+
+use mortar_common::Gfid;
+use mortar_proto::data::Time;
+use rustix::fs::{AtFlags, Mode};
+use rustix::io::Errno;
+
+use super::disk_format::HandleName;
+use super::durable::OPEN_DIR;
+use super::handle::{each_entry, millis};
+use super::inner::Inner;
+use super::inode_cache::lock;
+use super::read::gfid_of_name;
+use super::recover::names_in;
+
+/// A handle bucket last modified this long before the last sync cannot contain a partially created
+/// object.
+const SLACK_MS: u64 = 60_000;
+/// Maximum number of handles that are checked before the brick opens.
+const FOREGROUND_HANDLES_MAX: usize = 2_000;
+/// Maximum number of leaked files that the background sweep frees. More than a window of changes
+/// cannot have been in flight, so they were deleted directly from the brick.
+const BACKGROUND_LEAKS_MAX: usize = 4_096;
+
+impl Inner {
+    /// Removes obsolete orphan markers, and frees the files that have leaked since `synced_ms` or
+    /// leaves that to [`Inner::finish_sweep`]. A `synced_ms` of 0 sweeps the whole brick at once.
+    pub(super) fn begin_sweep(&self, synced_ms: u64) -> Result<(), Errno> {
+        let handles_max = match synced_ms {
+            0 => usize::MAX,
+            _ => FOREGROUND_HANDLES_MAX,
+        };
+        match self.find_leaks(synced_ms, handles_max) {
+            Err(Errno::TOOBIG) => *lock(&self.pending_sweep) = Some(synced_ms),
+            leaks => self.free_leaks(&leaks?)?,
+        }
+        let mut orphans = self.orphans()?.into_iter();
+        orphans.try_for_each(|gfid| self.sweep_marker(gfid))
+    }
+
+    /// Completes a sweep that [`Inner::begin_sweep`] has deferred.
+    pub(super) fn finish_sweep(&self) {
+        let Some(synced_ms) = *lock(&self.pending_sweep) else {
+            return;
+        };
+        let swept = self.find_leaks(synced_ms, usize::MAX).and_then(|leaks| {
+            // The handles are the last links of files that were deleted directly from the brick.
+            match leaks.len() > BACKGROUND_LEAKS_MAX || self.lacks_most_entries()? {
+                true => Ok(()),
+                false => self.free_leaks(&leaks),
+            }
+        });
+        if let Err(error) = swept {
+            let error = self.error(error, || "freeing files after a crash".to_owned());
+            tracing::warn!(brick = %self.path.display(), %error, "brick recovery is incomplete; 'mortar volume check' lists leaked files");
+        }
+        *lock(&self.pending_sweep) = None;
+    }
+
+    /// Returns whether files that a crash has leaked may still exist.
+    pub(super) fn is_sweep_pending(&self) -> bool {
+        lock(&self.pending_sweep).is_some()
+    }
+
+    /// Returns the leaked files in the buckets modified since shortly before `synced_ms`. Fails with
+    /// E2BIG after `handles_max` handles.
+    fn find_leaks(&self, synced_ms: u64, mut handles_max: usize) -> Result<Vec<Gfid>, Errno> {
+        let mut leaks = Vec::new();
+        for bucket in names_in(&self.handle)? {
+            let dir = rustix::fs::openat(&self.handle, &*bucket, OPEN_DIR, Mode::empty())?;
+            let stat = rustix::fs::fstat(&dir)?;
+            let changed = Time {
+                secs: stat.st_mtime,
+                nanos: stat.st_mtime_nsec as u32,
+            };
+            if millis(changed) + SLACK_MS < synced_ms {
+                continue;
+            }
+            each_entry(&dir, &mut |name, _| {
+                handles_max = handles_max.checked_sub(1).ok_or(Errno::TOOBIG)?;
+                if let Some(gfid) = gfid_of_name(name)
+                    && self.lacks_entry(gfid)?
+                {
+                    leaks.push(gfid);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(leaks)
+    }
+
+    fn free_leaks(&self, leaks: &[Gfid]) -> Result<(), Errno> {
+        for &gfid in leaks {
+            let name = HandleName::of(gfid);
+            // A retried create or a heal may have given it an entry meanwhile.
+            let in_transition = self.link_locks.of(gfid);
+            if self.lacks_entry_locked(gfid, &in_transition)? {
+                rustix::fs::unlinkat(self.handle.as_fd(), name.c_str(), AtFlags::empty())?;
+                self.inode_cache.remove(gfid);
+            }
+        }
+        if !leaks.is_empty() {
+            tracing::info!(brick = %self.path.display(), freed = leaks.len(), "brick recovery freed files without a directory entry, as left by an interrupted \
+                 create or unlink");
+        }
+        Ok(())
+    }
+
+    fn sweep_marker(&self, gfid: Gfid) -> Result<(), Errno> {
+        let name = HandleName::of(gfid);
+        match self.stat_handle(&name) {
+            Ok(stat) if stat.st_nlink > 1 => self.unmark_orphan(&name),
+            Err(Errno::NOENT) => self.unmark_orphan(&name),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

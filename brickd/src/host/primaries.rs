@@ -1,0 +1,136 @@
+//! Chooses the preferred primary of each replica set, and returns the role to it after a failover.
+//!
+//! Every host derives the same choice from the registry, so nothing is stored. Older volumes and lower
+//! sets choose first, so a new volume or set moves no primary of its predecessors.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Mutex;
+
+use mortar_common::BrickId;
+use mortar_proto::registry::{RebalanceStatus, ReplicaSet, View, Volume};
+
+use super::{BrickHost, lock};
+use crate::distribute::Distributor;
+use crate::options::{PrimaryPlacement, failback_delay, primary_placement};
+
+/// Identifies a registry view: its pool, generation and index.
+type ViewId = (u64, u64, u64);
+
+/// The preferred primaries of the most recent view.
+#[derive(Default)]
+pub(super) struct PreferredPrimaries(Mutex<(ViewId, HashSet<u64>)>);
+
+impl PreferredPrimaries {
+    /// Returns the preferred primary of `set`, a replica set of `view`.
+    pub fn of(&self, view: &View, set: &ReplicaSet) -> Option<u64> {
+        let id = (view.pool, view.generation, view.index);
+        let mut cached = lock(&self.0);
+        if cached.0 != id {
+            *cached = (id, choose(view));
+        }
+        set.bricks.iter().copied().find(|it| cached.1.contains(it))
+    }
+}
+
+/// Picks for each set the brick whose host has the fewest primaries of its volume, and then of the pool.
+fn choose(view: &View) -> HashSet<u64> {
+    let mut volumes: Vec<&Volume> = view.volumes.values().collect();
+    volumes.sort_by_key(|it| (it.created_secs, &it.name));
+    let (mut chosen, mut in_pool) = (HashSet::new(), HashMap::<u64, usize>::new());
+    for volume in volumes {
+        let peers: HashMap<u64, u64> = volume.bricks.iter().map(|it| (it.id, it.peer)).collect();
+        let (placement, mut in_volume) = (primary_placement(volume), HashMap::<u64, usize>::new());
+        for set in &volume.sets {
+            let mut bricks = set
+                .bricks
+                .iter()
+                .filter_map(|it| Some((*it, *peers.get(it)?)));
+            let best = match placement {
+                PrimaryPlacement::First => bricks.next(),
+                PrimaryPlacement::Spread => {
+                    bricks.min_by_key(|(_, peer)| (in_volume.get(peer), in_pool.get(peer)))
+                }
+            };
+            if let Some((brick, peer)) = best {
+                chosen.insert(brick);
+                *in_volume.entry(peer).or_default() += 1;
+                *in_pool.entry(peer).or_default() += 1;
+            }
+        }
+    }
+    chosen
+}
+
+impl BrickHost {
+    /// Makes the local brick of `distributor` hand over to the preferred primary, if that is due. A
+    /// handover would interrupt migrations, so it waits for them.
+    pub(super) fn fail_back(&self, view: &View, volume: &Volume, distributor: &Distributor) {
+        let replica = distributor.replica();
+        let Some(set) = volume.set(replica.setting().set) else {
+            return;
+        };
+        let is_rebalancing = volume.rebalance.is_some_and(|run| {
+            let progress = distributor.rebalance_progress();
+            run.status() == RebalanceStatus::RebalanceRuns
+                && !(progress.is_done && progress.run_id == run.id)
+        });
+        let is_moving = set.drain != 0 || set.bricks.len() != volume.replica.max(1) as usize;
+        if let Some(delay) = failback_delay(volume).filter(|_| !is_rebalancing && !is_moving)
+            && let Some(preferred) = self.preferred_primaries.of(view, set)
+        {
+            replica.hand_over(BrickId(preferred), delay);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::registry::Brick;
+
+    use super::*;
+
+    /// Adds a volume whose sets have bricks on the given hosts. A brick's id ends with its host.
+    fn add_volume(view: &mut View, sets: &[&[u64]]) -> String {
+        let number = view.volumes.len() as u64;
+        let mut volume = Volume {
+            name: format!("v{}", 9 - number),
+            created_secs: number as i64,
+            ..Volume::default()
+        };
+        for (index, hosts) in (0..).zip(sets) {
+            let id = |peer: &u64| number * 1000 + u64::from(index) * 10 + peer;
+            volume.bricks.extend(hosts.iter().map(|peer| Brick {
+                id: id(peer),
+                peer: *peer,
+                ..Brick::default()
+            }));
+            volume.sets.push(ReplicaSet {
+                index,
+                bricks: hosts.iter().map(id).collect(),
+                ..ReplicaSet::default()
+            });
+        }
+        let name = volume.name.clone();
+        view.volumes.insert(name.clone(), volume);
+        name
+    }
+
+    fn hosts_of_primaries(view: &View) -> Vec<u64> {
+        let mut bricks = Vec::from_iter(choose(view));
+        bricks.sort_unstable();
+        bricks.into_iter().map(|it| it % 10).collect()
+    }
+
+    #[test]
+    fn primaries_are_spread_within_and_across_volumes() {
+        let mut view = View::default();
+        add_volume(&mut view, &[&[1, 2], &[1, 2], &[1, 2]]);
+        assert_eq!(hosts_of_primaries(&view), [1, 2, 1]);
+        add_volume(&mut view, &[&[1, 2]]);
+        let last = add_volume(&mut view, &[&[1, 2, 3], &[1, 2, 3]]);
+        assert_eq!(hosts_of_primaries(&view), [1, 2, 1, 2, 3, 1]);
+        let options = &mut view.volumes.get_mut(&last).unwrap().options;
+        options.insert("cluster.primary-placement".into(), "first".into());
+        assert_eq!(hosts_of_primaries(&view), [1, 2, 1, 2, 1, 1]);
+    }
+}

@@ -1,0 +1,103 @@
+//! The stream of registry views to one client.
+//!
+//! A failover changes the registry once per replica set. Sending each of those views to every client
+//! at once would delay the commits that follow, so many clients get only the latest, at staggered times.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::{Stream, stream};
+use mortar_proto::control::WatchViewRequest;
+use mortar_proto::registry::{ReplicaSet, View, Volume};
+use tokio::sync::watch::Receiver;
+
+/// This many streams get every view at once.
+const PROMPT_STREAMS_MAX: u64 = 32;
+/// Each further stream lengthens the period over which a view is sent by this much.
+const STAGGER_MS: u64 = 3;
+/// The limit of that period. It is well below the time that a client waits for a new layout.
+const STAGGER_MAX_MS: u64 = 3_000;
+
+static STREAMS: AtomicU64 = AtomicU64::new(0);
+
+struct ViewStream {
+    views: Receiver<Arc<View>>,
+    volume: String,
+    /// Until the first item: the index of the view that the client has, or 0.
+    known: Option<u64>,
+}
+
+/// Returns the current view, unless `request` says that the client has it, and then the later ones.
+/// Ends when the registry shuts down.
+pub(super) fn stream(
+    views: Receiver<Arc<View>>,
+    request: WatchViewRequest,
+) -> impl Stream<Item = View> {
+    STREAMS.fetch_add(1, Ordering::Relaxed);
+    let state = ViewStream {
+        views,
+        volume: request.volume,
+        known: Some(request.after_index),
+    };
+    stream::unfold(state, |mut it| async move { Some((it.next().await?, it)) })
+}
+
+impl ViewStream {
+    async fn next(&mut self) -> Option<View> {
+        let index = self.views.borrow().index;
+        match self.known.take() {
+            Some(known) if known == 0 || known != index => {}
+            Some(_) => {
+                self.views.wait_for(|it| it.index != index).await.ok()?;
+            }
+            None => {
+                self.views.changed().await.ok()?;
+                let others = STREAMS
+                    .load(Ordering::Relaxed)
+                    .saturating_sub(PROMPT_STREAMS_MAX);
+                if others > 0 {
+                    let delay_ms = rand::random_range(0..(others * STAGGER_MS).min(STAGGER_MAX_MS));
+                    tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+                }
+            }
+        }
+        let view = Arc::clone(&self.views.borrow_and_update());
+        Some(match self.volume.is_empty() {
+            true => View::clone(&view),
+            false => for_mount(&view, &self.volume),
+        })
+    }
+}
+
+impl Drop for ViewStream {
+    fn drop(&mut self) {
+        STREAMS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Returns the part of `view` that a mount of the volume `name` needs.
+fn for_mount(view: &View, name: &str) -> View {
+    let without_history = |volume: &Volume| {
+        let mut volume = volume.clone();
+        volume
+            .sets
+            .iter_mut()
+            .for_each(|it: &mut ReplicaSet| it.history = Vec::new());
+        (name.to_owned(), volume)
+    };
+    View {
+        index: view.index,
+        pool: view.pool,
+        generation: view.generation,
+        level: view.level,
+        peers: view.peers.clone(),
+        volumes: view
+            .volumes
+            .get(name)
+            .map(without_history)
+            .into_iter()
+            .collect(),
+        ..View::default()
+    }
+}

@@ -1,0 +1,128 @@
+//! Renews a session from its client's heartbeat, which has the effect of a keepalive request. Nothing
+//! here waits for a disk or a socket, because heartbeats are served by the control plane's threads.
+
+use std::sync::{Arc, Weak};
+
+use mortar_common::SessionId;
+use mortar_proto::control::{SessionHeartbeat, SessionReport, Standing};
+use mortar_proto::data::{EpochRef, Hello};
+
+use super::session_state::SessionStatus;
+use crate::replica::core::{Role, VotingMode};
+use crate::replica::{Replica, Summons};
+
+/// What applies to all sessions in one heartbeat.
+pub struct HeartbeatContext<'a> {
+    /// The client's first message.
+    pub hello: &'a Hello,
+    /// When the heartbeat arrived.
+    pub now_ms: u64,
+    /// When the host replied to the previous heartbeat, or 0. The client built this one later.
+    pub previous_reply_ms: u64,
+    /// How much later than after one second the next heartbeat is due.
+    pub extra_delay_ms: u64,
+}
+
+/// The state that a heartbeat stream keeps for one session with one replica.
+pub struct CoveredSession {
+    replica: Weak<Replica>,
+    summons: Arc<dyn Summons>,
+    /// The epoch in which the replica was told of the stream, and the client of the page caches.
+    announced: Option<EpochRef>,
+}
+
+impl CoveredSession {
+    /// Starts to cover a session with `replica`. Its client is called back through `summons`.
+    pub fn new(replica: &Arc<Replica>, summons: Arc<dyn Summons>) -> Self {
+        CoveredSession {
+            replica: Arc::downgrade(replica),
+            summons,
+            announced: None,
+        }
+    }
+
+    /// Handles the session's part of a heartbeat. Also returns the pool's voting mode. Returns `None`
+    /// if the replica has stopped.
+    pub fn renew(
+        &mut self,
+        beat: &SessionHeartbeat,
+        context: &HeartbeatContext<'_>,
+    ) -> Option<(SessionReport, VotingMode)> {
+        let replica = self.replica.upgrade().filter(|it| !it.is_stopped())?;
+        let (session, now_ms) = (SessionId(beat.session), context.now_ms);
+        let core = replica.lock_core();
+        let (epoch, votes, in_sync) = (core.epoch_ref(), core.votes(), core.epoch().in_sync.len());
+        let standing = match core.role() {
+            Role::Primary if core.may_read(now_ms).is_ok() => Standing::Renewed,
+            _ if core.may_have_primary(now_ms) => Standing::Elsewhere,
+            Role::Primary | Role::Recovering | Role::Backup => Standing::Paused,
+            Role::Starting | Role::Waiting(_) | Role::Out | Role::Syncing => Standing::Unknown,
+            Role::Split | Role::Stopped(_) => Standing::Unknown,
+        };
+        drop(core);
+        if votes == VotingMode::Two {
+            replica.note_heartbeat_of_client(beat, now_ms);
+        }
+        let standing = match standing {
+            Standing::Renewed => replica.renew_session(beat, context),
+            other => other,
+        };
+        let mut report = SessionReport {
+            standing: standing.into(),
+            epoch: Some(epoch),
+            page_caches: Vec::new(),
+        };
+        if self.announced != Some(epoch) {
+            replica
+                .usage
+                .connect(session, context.hello.version_support());
+            replica
+                .callbacks
+                .set_summons(session, Arc::downgrade(&self.summons));
+            let is_complete = match standing {
+                Standing::Renewed => {
+                    report.page_caches = replica.try_page_caches().unwrap_or_default();
+                    report.page_caches.len() >= in_sync
+                }
+                // This replica may start to serve in the same epoch.
+                Standing::Paused | Standing::Unknown | Standing::Lost => false,
+                Standing::Elsewhere => replica.role().0 == Role::Backup,
+            };
+            self.announced = is_complete.then_some(epoch);
+        }
+        if let Some(alive) = &beat.alive {
+            replica.usage.store_client_latencies(session, &alive.times);
+        }
+        Some((report, votes))
+    }
+}
+
+impl Replica {
+    /// Records the evidence of clients on which a pool with two voters decides to go standalone.
+    fn note_heartbeat_of_client(&self, beat: &SessionHeartbeat, now_ms: u64) {
+        beat.alive
+            .iter()
+            .for_each(|it| self.record_primary_contact(it));
+        if !self
+            .lock_session_state()
+            .is_inter_set_session(SessionId(beat.session))
+        {
+            self.lock_core().note_client_request(now_ms);
+        }
+    }
+
+    fn renew_session(&self, beat: &SessionHeartbeat, context: &HeartbeatContext<'_>) -> Standing {
+        let (session, mut state) = (SessionId(beat.session), self.lock_leases());
+        if state.session_status(session) != SessionStatus::Known {
+            return Standing::Lost;
+        }
+        // An idle client survives as long an outage as a busy one.
+        state.record_activity(session, context.now_ms + context.extra_delay_ms);
+        if beat.is_settled {
+            state
+                .leases
+                .record_settled(session, context.previous_reply_ms);
+        }
+        Standing::Renewed
+    }
+}

@@ -1,0 +1,86 @@
+//! Hands the primary role to a backup. Every replica stays in sync.
+//!
+//! 1. Ordering pauses until all backups have every change.
+//! 2. The primary stops serving reads, and proposes the same members with the other primary. That
+//!    replica takes over as soon as it learns of the epoch, without waiting for the read lease.
+//! 3. The old primary enters the epoch as a backup. It resumes only if the proposal is refused, or if
+//!    it goes standalone.
+
+use mortar_common::BrickId;
+
+use super::{Command, Core, Role};
+
+/// A handover is cancelled if the changes in flight take longer than this.
+const DRAIN_TIMEOUT_MS: u64 = 1_000;
+
+/// A handover in progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Handover {
+    Draining { to: BrickId, since_ms: u64 },
+    Proposed,
+}
+
+impl Core {
+    /// Returns whether this primary can hand its role to the backup `to`: all bricks are in sync and
+    /// responsive, and have been in this epoch for `stable_ms`.
+    pub fn may_hand_over(&self, to: BrickId, stable_ms: u64, now_ms: u64) -> bool {
+        self.handover.is_none()
+            && now_ms >= self.entered_ms + stable_ms
+            && self.is_healthy(to, now_ms)
+    }
+
+    /// Starts a handover if [`Core::may_hand_over`]. The registry should be known to have a quorum,
+    /// because the set serves nothing until the proposal is decided.
+    pub fn hand_over(&mut self, to: BrickId, stable_ms: u64, now_ms: u64) -> Vec<Command> {
+        let mut out = Vec::new();
+        if self.may_hand_over(to, stable_ms, now_ms) {
+            let since_ms = now_ms;
+            self.handover = Some(Handover::Draining { to, since_ms });
+            self.reconcile(now_ms, &mut out);
+        }
+        out
+    }
+
+    pub(super) fn has_proposed_handover(&self) -> bool {
+        self.handover == Some(Handover::Proposed)
+    }
+
+    /// Proposes, cancels or ends the handover. No epoch may be being stored.
+    pub(super) fn advance_handover(&mut self, now_ms: u64, out: &mut Vec<Command>) {
+        match self.handover {
+            Some(Handover::Draining { to, since_ms }) => {
+                let mut links = self.links.values();
+                if !self.is_healthy(to, now_ms) || now_ms >= since_ms + DRAIN_TIMEOUT_MS {
+                    self.handover = None;
+                } else if self.pending.is_empty()
+                    && links.all(|it| it.received >= self.last_replicated)
+                {
+                    self.handover = Some(Handover::Proposed);
+                    out.push(Command::SkipOrdered(self.last_number));
+                    self.propose_members(self.epoch.in_sync.clone(), to, now_ms, out);
+                }
+            }
+            Some(Handover::Proposed) if self.proposal.is_none() => self.handover = None,
+            Some(Handover::Proposed) | None => {}
+        }
+    }
+
+    fn is_healthy(&self, successor: BrickId, now_ms: u64) -> bool {
+        let is_settled = self.role == Role::Primary
+            && self.proposal.is_none()
+            && self.storing.is_none()
+            && self.newer.is_none()
+            && self.join.is_none()
+            && !self.unregistered;
+        let mut bricks = self.view.iter().flat_map(|view| &view.bricks);
+        is_settled
+            && self.links.contains_key(&successor)
+            && bricks.all(|brick| self.epoch.lists(brick.0))
+            && self.links.iter().all(|(brick, link)| {
+                link.up
+                    && link.unacked_tail.is_none()
+                    && now_ms < link.heard_ms + 2 * self.timing.heartbeat_ms
+                    && !self.is_lost(*brick, link, now_ms)
+            })
+    }
+}

@@ -1,0 +1,24 @@
+//! The space that a disk has for an object's xattrs, and the space that they take.
+
+/// ext4 stores all xattrs of an inode, including Mortar's, in one block. Users get half a block, up
+/// to this limit.
+pub const EXT4_XATTR_BYTES_MAX: u64 = 2_048;
+
+/// Returns the space for an object's xattrs on disks whose [`Limits`] have `xattr_bytes`. Except on
+/// XFS, that field is half of the block in which ext4 stores them.
+pub fn xattr_room(xattr_bytes: u32) -> u32 {
+    /// The block's header, `trusted.mortar`, a security label and `trusted.mortar.lost`.
+    const RESERVED_BYTES: u32 = 1024;
+    match u64::from(xattr_bytes) <= EXT4_XATTR_BYTES_MAX {
+        true => xattr_bytes.max((2 * xattr_bytes).saturating_sub(RESERVED_BYTES)),
+        false => xattr_bytes,
+    }
+}
+
+/// Returns the part of [`xattr_room`] that one xattr takes. It is the size in ext4, which stores the
+/// namespace as a number and pads the rest.
+pub fn xattr_bytes(name: &[u8], value_bytes: usize) -> usize {
+    const ENTRY_BYTES: usize = 16;
+    let suffix = name.splitn(2, |it| *it == b'.').last().unwrap_or(name);
+    ENTRY_BYTES + suffix.len().next_multiple_of(4) + value_bytes.next_multiple_of(4)
+}

@@ -1,0 +1,265 @@
+//! Keeps all sessions of a mount alive with one heartbeat stream per host.
+//!
+//! The streams run on the thread of the registry view and share its connection. A session that they do
+//! not cover falls back to `keepalive.rs`: its primary is unreachable or of an older release, or has
+//! lost it.
+
+use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use futures::channel::mpsc;
+use mortar_common::BrickId;
+use mortar_proto::control::clients_client::ClientsClient;
+use mortar_proto::control::{Heartbeat, HeartbeatReply, SessionHeartbeat, SessionReport, Standing};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use super::Session;
+use super::keepalive::LatencyReports;
+use super::liveness::Activity;
+use crate::connection::client_hello;
+use crate::lease::now_ms;
+use crate::view::{BrickAddress, Channels, Host};
+
+/// Interval between the heartbeats of a mount that is busy or misses a renewal.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which busy sessions are checked for a missing renewal.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay before a host of an older release is tried again.
+const OLD_RELEASE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The open sessions of one mount.
+#[derive(Debug, Default)]
+pub struct Heartbeats(Mutex<Vec<Weak<Session>>>);
+
+impl Heartbeats {
+    /// Keeps `session`, which has just been opened, alive until it is closed or dropped.
+    pub(super) fn cover(session: &Arc<Session>) {
+        session.liveness().renew(Activity::Busy, now_ms());
+        let mut is_first = false;
+        let this = session.view.heartbeats.get_or_init(|| {
+            is_first = true;
+            Arc::default()
+        });
+        this.lock().push(Arc::downgrade(session));
+        if is_first {
+            session
+                .view
+                .spawn(|channels| Arc::clone(this).supervise(channels));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Session>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The result must not be held over an await, because it keeps the mount's threads alive.
+    fn sessions(&self) -> Vec<Arc<Session>> {
+        let mut sessions = self.lock();
+        sessions.retain(|it| it.strong_count() > 0);
+        let sessions = sessions.iter().filter_map(Weak::upgrade);
+        sessions.filter(|it| !it.is_closing()).collect()
+    }
+
+    fn activity(&self) -> Activity {
+        let is_quiet = |it: &Arc<Session>| {
+            it.activity() == Activity::Idle
+                && (it.set_view().is_none() || !it.liveness().is_overdue(now_ms()))
+        };
+        match self.sessions().iter().all(is_quiet) {
+            true => Activity::Idle,
+            false => Activity::Busy,
+        }
+    }
+
+    /// Runs one stream for each host that has a brick of a session, and the sessions' periodic work.
+    async fn supervise(self: Arc<Self>, channels: Arc<Channels>) {
+        let mut streams: HashMap<Host, AbortHandle> = HashMap::new();
+        let mut retired = HashSet::new();
+        loop {
+            let (mut hosts, mut delay) = (HashSet::new(), INTERVAL);
+            for session in self.sessions() {
+                session.close_unused_connections();
+                session.start_keepalives_if_needed();
+                if session.activity() == Activity::Busy {
+                    delay = BUSY_CHECK_INTERVAL;
+                }
+                match session.set_view() {
+                    Some(set) => hosts.extend(set.bricks.iter().map(host_of)),
+                    // A removed set cannot report that it had evicted this mount.
+                    None if session.view.is_retired(session.set) && retired.insert(session.set) => {
+                        session.open_state.suspect_lock_holders();
+                    }
+                    None => {}
+                }
+            }
+            streams
+                .extract_if(|host, _| !hosts.contains(host))
+                .for_each(|it| it.1.abort());
+            for host in hosts {
+                streams.entry(host).or_insert_with_key(|host| {
+                    let stream =
+                        Arc::clone(&self).keep_streaming(Arc::clone(&channels), host.clone());
+                    tokio::spawn(stream).abort_handle()
+                });
+            }
+            sleep(delay).await;
+        }
+    }
+
+    async fn keep_streaming(self: Arc<Self>, channels: Arc<Channels>, host: Host) {
+        loop {
+            let began = Instant::now();
+            let Err(ended) = match channels.get(&host).await {
+                Ok(channel) => self.stream(&channel, &host).await,
+                Err(problem) => Err(Status::unavailable(problem)),
+            };
+            tracing::debug!("the heartbeat stream to {host} ended: {}", ended.message());
+            // An older release that restricts administration denies unknown methods.
+            let delay = match ended.code() {
+                Code::Unimplemented | Code::PermissionDenied => OLD_RELEASE_RETRY_DELAY,
+                _ => INTERVAL,
+            };
+            sleep_until(began + delay).await;
+        }
+    }
+
+    /// Sends heartbeats to `host` until the stream fails. The connection's pings detect a silent host.
+    async fn stream(&self, channel: &Channel, host: &Host) -> Result<Infallible, Status> {
+        let (mut sender, outgoing) = mpsc::channel(1);
+        let mut send = |heartbeat| sender.try_send(heartbeat).map_err(|_| closed());
+        let mut latencies = LatencyReports::default();
+        let (first, mut sessions) = self.heartbeat(host, &mut latencies);
+        let mut sent_at = Instant::now();
+        send(first)?;
+        let mut replies = ClientsClient::new(channel.clone())
+            .keep_alive(outgoing)
+            .await?
+            .into_inner();
+        loop {
+            let reply = self.next_reply(&mut replies).await?;
+            for (sent, report) in sessions.iter().zip(&reply.sessions) {
+                sent.record(report, &mut latencies);
+            }
+            let idle_interval = Duration::from_millis(reply.interval_ms.into());
+            let is_idle = || idle_interval > INTERVAL && self.activity() == Activity::Idle;
+            let due = async {
+                sleep_until(sent_at + INTERVAL).await;
+                if is_idle() {
+                    sleep_until(sent_at + idle_interval).await;
+                }
+            };
+            tokio::select! {
+                () = due => {}
+                early = self.next_reply(&mut replies) => {
+                    return Err(early.err().unwrap_or_else(|| Status::internal("unsolicited reply")));
+                }
+            }
+            let mut heartbeat;
+            (heartbeat, sessions) = self.heartbeat(host, &mut latencies);
+            (heartbeat.hello, heartbeat.is_idle, sent_at) = (None, is_idle(), Instant::now());
+            send(heartbeat)?;
+        }
+    }
+
+    /// Waits for the reply to a heartbeat, and follows the summonses that arrive meanwhile.
+    async fn next_reply(
+        &self,
+        replies: &mut Streaming<HeartbeatReply>,
+    ) -> Result<HeartbeatReply, Status> {
+        loop {
+            let reply = replies.message().await?.ok_or_else(closed)?;
+            if reply.summoned == 0 {
+                return Ok(reply);
+            }
+            let summoned = self.sessions().into_iter();
+            let summoned = summoned.filter(|it| it.incarnation().id() == reply.summoned);
+            summoned.for_each(|it| it.callbacks.record_use());
+        }
+    }
+
+    fn heartbeat(
+        &self,
+        host: &Host,
+        latencies: &mut LatencyReports,
+    ) -> (Heartbeat, Vec<SentSession>) {
+        let (mut heartbeat, mut sent) = (Heartbeat::default(), Vec::new());
+        for session in self.sessions() {
+            let Some(set) = session.set_view() else {
+                continue;
+            };
+            let is_there = |it: &&BrickAddress| it.host == host.name && it.port == host.port;
+            for brick in set.bricks.iter().filter(is_there).map(|it| it.brick) {
+                let id = session.incarnation().id();
+                heartbeat
+                    .hello
+                    .get_or_insert_with(|| client_hello(&set.volume));
+                heartbeat.sessions.push(SessionHeartbeat {
+                    brick: brick.0,
+                    session: id,
+                    alive: Some(session.keepalive(brick, latencies)),
+                    is_settled: session.lease_cache().is_settled(),
+                });
+                let session = Arc::downgrade(&session);
+                sent.push(SentSession { session, id, brick });
+            }
+        }
+        (heartbeat, sent)
+    }
+}
+
+/// One element of a heartbeat in flight.
+struct SentSession {
+    session: Weak<Session>,
+    id: u64,
+    brick: BrickId,
+}
+
+impl SentSession {
+    fn record(&self, report: &SessionReport, latencies: &mut LatencyReports) {
+        let Some(session) = self
+            .session
+            .upgrade()
+            .filter(|it| it.incarnation().id() == self.id)
+        else {
+            return;
+        };
+        let standing = report.standing();
+        if standing == Standing::Renewed {
+            session
+                .route
+                .record_primary_claim(self.brick, report.epoch.as_ref());
+            session.caches.record_joined(&report.page_caches);
+            // In a split-brain, only the primary that serves this client counts.
+            if session.route.primary_and_silence().0 != Some(self.brick) {
+                return;
+            }
+        }
+        if !report.page_caches.is_empty() {
+            // The epoch has changed, so the primary may be new.
+            *latencies = LatencyReports::default();
+        }
+        let activity = session.activity();
+        session
+            .liveness()
+            .record(self.brick, standing, activity, now_ms());
+        if standing == Standing::Lost {
+            session.start_keepalives_if_needed();
+        }
+    }
+}
+
+fn closed() -> Status {
+    Status::unavailable("the host has closed the stream")
+}
+
+fn host_of(brick: &BrickAddress) -> Host {
+    Host {
+        name: brick.host.clone(),
+        port: brick.port,
+    }
+}

@@ -1,0 +1,79 @@
+//! The control plane connections of a mount. The view and the heartbeats share one per host.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use tonic::transport::{Channel, Endpoint};
+
+use super::{Host, ViewWatch};
+
+/// Timeout for connecting to a peer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A ping is sent after this long without a message. Heartbeats are more frequent, so pings are rare.
+const PING_AFTER: Duration = Duration::from_millis(2_500);
+/// The connection is closed if a ping gets no reply in this time.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The open connections. Each closes when its last user drops it.
+#[derive(Debug, Default)]
+pub struct Channels(Mutex<HashMap<Host, Weak<Channel>>>);
+
+impl Channels {
+    /// Returns the connection to `host`, and opens it if there is none. The error is a message.
+    pub async fn get(&self, host: &Host) -> Result<Arc<Channel>, String> {
+        let existing = self.lock().get(host).and_then(Weak::upgrade);
+        match existing {
+            Some(channel) => Ok(channel),
+            None => Ok(self.share(host.clone(), &Arc::new(connect(host).await?))),
+        }
+    }
+
+    /// Offers `channel` to the other users of `host`, unless they have one. Returns the one that they use.
+    pub(super) fn share(&self, host: Host, channel: &Arc<Channel>) -> Arc<Channel> {
+        let mut channels = self.lock();
+        channels.retain(|_, it| it.strong_count() > 0);
+        let shared = channels
+            .entry(host)
+            .or_insert_with(|| Arc::downgrade(channel));
+        shared.upgrade().unwrap_or_else(|| Arc::clone(channel))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<Host, Weak<Channel>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ViewWatch {
+    /// Runs the future that `task` returns on the background thread, until this watch is dropped.
+    pub(crate) fn spawn<F>(&self, task: impl FnOnce(Arc<Channels>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.runtime.spawn(task(Arc::clone(&self.shared.channels)));
+    }
+}
+
+pub(super) async fn connect(host: &Host) -> Result<Channel, String> {
+    let endpoint = Endpoint::from_shared(format!("http://{host}"))
+        .map_err(|_| format!("'{host}' is not a valid host name"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(PING_AFTER)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_while_idle(true);
+    match tokio::time::timeout(CONNECT_TIMEOUT * 2, endpoint.connect()).await {
+        Ok(Ok(channel)) => Ok(channel),
+        Ok(Err(error)) => Err(format!("cannot reach {host}: {}", root_cause(&error))),
+        Err(_) => Err(format!("cannot reach {host}: connection timed out")),
+    }
+}
+
+/// Returns the message of the root cause of `error`. tonic's own message is only "transport error".
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut innermost = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    innermost.to_string()
+}

@@ -1,0 +1,83 @@
+//! An idle mount costs a host one connection and no thread, yet keeps its session and stays coherent.
+
+use std::fs::{self, File};
+use std::time::Duration;
+
+use rustix::fs::{FlockOperation, XattrFlags, flock, setxattr};
+use rustix::io::Errno;
+use tests::cluster::{Cluster, Host, VOLUME, wait_until};
+
+const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
+const SETS: usize = 4;
+/// Enough for every replica set to store one.
+const FILES: usize = 40;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+fn wait_until_idle(client: &Host, peers: &[&Host]) {
+    wait_until(IDLE_TIMEOUT, "one connection per host remains", || {
+        peers.iter().all(|it| client.connections_with(it) == 1)
+    });
+}
+
+#[test(long)]
+fn idle_mount_holds_one_connection_per_host_and_keeps_its_locks_in_a_failover() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "idle", "client"]);
+    cluster.bootstrap_sets(&PEERS, 2, SETS);
+    let [one, two, idle] = ["gfs01", "gfs02", "idle"].map(|it| cluster.host(it));
+    let mount = idle.mount("gfs02:/v01", "");
+    fs::create_dir(mount.join("dir")).unwrap();
+    let placement = "user.mortar.placement";
+    setxattr(mount.join("dir"), placement, b"spread", XattrFlags::empty()).unwrap();
+    let names = Vec::from_iter((0..FILES).map(|it| format!("dir/{it}")));
+    let mut holders = Vec::new();
+    for name in &names {
+        fs::write(mount.join(name), "old").unwrap();
+        assert_eq!(fs::read(mount.join(name)).unwrap(), b"old");
+        holders.push(File::open(mount.join(name)).unwrap());
+        flock(holders.last().unwrap(), FlockOperation::LockExclusive).unwrap();
+    }
+    assert!(idle.connections_with(one) > 1);
+    wait_until_idle(idle, &[one, two]);
+
+    one.kill_brickd();
+    let other = cluster.mount("client", "gfs02:/v01", "");
+    for name in &names {
+        fs::write(other.join(name), "new").unwrap();
+    }
+    // That takes longer than a session lasts without heartbeats.
+    wait_until_idle(cluster.host("client"), &[two]);
+    wait_until_idle(idle, &[two]);
+    for (name, holder) in names.iter().zip(holders) {
+        let file = File::open(other.join(name)).unwrap();
+        let try_lock = || flock(&file, FlockOperation::NonBlockingLockExclusive);
+        assert_eq!(try_lock(), Err(Errno::WOULDBLOCK), "{name}");
+        assert_eq!(fs::read(mount.join(name)).unwrap(), b"new");
+        drop(holder);
+        assert_eq!(try_lock(), Ok(()), "{name}");
+    }
+    one.start_brickd();
+    cluster.wait_healed(VOLUME);
+    cluster.assert_volume_check_clean(VOLUME);
+}
+
+#[test(long)]
+fn threads_grow_with_neither_idle_mounts_nor_bricks() {
+    /// Less than one for each mount or brick below.
+    const MARGIN: u64 = 12;
+    let cluster = Cluster::one_host();
+    let (host, client) = (cluster.host("gfs01"), cluster.host("client"));
+    let before = host.brickd_usage().threads;
+    let bricks = Vec::from_iter((0..20).map(|it| host.brick_spec(&format!("many-{it}"))));
+    let create = format!("volume create many {} force", bricks.join(" "));
+    host.mortar(&create).ok();
+    host.mortar("volume start many").ok();
+    let mounts = Vec::from_iter((0..20).map(|_| client.mount("gfs01:/many", "")));
+    for mount in &mounts {
+        rustix::fs::statvfs(mount.path()).unwrap();
+    }
+    assert!(host.brickd_usage().threads > before + 100);
+    wait_until(IDLE_TIMEOUT, "the threads have exited", || {
+        host.brickd_usage().threads <= before + MARGIN
+            && client.connections_with(host) == mounts.len()
+    });
+}

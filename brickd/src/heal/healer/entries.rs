@@ -16,7 +16,7 @@ use super::super::record::DirtyBatch;
 use super::{Healer, Origin, SMALL_CHANGE, STATS_PER_REQUEST, TransferOutcome, with_keys};
 
 /// Number of a directory's entries processed per batch.
-const NAMES_BATCH: usize = 256;
+const NAMES_BATCH: usize = 1_024;
 /// Maximum number of attempts for an entry that keeps changing while it is healed.
 const ATTEMPTS_MAX: u32 = 4;
 /// Maximum recursion depth when directories are moved to avoid a cycle.

@@ -23,7 +23,7 @@ use super::keepalive::LatencyReports;
 use super::liveness::Activity;
 use crate::connection::client_hello;
 use crate::lease::now_ms;
-use crate::view::{BrickAddress, Channels, Host};
+use crate::view::{BrickAddress, Channels, Host, SetView};
 
 /// Interval between the heartbeats of a mount that is busy or misses a renewal.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +34,11 @@ const OLD_RELEASE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The open sessions of one mount.
 #[derive(Debug, Default)]
-pub struct Heartbeats(Mutex<Vec<Weak<Session>>>);
+pub struct Heartbeats {
+    sessions: Mutex<Vec<Weak<Session>>>,
+    /// The hosts of an older release, which know no heartbeats.
+    old_hosts: Mutex<HashSet<Host>>,
+}
 
 impl Heartbeats {
     /// Keeps `session`, which has just been opened, alive until it is closed or dropped.
@@ -45,7 +49,7 @@ impl Heartbeats {
             is_first = true;
             Arc::default()
         });
-        this.lock().push(Arc::downgrade(session));
+        lock(&this.sessions).push(Arc::downgrade(session));
         if is_first {
             session
                 .view
@@ -53,13 +57,15 @@ impl Heartbeats {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Session>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns whether any brick of `set` is on a host that knows no heartbeats.
+    pub(super) fn has_old_host(&self, set: &SetView) -> bool {
+        let old = lock(&self.old_hosts);
+        !old.is_empty() && set.bricks.iter().any(|it| old.contains(&host_of(it)))
     }
 
     /// The result must not be held over an await, because it keeps the mount's threads alive.
     fn sessions(&self) -> Vec<Arc<Session>> {
-        let mut sessions = self.lock();
+        let mut sessions = lock(&self.sessions);
         sessions.retain(|it| it.strong_count() > 0);
         let sessions = sessions.iter().filter_map(Weak::upgrade);
         sessions.filter(|it| !it.is_closing()).collect()
@@ -98,7 +104,7 @@ impl Heartbeats {
                 }
             }
             streams
-                .extract_if(|host, _| !hosts.contains(host))
+                .extract_if(|host, task| !hosts.contains(host) || task.is_finished())
                 .for_each(|it| it.1.abort());
             for host in hosts {
                 streams.entry(host).or_insert_with_key(|host| {
@@ -121,7 +127,10 @@ impl Heartbeats {
             tracing::debug!("the heartbeat stream to {host} ended: {}", ended.message());
             // An older release that restricts administration denies unknown methods.
             let delay = match ended.code() {
-                Code::Unimplemented | Code::PermissionDenied => OLD_RELEASE_RETRY_DELAY,
+                Code::Unimplemented | Code::PermissionDenied => {
+                    lock(&self.old_hosts).insert(host.clone());
+                    OLD_RELEASE_RETRY_DELAY
+                }
                 _ => INTERVAL,
             };
             sleep_until(began + delay).await;
@@ -140,6 +149,7 @@ impl Heartbeats {
             .keep_alive(outgoing)
             .await?
             .into_inner();
+        lock(&self.old_hosts).remove(host);
         loop {
             let reply = self.next_reply(&mut replies).await?;
             for (sent, report) in sessions.iter().zip(&reply.sessions) {
@@ -205,7 +215,12 @@ impl Heartbeats {
                     is_settled: session.lease_cache().is_settled(),
                 });
                 let session = Arc::downgrade(&session);
-                sent.push(SentSession { session, id, brick });
+                sent.push(SentSession {
+                    session,
+                    id,
+                    brick,
+                    sent_ms: now_ms(),
+                });
             }
         }
         (heartbeat, sent)
@@ -217,6 +232,7 @@ struct SentSession {
     session: Weak<Session>,
     id: u64,
     brick: BrickId,
+    sent_ms: u64,
 }
 
 impl SentSession {
@@ -228,7 +244,7 @@ impl SentSession {
         else {
             return;
         };
-        let standing = report.standing();
+        let mut standing = report.standing();
         if standing == Standing::Renewed {
             session
                 .route
@@ -236,7 +252,7 @@ impl SentSession {
             session.caches.record_joined(&report.page_caches);
             // In a split-brain, only the primary that serves this client counts.
             if session.route.primary_and_silence().0 != Some(self.brick) {
-                return;
+                standing = Standing::Elsewhere;
             }
         }
         if !report.page_caches.is_empty() {
@@ -246,11 +262,15 @@ impl SentSession {
         let activity = session.activity();
         session
             .liveness()
-            .record(self.brick, standing, activity, now_ms());
-        if standing == Standing::Lost {
+            .record(standing, activity, self.sent_ms, now_ms());
+        if standing != Standing::Renewed {
             session.start_keepalives_if_needed();
         }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn closed() -> Status {

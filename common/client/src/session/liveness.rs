@@ -1,13 +1,10 @@
 //! Decides from the replies to heartbeats whether a session needs keepalives of its own. This is plain
 //! data without clock or I/O.
 
-use mortar_common::BrickId;
 use mortar_proto::control::Standing;
 
 /// How long a renewal covers a session that is in use: its heartbeat interval and one second.
 const BUSY_COVER_MS: u64 = 2_000;
-/// The same for an idle session. It has time for a failover, so that idle clients do not all connect.
-const IDLE_COVER_MS: u64 = 4_000;
 /// After this long, even an idle session should have been renewed again.
 const OVERDUE_MS: u64 = 2_500;
 
@@ -18,13 +15,13 @@ pub enum Activity {
     Idle,
 }
 
-/// What the hosts have last reported about one session.
+/// What the hosts have reported about one session since its last renewal.
 #[derive(Debug, Default)]
 pub struct Liveness {
     renewed_ms: u64,
     covered_until_ms: u64,
-    /// The recent reports of the bricks that have not renewed the session, with their times.
-    others: Vec<(BrickId, Standing, u64)>,
+    /// Whether a host has reported a problem that only a keepalive can cure.
+    is_in_trouble: bool,
 }
 
 impl Liveness {
@@ -32,21 +29,22 @@ impl Liveness {
     pub fn renew(&mut self, activity: Activity, now_ms: u64) {
         let cover_ms = match activity {
             Activity::Busy => BUSY_COVER_MS,
-            Activity::Idle => IDLE_COVER_MS,
+            Activity::Idle => OVERDUE_MS,
         };
-        (self.renewed_ms, self.covered_until_ms) = (now_ms, now_ms + cover_ms);
+        *self = Liveness {
+            renewed_ms: now_ms,
+            covered_until_ms: now_ms + cover_ms,
+            is_in_trouble: false,
+        };
     }
 
-    /// Records the reply of `brick` to a heartbeat.
-    pub fn record(&mut self, brick: BrickId, standing: Standing, activity: Activity, now_ms: u64) {
-        self.others
-            .retain(|it| it.0 != brick && now_ms < it.2 + IDLE_COVER_MS);
+    /// Records a brick's reply to the heartbeat that was sent at `sent_ms`.
+    pub fn record(&mut self, standing: Standing, activity: Activity, sent_ms: u64, now_ms: u64) {
         match standing {
             Standing::Renewed => self.renew(activity, now_ms),
-            // A keepalive reopens it.
-            Standing::Lost => *self = Liveness::default(),
-            Standing::Elsewhere | Standing::Paused => self.others.push((brick, standing, now_ms)),
-            Standing::Unknown => {}
+            Standing::Lost => (self.is_in_trouble, self.covered_until_ms) = (true, 0),
+            Standing::Elsewhere => self.is_in_trouble |= self.is_overdue(sent_ms),
+            Standing::Paused | Standing::Unknown => {}
         }
     }
 
@@ -55,16 +53,12 @@ impl Liveness {
         now_ms > self.renewed_ms + OVERDUE_MS
     }
 
-    /// Returns whether the session must look for its primary itself, possibly through a relay. An idle
-    /// session need not while its replica set has none.
+    /// Returns whether the session must look for its primary itself, possibly through a relay.
+    ///
+    /// Silence is no reason for an idle session. After a failure, the keepalives of all idle clients
+    /// would overload the remaining hosts, and so prolong the silence.
     pub fn needs_keepalives(&self, activity: Activity, now_ms: u64) -> bool {
-        let mut recent = self
-            .others
-            .iter()
-            .filter(|it| now_ms < it.2 + OVERDUE_MS)
-            .peekable();
-        let is_paused = recent.peek().is_some() && recent.all(|it| it.1 == Standing::Paused);
-        now_ms >= self.covered_until_ms && (activity == Activity::Busy || !is_paused)
+        now_ms >= self.covered_until_ms && (activity == Activity::Busy || self.is_in_trouble)
     }
 }
 
@@ -75,36 +69,32 @@ mod tests {
 
     fn renewed_while_idle() -> Liveness {
         let mut liveness = Liveness::default();
-        liveness.record(BrickId(1), Standing::Renewed, Idle, 0);
+        liveness.record(Standing::Renewed, Idle, 0, 0);
         liveness
     }
 
     #[test]
-    fn idle_session_waits_for_a_failover_and_a_busy_one_does_not() {
+    fn idle_session_waits_for_a_slow_failover_and_a_busy_one_does_not() {
         let mut liveness = renewed_while_idle();
-        liveness.record(BrickId(2), Standing::Paused, Idle, 3_500);
-        assert!(!liveness.needs_keepalives(Idle, 5_000));
+        liveness.record(Standing::Elsewhere, Idle, 1_900, 4_000);
+        liveness.record(Standing::Paused, Idle, 4_000, 4_500);
+        assert!(!liveness.needs_keepalives(Idle, 60_000));
         assert!(liveness.needs_keepalives(Busy, 5_000));
-        assert!(
-            liveness.needs_keepalives(Idle, 6_000),
-            "the backup is silent too"
-        );
     }
 
     #[test]
-    fn idle_session_looks_for_a_primary_that_any_backup_hears() {
+    fn idle_session_looks_for_a_primary_that_only_a_backup_hears() {
         let mut liveness = renewed_while_idle();
-        liveness.record(BrickId(3), Standing::Elsewhere, Idle, 3_000);
-        liveness.record(BrickId(2), Standing::Paused, Idle, 3_500);
-        assert!(!liveness.needs_keepalives(Idle, 3_999));
-        assert!(liveness.needs_keepalives(Idle, 4_000));
+        liveness.record(Standing::Elsewhere, Idle, 3_000, 3_000);
+        assert!(liveness.needs_keepalives(Idle, 3_000));
+        liveness.record(Standing::Renewed, Idle, 4_000, 4_000);
+        assert!(!liveness.needs_keepalives(Idle, 9_000));
     }
 
     #[test]
     fn lost_session_is_reopened_at_once() {
         let mut liveness = renewed_while_idle();
-        liveness.record(BrickId(2), Standing::Paused, Idle, 10);
-        liveness.record(BrickId(1), Standing::Lost, Idle, 20);
+        liveness.record(Standing::Lost, Idle, 10, 20);
         assert!(liveness.needs_keepalives(Idle, 20));
     }
 }

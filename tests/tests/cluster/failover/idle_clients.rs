@@ -1,6 +1,7 @@
 //! An idle mount costs a host one connection and no thread, yet keeps its session and stays coherent.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, XattrFlags, flock, setxattr};
@@ -58,6 +59,25 @@ fn idle_mount_holds_one_connection_per_host_and_keeps_its_locks_in_a_failover() 
     one.start_brickd();
     cluster.wait_healed(VOLUME);
     cluster.assert_volume_check_clean(VOLUME);
+}
+
+#[test(long)]
+fn idle_mount_that_is_cut_off_from_the_primary_keeps_its_lock_through_a_relay() {
+    let cluster = Cluster::three_peers_and(2, &["idle", "client"]);
+    let (primary, idle) = (cluster.primary(VOLUME), cluster.host("idle"));
+    let mount = idle.mount("gfs01,gfs02:/v01", "");
+    let mut holder = File::create(mount.join("file")).unwrap();
+    flock(&holder, FlockOperation::LockExclusive).unwrap();
+    wait_until_idle(idle, &[primary]);
+
+    idle.drop_between(primary);
+    let other = cluster.mount("client", "gfs02:/v01", "");
+    let file = File::open(other.join("file")).unwrap();
+    // That takes longer than a session lasts without heartbeats.
+    wait_until_idle(cluster.host("client"), &[primary]);
+    let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
+    assert_eq!(locked, Err(Errno::WOULDBLOCK));
+    holder.write_all(b"still mine").unwrap();
 }
 
 #[test(long)]

@@ -22,9 +22,9 @@ use crate::replica::{Summons, now_ms};
 
 /// Interval between the heartbeats of a busy client.
 const INTERVAL_MS: u32 = 1_000;
-/// Interval for an idle client. With two voters it gets [`INTERVAL_MS`], because the replicas decide
+/// The longest interval for an idle client. With two voters it gets [`INTERVAL_MS`], because the replicas decide
 /// by the clients that they have heard within two seconds.
-const IDLE_INTERVAL_MS: u32 = 2_000;
+const IDLE_INTERVAL_MS: u32 = 5_000;
 /// Maximum size of a heartbeat: enough for 20,000 sessions.
 const HEARTBEAT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of unsent summonses per client. The callback of a further one times out.
@@ -140,12 +140,12 @@ impl Client {
             interval_ms: IDLE_INTERVAL_MS,
             ..HeartbeatReply::default()
         };
+        let interval_ms = heartbeat.interval_ms.clamp(INTERVAL_MS, IDLE_INTERVAL_MS);
         let context = HeartbeatContext {
             hello: &self.hello,
             now_ms: now_ms(),
             previous_reply_ms: self.previous_reply_ms,
-            extra_delay_ms: u64::from(heartbeat.is_idle)
-                * u64::from(IDLE_INTERVAL_MS - INTERVAL_MS),
+            extra_delay_ms: u64::from(interval_ms - INTERVAL_MS),
         };
         let mut sessions = std::mem::take(&mut self.sessions);
         sessions.resize_with(heartbeat.sessions.len(), || None);

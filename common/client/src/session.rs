@@ -252,9 +252,10 @@ impl Session {
 
     /// Returns whether the replica set is considered down: no primary has replied for `DOWN_AFTER`,
     /// which is longer than a failover takes. An access denial counts as a reply, so that
-    /// applications get EACCES.
+    /// applications get EACCES. The pause between the heartbeats of an idle session is no silence.
     pub fn is_down(&self) -> bool {
         Duration::from_millis(self.route.silent_ms()) >= DOWN_AFTER
+            && self.liveness().is_overdue(crate::lease::now_ms())
     }
 
     /// Registers a callback that receives the files whose locks were lost when the session expired

@@ -316,7 +316,7 @@ impl Session {
     ) -> Result<SendOutcome, FsError> {
         loop {
             self.check_wait(waiting)?;
-            self.callbacks.record_use();
+            self.record_use();
             let set = self.refresh_set_view()?;
             let version = self.route.version();
             let Some(brick) = self.route.choose(&set, search) else {

@@ -13,14 +13,15 @@ use futures::channel::mpsc;
 use mortar_common::BrickId;
 use mortar_proto::control::clients_client::ClientsClient;
 use mortar_proto::control::{Heartbeat, HeartbeatReply, SessionHeartbeat, SessionReport, Standing};
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::Session;
 use super::keepalive::LatencyReports;
-use super::liveness::Activity;
+use super::liveness::{Activity, Beat};
 use crate::connection::client_hello;
 use crate::lease::now_ms;
 use crate::view::{BrickAddress, Channels, Host, SetView};
@@ -38,12 +39,16 @@ pub struct Heartbeats {
     sessions: Mutex<Vec<Weak<Session>>>,
     /// The hosts of an older release, which know no heartbeats.
     old_hosts: Mutex<HashSet<Host>>,
+    /// Notified when the mount's activity rises.
+    woken: Notify,
 }
 
 impl Heartbeats {
     /// Keeps `session`, which has just been opened, alive until it is closed or dropped.
     pub(super) fn cover(session: &Arc<Session>) {
-        session.liveness().renew(Activity::Busy, now_ms());
+        session
+            .liveness()
+            .renew(Activity::Busy.interval_ms(), now_ms());
         let mut is_first = false;
         let this = session.view.heartbeats.get_or_init(|| {
             is_first = true;
@@ -71,21 +76,23 @@ impl Heartbeats {
         sessions.filter(|it| !it.is_closing()).collect()
     }
 
+    /// Returns the highest activity of any session. One that misses a renewal counts as busy.
     fn activity(&self) -> Activity {
-        let is_quiet = |it: &Arc<Session>| {
-            it.activity() == Activity::Idle
-                && (it.set_view().is_none() || !it.liveness().is_overdue(now_ms()))
+        let of_session = |it: &Arc<Session>| {
+            let is_overdue = it.liveness().is_overdue(now_ms());
+            match is_overdue && it.set_view().is_some() {
+                true => Activity::Busy,
+                false => it.activity(),
+            }
         };
-        match self.sessions().iter().all(is_quiet) {
-            true => Activity::Idle,
-            false => Activity::Busy,
-        }
+        let highest = self.sessions().iter().map(of_session).max();
+        highest.unwrap_or(Activity::Busy)
     }
 
     /// Runs one stream for each host that has a brick of a session, and the sessions' periodic work.
     async fn supervise(self: Arc<Self>, channels: Arc<Channels>) {
         let mut streams: HashMap<Host, AbortHandle> = HashMap::new();
-        let mut retired = HashSet::new();
+        let (mut retired, mut previous) = (HashSet::new(), Activity::Busy);
         loop {
             let (mut hosts, mut delay) = (HashSet::new(), INTERVAL);
             for session in self.sessions() {
@@ -113,6 +120,11 @@ impl Heartbeats {
                     tokio::spawn(stream).abort_handle()
                 });
             }
+            let activity = self.activity();
+            channels.set_dormant(activity == Activity::Dormant);
+            if activity > std::mem::replace(&mut previous, activity) {
+                self.woken.notify_waiters();
+            }
             sleep(delay).await;
         }
     }
@@ -134,6 +146,7 @@ impl Heartbeats {
                 _ => INTERVAL,
             };
             sleep_until(began + delay).await;
+            channels.stagger().await;
         }
     }
 
@@ -142,8 +155,9 @@ impl Heartbeats {
         let (mut sender, outgoing) = mpsc::channel(1);
         let mut send = |heartbeat| sender.try_send(heartbeat).map_err(|_| closed());
         let mut latencies = LatencyReports::default();
-        let (first, mut sessions) = self.heartbeat(host, &mut latencies);
-        let mut sent_at = Instant::now();
+        let (first, mut sessions) =
+            self.heartbeat(host, Activity::Busy.interval_ms(), &mut latencies);
+        let (mut sent_at, mut interval_ms) = (Instant::now(), first.interval_ms);
         send(first)?;
         let mut replies = ClientsClient::new(channel.clone())
             .keep_alive(outgoing)
@@ -155,13 +169,10 @@ impl Heartbeats {
             for (sent, report) in sessions.iter().zip(&reply.sessions) {
                 sent.record(report, &mut latencies);
             }
-            let idle_interval = Duration::from_millis(reply.interval_ms.into());
-            let is_idle = || idle_interval > INTERVAL && self.activity() == Activity::Idle;
             let due = async {
+                let interval = Duration::from_millis(interval_ms.into());
+                let _ = timeout_at(sent_at + interval, self.woken.notified()).await;
                 sleep_until(sent_at + INTERVAL).await;
-                if is_idle() {
-                    sleep_until(sent_at + idle_interval).await;
-                }
             };
             tokio::select! {
                 () = due => {}
@@ -170,8 +181,8 @@ impl Heartbeats {
                 }
             }
             let mut heartbeat;
-            (heartbeat, sessions) = self.heartbeat(host, &mut latencies);
-            (heartbeat.hello, heartbeat.is_idle, sent_at) = (None, is_idle(), Instant::now());
+            (heartbeat, sessions) = self.heartbeat(host, reply.interval_ms, &mut latencies);
+            (heartbeat.hello, sent_at, interval_ms) = (None, Instant::now(), heartbeat.interval_ms);
             send(heartbeat)?;
         }
     }
@@ -188,16 +199,25 @@ impl Heartbeats {
             }
             let summoned = self.sessions().into_iter();
             let summoned = summoned.filter(|it| it.incarnation().id() == reply.summoned);
-            summoned.for_each(|it| it.callbacks.record_use());
+            summoned.for_each(|it| it.record_use());
         }
     }
 
     fn heartbeat(
         &self,
         host: &Host,
+        interval_max_ms: u32,
         latencies: &mut LatencyReports,
     ) -> (Heartbeat, Vec<SentSession>) {
-        let (mut heartbeat, mut sent) = (Heartbeat::default(), Vec::new());
+        let beat = Beat {
+            sent_ms: now_ms(),
+            interval_ms: self.activity().interval_ms().min(interval_max_ms),
+        };
+        let mut heartbeat = Heartbeat {
+            interval_ms: beat.interval_ms,
+            ..Heartbeat::default()
+        };
+        let mut sent = Vec::new();
         for session in self.sessions() {
             let Some(set) = session.set_view() else {
                 continue;
@@ -219,7 +239,7 @@ impl Heartbeats {
                     session,
                     id,
                     brick,
-                    sent_ms: now_ms(),
+                    beat,
                 });
             }
         }
@@ -232,7 +252,7 @@ struct SentSession {
     session: Weak<Session>,
     id: u64,
     brick: BrickId,
-    sent_ms: u64,
+    beat: Beat,
 }
 
 impl SentSession {
@@ -259,10 +279,7 @@ impl SentSession {
             // The epoch has changed, so the primary may be new.
             *latencies = LatencyReports::default();
         }
-        let activity = session.activity();
-        session
-            .liveness()
-            .record(standing, activity, self.sent_ms, now_ms());
+        session.liveness().record(standing, self.beat, now_ms());
         if standing != Standing::Renewed {
             session.start_keepalives_if_needed();
         }

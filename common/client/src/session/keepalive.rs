@@ -42,10 +42,21 @@ pub struct LatencyReports(Option<(Instant, Vec<OperationTimes>)>);
 
 impl Session {
     pub(super) fn activity(&self) -> Activity {
-        match self.callbacks.is_idle() {
-            true => Activity::Idle,
-            false => Activity::Busy,
+        if !self.callbacks.is_idle() {
+            Activity::Busy
+        } else if self.open_state.is_empty() && self.lease_cache().is_settled() {
+            Activity::Dormant
+        } else {
+            Activity::Idle
         }
+    }
+
+    /// Records a request or a summons.
+    pub(super) fn record_use(&self) {
+        if self.callbacks.is_idle() {
+            self.liveness().wake(now_ms());
+        }
+        self.callbacks.record_use();
     }
 
     /// A relayed primary gets them too, because they detect when it is directly reachable again.

@@ -3,54 +3,79 @@
 
 use mortar_proto::control::Standing;
 
+/// A renewal is overdue this long after the heartbeat interval has passed. That exceeds the time for
+/// which a backup vouches for a dead primary.
+const GRACE_MS: u64 = 1_500;
 /// How long a renewal covers a session that is in use: its heartbeat interval and one second.
 const BUSY_COVER_MS: u64 = 2_000;
-/// After this long, even an idle session should have been renewed again.
-const OVERDUE_MS: u64 = 2_500;
 
-/// Whether a session has had a recent request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// How a session or a mount is used, in ascending order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Activity {
-    Busy,
+    /// No recent request, and no open file. An eviction would cost nothing.
+    Dormant,
+    /// No recent request.
     Idle,
+    Busy,
+}
+
+impl Activity {
+    /// Returns the interval between heartbeats. A longer one also delays the eviction of a dead client.
+    pub fn interval_ms(self) -> u32 {
+        match self {
+            Activity::Dormant => 5_000,
+            Activity::Idle => 2_000,
+            Activity::Busy => 1_000,
+        }
+    }
+}
+
+/// When a heartbeat was sent, and when the next one follows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Beat {
+    pub sent_ms: u64,
+    pub interval_ms: u32,
 }
 
 /// What the hosts have reported about one session since its last renewal.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    renewed_ms: u64,
-    covered_until_ms: u64,
+    overdue_ms: u64,
+    busy_until_ms: u64,
     /// Whether a host has reported a problem that only a keepalive can cure.
     is_in_trouble: bool,
 }
 
 impl Liveness {
-    /// Records that the session was opened or renewed.
-    pub fn renew(&mut self, activity: Activity, now_ms: u64) {
-        let cover_ms = match activity {
-            Activity::Busy => BUSY_COVER_MS,
-            Activity::Idle => OVERDUE_MS,
-        };
+    /// Records that the session was opened or renewed, and is next renewed after `interval_ms`.
+    pub fn renew(&mut self, interval_ms: u32, now_ms: u64) {
         *self = Liveness {
-            renewed_ms: now_ms,
-            covered_until_ms: now_ms + cover_ms,
+            overdue_ms: now_ms + u64::from(interval_ms) + GRACE_MS,
+            busy_until_ms: now_ms + BUSY_COVER_MS,
             is_in_trouble: false,
         };
     }
 
-    /// Records a brick's reply to the heartbeat that was sent at `sent_ms`.
-    pub fn record(&mut self, standing: Standing, activity: Activity, sent_ms: u64, now_ms: u64) {
+    /// Records that an idle session is used again. A renewal that is not overdue covers it until the
+    /// heartbeats have sped up.
+    pub fn wake(&mut self, now_ms: u64) {
+        let until_ms = self.overdue_ms.min(now_ms + BUSY_COVER_MS);
+        self.busy_until_ms = self.busy_until_ms.max(until_ms);
+    }
+
+    /// Records a brick's reply to `beat`.
+    pub fn record(&mut self, standing: Standing, beat: Beat, now_ms: u64) {
         match standing {
-            Standing::Renewed => self.renew(activity, now_ms),
-            Standing::Lost => (self.is_in_trouble, self.covered_until_ms) = (true, 0),
-            Standing::Elsewhere => self.is_in_trouble |= self.is_overdue(sent_ms),
+            Standing::Renewed => self.renew(beat.interval_ms, now_ms),
+            Standing::Lost => self.is_in_trouble = true,
+            Standing::Elsewhere => self.is_in_trouble |= self.is_overdue(beat.sent_ms),
             Standing::Paused | Standing::Unknown => {}
         }
     }
 
     /// Returns whether a renewal is late, so that the other hosts should be asked often.
     pub fn is_overdue(&self, now_ms: u64) -> bool {
-        now_ms > self.renewed_ms + OVERDUE_MS
+        now_ms > self.overdue_ms
     }
 
     /// Returns whether the session must look for its primary itself, possibly through a relay.
@@ -58,7 +83,7 @@ impl Liveness {
     /// Silence is no reason for an idle session. After a failure, the keepalives of all idle clients
     /// would overload the remaining hosts, and so prolong the silence.
     pub fn needs_keepalives(&self, activity: Activity, now_ms: u64) -> bool {
-        now_ms >= self.covered_until_ms && (activity == Activity::Busy || self.is_in_trouble)
+        self.is_in_trouble || activity == Activity::Busy && now_ms >= self.busy_until_ms
     }
 }
 
@@ -67,34 +92,51 @@ mod tests {
     use super::Activity::{Busy, Idle};
     use super::*;
 
+    fn beat(sent_ms: u64) -> Beat {
+        let interval_ms = Idle.interval_ms();
+        Beat {
+            sent_ms,
+            interval_ms,
+        }
+    }
+
     fn renewed_while_idle() -> Liveness {
         let mut liveness = Liveness::default();
-        liveness.record(Standing::Renewed, Idle, 0, 0);
+        liveness.record(Standing::Renewed, beat(0), 0);
         liveness
     }
 
     #[test]
     fn idle_session_waits_for_a_slow_failover_and_a_busy_one_does_not() {
         let mut liveness = renewed_while_idle();
-        liveness.record(Standing::Elsewhere, Idle, 1_900, 4_000);
-        liveness.record(Standing::Paused, Idle, 4_000, 4_500);
+        liveness.record(Standing::Elsewhere, beat(2_750), 4_000);
+        liveness.record(Standing::Paused, beat(4_000), 4_500);
         assert!(!liveness.needs_keepalives(Idle, 60_000));
+        liveness.wake(5_000);
         assert!(liveness.needs_keepalives(Busy, 5_000));
+    }
+
+    #[test]
+    fn session_that_wakes_waits_for_its_next_heartbeat() {
+        let mut liveness = renewed_while_idle();
+        liveness.wake(1_900);
+        assert!(!liveness.needs_keepalives(Busy, 3_000));
+        assert!(liveness.needs_keepalives(Busy, 3_500));
     }
 
     #[test]
     fn idle_session_looks_for_a_primary_that_only_a_backup_hears() {
         let mut liveness = renewed_while_idle();
-        liveness.record(Standing::Elsewhere, Idle, 3_000, 3_000);
-        assert!(liveness.needs_keepalives(Idle, 3_000));
-        liveness.record(Standing::Renewed, Idle, 4_000, 4_000);
+        liveness.record(Standing::Elsewhere, beat(4_000), 4_000);
+        assert!(liveness.needs_keepalives(Idle, 4_000));
+        liveness.record(Standing::Renewed, beat(5_000), 5_000);
         assert!(!liveness.needs_keepalives(Idle, 9_000));
     }
 
     #[test]
     fn lost_session_is_reopened_at_once() {
         let mut liveness = renewed_while_idle();
-        liveness.record(Standing::Lost, Idle, 10, 20);
+        liveness.record(Standing::Lost, beat(10), 20);
         assert!(liveness.needs_keepalives(Idle, 20));
     }
 }

@@ -342,6 +342,11 @@ impl OpenState {
             .is_some_and(|held| held.handles > 0)
     }
 
+    /// Returns whether the mount has no open file in any replica set.
+    pub fn is_empty(&self) -> bool {
+        self.table.lock().held.is_empty()
+    }
+
     /// Records a `lock` on `gfid` that the primary granted to the session numbered `incarnation`.
     /// Keeps one record per owner, lock kind and file handle.
     ///

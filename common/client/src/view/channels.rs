@@ -1,6 +1,8 @@
 //! The control plane connections of a mount. The view and the heartbeats share one per host.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -11,13 +13,18 @@ use super::{Host, ViewWatch};
 /// Timeout for connecting to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A ping is sent after this long without a message. Heartbeats are more frequent, so pings are rare.
-const PING_AFTER: Duration = Duration::from_millis(2_500);
+const PING_AFTER: Duration = Duration::from_millis(5_500);
 /// The connection is closed if a ping gets no reply in this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest delay before a dormant mount reconnects.
+const STAGGER_MAX_MS: u64 = 3_000;
 
 /// The open connections. Each closes when its last user drops it.
 #[derive(Debug, Default)]
-pub struct Channels(Mutex<HashMap<Host, Weak<Channel>>>);
+pub struct Channels {
+    open: Mutex<HashMap<Host, Weak<Channel>>>,
+    is_dormant: AtomicBool,
+}
 
 impl Channels {
     /// Returns the connection to `host`, and opens it if there is none. The error is a message.
@@ -26,6 +33,20 @@ impl Channels {
         match existing {
             Some(channel) => Ok(channel),
             None => Ok(self.share(host.clone(), &Arc::new(connect(host).await?))),
+        }
+    }
+
+    /// Records whether the mount is neither in use nor has open files.
+    pub fn set_dormant(&self, is_dormant: bool) {
+        self.is_dormant.store(is_dormant, Ordering::Relaxed);
+    }
+
+    /// Delays a dormant mount for a random time after it has lost a host. The other hosts are then
+    /// busy with the failover.
+    pub async fn stagger(&self) {
+        if self.is_dormant.load(Ordering::Relaxed) {
+            let delay_ms = RandomState::new().hash_one(()) % STAGGER_MAX_MS;
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
     }
 
@@ -40,7 +61,7 @@ impl Channels {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Host, Weak<Channel>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

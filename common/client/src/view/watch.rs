@@ -35,7 +35,10 @@ pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
         let mut received = false;
         for host in candidates(shared, bootstrap) {
             match watch_host(shared, &host, absent).await {
-                Ok(()) => received = true,
+                Ok(()) => {
+                    received = true;
+                    shared.channels.stagger().await;
+                }
                 Err(problem) => {
                     tracing::debug!("cannot watch the cluster configuration on {host}: {problem}");
                     shared.set_last_error(problem);

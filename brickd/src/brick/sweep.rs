@@ -68,6 +68,18 @@ impl Inner {
         lock(&self.pending_sweep).is_some()
     }
 
+    /// Turns `gfid` into an orphan if the pending sweep would free it, so that a heal can reuse it.
+    pub(super) fn keep_if_leaked(&self, gfid: Gfid) -> Result<(), Errno> {
+        if !self.is_sweep_pending() {
+            return Ok(());
+        }
+        let in_transition = self.link_locks.of(gfid);
+        match self.lacks_entry_locked(gfid, &in_transition)? {
+            true => self.mark_orphan(&HandleName::of(gfid)),
+            false => Ok(()),
+        }
+    }
+
     /// Returns the leaked files in the buckets modified since shortly before `synced_ms`. Fails with
     /// E2BIG after `handles_max` handles.
     fn find_leaks(&self, synced_ms: u64, mut handles_max: usize) -> Result<Vec<Gfid>, Errno> {

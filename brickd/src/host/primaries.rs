@@ -2,6 +2,9 @@
 //!
 //! Every host derives the same choice from the registry, so nothing is stored. Older volumes and lower
 //! sets choose first, so a new volume or set moves no primary of its predecessors.
+//!
+//! With two voters, the primaries of one volume stay on one host. Only one side of its split-brain can
+//! be kept, so a mount must not write to both.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
@@ -9,12 +12,14 @@ use std::sync::Mutex;
 use mortar_common::BrickId;
 use mortar_proto::registry::{RebalanceStatus, ReplicaSet, View, Volume};
 
+use super::siblings::{lead_set, needs_joint_decision};
 use super::{BrickHost, lock};
 use crate::distribute::Distributor;
 use crate::options::{PrimaryPlacement, failback_delay, primary_placement};
+use crate::replica::core::VotingMode;
 
-/// Identifies a registry view: its pool, generation and index.
-type ViewId = (u64, u64, u64);
+/// Identifies a registry view: its pool, generation and index, and the voting mode.
+type ViewId = Option<(u64, u64, u64, VotingMode)>;
 
 /// The preferred primaries of the most recent view.
 #[derive(Default)]
@@ -22,24 +27,28 @@ pub(super) struct PreferredPrimaries(Mutex<(ViewId, HashSet<u64>)>);
 
 impl PreferredPrimaries {
     /// Returns the preferred primary of `set`, a replica set of `view`.
-    pub fn of(&self, view: &View, set: &ReplicaSet) -> Option<u64> {
-        let id = (view.pool, view.generation, view.index);
+    pub fn of(&self, view: &View, votes: VotingMode, set: &ReplicaSet) -> Option<u64> {
+        let id = Some((view.pool, view.generation, view.index, votes));
         let mut cached = lock(&self.0);
         if cached.0 != id {
-            *cached = (id, choose(view));
+            *cached = (id, choose(view, votes));
         }
         set.bricks.iter().copied().find(|it| cached.1.contains(it))
     }
 }
 
 /// Picks for each set the brick whose host has the fewest primaries of its volume, and then of the pool.
-fn choose(view: &View) -> HashSet<u64> {
+fn choose(view: &View, votes: VotingMode) -> HashSet<u64> {
     let mut volumes: Vec<&Volume> = view.volumes.values().collect();
     volumes.sort_by_key(|it| (it.created_secs, &it.name));
     let (mut chosen, mut in_pool) = (HashSet::new(), HashMap::<u64, usize>::new());
     for volume in volumes {
         let peers: HashMap<u64, u64> = volume.bricks.iter().map(|it| (it.id, it.peer)).collect();
-        let (placement, mut in_volume) = (primary_placement(volume), HashMap::<u64, usize>::new());
+        let placement = match needs_joint_decision(volume, votes) {
+            true => PrimaryPlacement::First,
+            false => primary_placement(volume),
+        };
+        let mut in_volume = HashMap::<u64, usize>::new();
         for set in &volume.sets {
             let mut bricks = set
                 .bricks
@@ -61,6 +70,22 @@ fn choose(view: &View) -> HashSet<u64> {
     chosen
 }
 
+/// Returns the brick of `set` on the host of the lead set's primary.
+fn brick_beside_lead_primary(volume: &Volume, set: &ReplicaSet) -> Option<u64> {
+    let peer_of = |id: u64| {
+        volume
+            .bricks
+            .iter()
+            .find(|it| it.id == id)
+            .map(|it| it.peer)
+    };
+    let peer = peer_of(lead_set(volume)?.epoch.as_ref()?.primary)?;
+    set.bricks
+        .iter()
+        .copied()
+        .find(|it| peer_of(*it) == Some(peer))
+}
+
 impl BrickHost {
     /// Makes the local brick of `distributor` hand over to the preferred primary, if that is due. A
     /// handover would interrupt migrations, so it waits for them.
@@ -75,8 +100,13 @@ impl BrickHost {
                 && !(progress.is_done && progress.run_id == run.id)
         });
         let is_moving = set.drain != 0 || set.bricks.len() != volume.replica.max(1) as usize;
+        let votes = self.votes(view);
+        let preferred = match needs_joint_decision(volume, votes) {
+            true => brick_beside_lead_primary(volume, set),
+            false => self.preferred_primaries.of(view, votes, set),
+        };
         if let Some(delay) = failback_delay(volume).filter(|_| !is_rebalancing && !is_moving)
-            && let Some(preferred) = self.preferred_primaries.of(view, set)
+            && let Some(preferred) = preferred
         {
             replica.hand_over(BrickId(preferred), delay);
         }
@@ -116,7 +146,7 @@ mod tests {
     }
 
     fn hosts_of_primaries(view: &View) -> Vec<u64> {
-        let mut bricks = Vec::from_iter(choose(view));
+        let mut bricks = Vec::from_iter(choose(view, VotingMode::Quorum));
         bricks.sort_unstable();
         bricks.into_iter().map(|it| it % 10).collect()
     }

@@ -28,7 +28,7 @@ impl BrickHost {
     ) -> Option<RegistryView> {
         let mut sets = volume.sets.iter();
         let set = sets.find(|candidate| candidate.index == set)?;
-        let preferred = self.preferred_primaries.of(view, set);
+        let preferred = self.preferred_primaries.of(view, self.votes(view), set);
         let mut bricks: Vec<BrickId> = set.bricks.iter().copied().map(BrickId).collect();
         bricks.sort_by_key(|it| Some(it.0) != preferred);
         Some(RegistryView {

@@ -81,13 +81,13 @@ impl BrickHost {
 /// Returns whether a host's replicas of `volume` must decide jointly whether to keep serving
 /// without quorum. That is so in a two-host pool (`votes`), if the volume has several replica sets
 /// and at least one spans both hosts.
-fn needs_joint_decision(volume: &Volume, votes: VotingMode) -> bool {
+pub(super) fn needs_joint_decision(volume: &Volume, votes: VotingMode) -> bool {
     volume.sets.len() > 1 && votes == VotingMode::Two && lead_set(volume).is_some()
 }
 
 /// Returns the first replica set that spans two hosts, if any. This set decides for the whole
 /// volume whether a host keeps serving without quorum.
-fn lead_set(volume: &Volume) -> Option<&ReplicaSet> {
+pub(super) fn lead_set(volume: &Volume) -> Option<&ReplicaSet> {
     volume.sets.iter().find(|set| spans_two_hosts(volume, set))
 }
 

@@ -28,6 +28,7 @@ impl Inner {
     ) -> Result<(), Errno> {
         let object = step.object.as_ref().ok_or(Errno::INVAL)?;
         let gfid = required_gfid(object.gfid)?;
+        self.keep_if_leaked(gfid)?;
         let inode = match self.cached_inode(gfid) {
             Ok(inode)
                 if inode.file_type == object.mode & libc::S_IFMT

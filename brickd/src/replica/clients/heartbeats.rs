@@ -56,8 +56,8 @@ impl CoveredSession {
             Role::Primary if core.may_read(now_ms).is_ok() => Standing::Renewed,
             _ if core.may_have_primary(now_ms) => Standing::Elsewhere,
             Role::Primary | Role::Recovering | Role::Backup => Standing::Paused,
-            Role::Starting | Role::Waiting(_) | Role::Out | Role::Syncing => Standing::Unknown,
-            Role::Split | Role::Stopped(_) => Standing::Unknown,
+            Role::Out | Role::Syncing => Standing::Elsewhere,
+            Role::Starting | Role::Waiting(_) | Role::Split | Role::Stopped(_) => Standing::Unknown,
         };
         drop(core);
         if votes == VotingMode::Two {

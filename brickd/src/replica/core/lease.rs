@@ -42,8 +42,9 @@ impl Core {
 
     /// Records a client's report that the primary has just replied to it. In a two-voter pool, this
     /// keeps a backup that has lost contact with the primary from taking over without quorum.
-    pub fn note_client_reached_primary(&mut self, now_ms: u64) {
-        self.client_heard_ms = Some(now_ms);
+    /// A client that is cut off reports an older time, which must not hide the others' reports.
+    pub fn note_client_reached_primary(&mut self, heard_ms: u64) {
+        self.client_heard_ms = self.client_heard_ms.max(Some(heard_ms));
     }
 
     /// Records that a client is active, because it sent a request or a keepalive.

@@ -275,6 +275,9 @@ impl SentSession {
                 standing = Standing::Elsewhere;
             }
         }
+        if standing == Standing::Lost && session.route.is_served_by_other_than(self.brick) {
+            return;
+        }
         if !report.page_caches.is_empty() {
             // The epoch has changed, so the primary may be new.
             *latencies = LatencyReports::default();

@@ -208,6 +208,8 @@ fn send_keepalive(
                 .route
                 .record_redirect(reply.primary, reply.epoch.as_ref());
         }
+        ReplyStatus::ReplyFenced | ReplyStatus::ReplyUnknownSession
+            if session.route.is_served_by_other_than(address.brick) => {}
         status @ (ReplyStatus::ReplyFenced | ReplyStatus::ReplyUnknownSession) => {
             let end = match status {
                 ReplyStatus::ReplyFenced => EndReason::Expired,

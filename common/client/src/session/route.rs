@@ -176,11 +176,16 @@ impl Route {
     /// Ignores the reply while a different presumed primary is still responsive. In a split-brain
     /// both replicas act as primary, and the client must stay with the one that has served it.
     pub fn record_primary_claim(&self, brick: BrickId, epoch: Option<&EpochRef>) {
-        let (presumed, silent_ms) = self.primary_and_silence();
-        let other_answers = presumed.is_some_and(|primary| primary != brick);
-        if !(other_answers && silent_ms < PRIMARY_SUSPECT_MS) {
+        if !self.is_served_by_other_than(brick) {
             self.confirm_primary(brick, epoch);
         }
+    }
+
+    /// Returns whether a presumed primary other than `brick` is responsive. If `brick` then acts as
+    /// primary, it is on the other side of a split-brain.
+    pub fn is_served_by_other_than(&self, brick: BrickId) -> bool {
+        let (presumed, silent_ms) = self.primary_and_silence();
+        presumed.is_some_and(|primary| primary != brick) && silent_ms < PRIMARY_SUSPECT_MS
     }
 
     /// Records a successful reply from `brick`, and makes it the presumed primary unless `epoch` is

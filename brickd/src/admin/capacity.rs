@@ -46,7 +46,7 @@ impl AdminService {
 
     /// Checks that the xattrs of each object of replica set `set` fit on a disk with `limits`. Reads
     /// every object, but only if that disk has less room for them than the volume permits.
-    async fn check_xattrs_fit(
+    pub(super) async fn check_xattrs_fit(
         &self,
         volume: &Volume,
         set: u32,
@@ -74,7 +74,7 @@ impl AdminService {
             if let Some(path) = page.oversized {
                 return Err(Refusal(format!(
                     "{}: its file system holds {room} bytes of extended attributes per file, and \
-                     {path} has more: use the same file system and block size as the other bricks",
+                     {path} on the bricks has more: use the same file system and block size as the other bricks",
                     error_prefix()
                 )));
             }

@@ -81,6 +81,12 @@ impl AdminService {
         let limits = self
             .run_prepare_step(&provisioning, PrepareStep::PrepareCheck)
             .await?;
+        // Any object may migrate to the new sets.
+        for set in &volume.sets {
+            let error_prefix = || "a new brick cannot be added".to_owned();
+            self.check_xattrs_fit(volume, set.index, limits, error_prefix)
+                .await?;
+        }
         let sets = new_sets(&provisioning.planned);
         let (old, more) = (volume.sets.len() as u32, sets.len() as u32);
         let layout: Layout = volume

@@ -20,10 +20,10 @@ fn disk_that_cannot_hold_existing_xattrs_is_refused() {
     let replace = format!("volume replace-brick v01 {old} {new} commit force");
     let before = cluster.volume(VOLUME);
 
-    for command in [
-        &replace,
-        &format!("volume add-brick v01 replica 3 {new} force"),
-    ] {
+    let add_replica = format!("volume add-brick v01 replica 3 {new} force");
+    let partner = cluster.host("gfs01").brick_spec("partner");
+    let add_set = format!("volume add-brick v01 {partner} {new} force");
+    for command in [&replace, &add_replica, &add_set] {
         let refusal = host.mortar(command).refused();
         assert!(
             refusal.contains("512 bytes of extended attributes")

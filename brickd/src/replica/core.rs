@@ -31,6 +31,7 @@ mod reconfiguration;
 mod scenarios;
 mod siblings;
 mod start;
+mod survivor;
 #[cfg(test)]
 mod testing;
 pub mod types;

@@ -15,6 +15,9 @@ use crate::cache::NodeId;
 
 /// Time within which the kernel's retry is expected. A later request belongs to another open.
 const RETRY_WINDOW: Duration = Duration::from_millis(500);
+/// Time within which the retry is expected to use the inode that it has looked up. It first needs
+/// the inode's lock. Each holder may wait for a recall, and so for another mount's kernel timeout.
+pub const USE_WINDOW: Duration = Duration::from_secs(3);
 /// How long a thread's record is kept. The path lookup before the retry may have to wait for a
 /// failover.
 const RECORD_TTL: Duration = Duration::from_secs(30);
@@ -151,8 +154,8 @@ impl EstaleRetries {
     }
 
     /// Removes and returns the record of the system call that the kernel is retrying for `thread`
-    /// after ESTALE. Returns `None` if there is no record or it has expired. A record expires 500
-    /// ms after the ESTALE, and each lookup by `thread` restarts that timer.
+    /// after ESTALE. Returns `None` if there is no record or it has expired. A record expires
+    /// [`RETRY_WINDOW`] after the ESTALE, or [`USE_WINDOW`] after the latest lookup by `thread`.
     fn take(&self, thread: u32) -> Option<Retry> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -160,7 +163,10 @@ impl EstaleRetries {
         let mut threads = self.lock();
         let retry = threads.remove(&thread);
         self.count.store(threads.len(), Ordering::Relaxed);
-        retry.filter(|retry| retry.last.elapsed() < RETRY_WINDOW)
+        retry.filter(|retry| match retry.found.is_empty() {
+            true => retry.last.elapsed() < RETRY_WINDOW,
+            false => retry.last.elapsed() < USE_WINDOW,
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u32, Retry>> {
@@ -250,10 +256,20 @@ mod tests {
     }
 
     #[test]
+    fn retry_survives_a_wait_for_the_inode_lock() {
+        let retries = EstaleRetries::default();
+        for (waited, survives) in [(RETRY_WINDOW * 2, true), (USE_WINDOW, false)] {
+            retries.record_estale(1);
+            retries.record_lookup(1, NAME, Some(NEW));
+            retries.lock().get_mut(&1).unwrap().last -= waited;
+            assert_eq!(retries.take_retry_of(1, NEW), survives);
+        }
+    }
+
+    #[test]
     fn retry_survives_a_slow_permission_check() {
         let retries = EstaleRetries::default();
         retries.record_estale(1);
-        retries.record_lookup(1, NAME, Some(NEW));
         retries.while_blocked(1, || std::thread::sleep(RETRY_WINDOW));
         assert!(retries.take_retry_of(1, NEW));
     }

@@ -127,8 +127,8 @@ impl Fs {
             .resolve(|| (change.size.is_some() || clears_only) && is_unprivileged(&caller));
         // The kernel passes a file handle only for ftruncate(2).
         let by_name = through.is_none()
-            && (change.size.is_some() || !self.handles.is_open(gfid))
-            && !self.retries.take_retry_of(caller.pid, node);
+            && !self.retries.take_retry_of(caller.pid, node)
+            && (change.size.is_some() || !self.handles.is_open(gfid));
         let setattr = SetAttr {
             gfid: Some(gfid),
             mode: change.mode,
@@ -147,8 +147,9 @@ impl Fs {
         }
         let files: Vec<&File> = through.iter().map(|file| &**file).collect();
         let changed = self.change_op_for_files(&files, caller, op::Op::Setattr(setattr));
-        if by_name && matches!(changed, Err(FsError::Stale)) {
-            self.retries.record_estale(caller.pid);
+        // Not only if `by_name`: another thread may have closed the file meanwhile.
+        if through.is_none() {
+            self.record_if_estale(caller, &changed);
         }
         let (result, sent_at) = changed?;
         let attrs = self

@@ -8,6 +8,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Lookup, Object, Op, Open, op};
 
 use crate::cache::{ForgetOutcome, NodeId};
+use crate::fs::coherence::estale_retries::USE_WINDOW;
 use crate::fs::distribution::root_fallback::RootFallback;
 use crate::fs::{Entry, Fs, FsResult, may_have_been_applied, target_object};
 use mortar_client::router::Router;
@@ -17,8 +18,6 @@ use mortar_client::session::{Call, CallReply, Idempotency};
 
 /// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
 const HOLD_ATTEMPTS_MAX: usize = 16;
-/// Time within which the kernel is expected to open a file that it has looked up.
-const HOLD_DURATION: Duration = Duration::from_millis(500);
 /// Maximum number of lookups of an entry whose file keeps migrating between replica sets.
 const LOOKUP_ATTEMPTS_MAX: usize = 16;
 
@@ -127,7 +126,7 @@ impl Fs {
         outcome
     }
 
-    /// Registers an open of a file on the primary and keeps it for about 500 ms. This keeps the
+    /// Registers an open of a file on the primary and keeps it for [`USE_WINDOW`]. This keeps the
     /// file from being freed between the kernel's lookup and its OPEN.
     fn hold_open(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
         let session = self.session_of(gfid)?;
@@ -151,7 +150,7 @@ impl Fs {
             opens.mark_registered(gfid);
         }
         let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
-        opens.close_expecting_open(gfid, Instant::now() + HOLD_DURATION);
+        opens.close_expecting_open(gfid, Instant::now() + USE_WINDOW);
         outcome
     }
 

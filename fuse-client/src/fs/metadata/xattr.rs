@@ -64,6 +64,7 @@ impl Fs {
             name: Bytes::copy_from_slice(name),
         };
         let reply = self.read_op(caller, op::Op::Getxattr(get));
+        self.record_if_estale(caller, &reply);
         let value = match reply.map(|(result, _, _)| result.ok) {
             Ok(Some(result::Ok::Bytes(value))) => Some(value),
             Ok(_) => return Err(FsError::Io),
@@ -111,8 +112,9 @@ impl Fs {
             Some(names) => names,
             None => {
                 let list = op::Op::Listxattr(ListXattr { gfid: Some(gfid) });
-                let (result, _, _) = self.read_op(caller, list)?;
-                let Some(result::Ok::Bytes(names)) = result.ok else {
+                let reply = self.read_op(caller, list);
+                self.record_if_estale(caller, &reply);
+                let Some(result::Ok::Bytes(names)) = reply?.0.ok else {
                     return Err(FsError::Io);
                 };
                 if let Some(attrs) = &attrs {
@@ -229,7 +231,7 @@ impl Fs {
     /// mount has the file open, or if the request is the kernel's retry after ESTALE, which has
     /// just resolved the path again.
     fn is_access_by_dentry(&self, caller: Caller, node: NodeId, gfid: Gfid) -> bool {
-        !self.handles.is_open(gfid) && !self.retries.take_retry_of(caller.pid, node)
+        !self.retries.take_retry_of(caller.pid, node) && !self.handles.is_open(gfid)
     }
 
     pub(in crate::fs) fn record_if_estale<T>(&self, caller: Caller, outcome: &FsResult<T>) {

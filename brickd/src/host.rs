@@ -120,6 +120,8 @@ enum ReconcileOutcome {
 struct StartFailure {
     message: String,
     since: Instant,
+    /// Number of consecutive attempts that failed with this message.
+    attempts: u32,
 }
 
 impl BrickHost {
@@ -474,8 +476,7 @@ impl BrickHost {
     }
 
     /// Opens a brick's storage directory and adds it to this host's table of open bricks. On
-    /// failure, records the error for `volume status`, logs it unless it repeats the last one, and
-    /// returns `None`.
+    /// failure, records the error for `volume status` and returns `None`.
     fn open_brick(
         &self,
         volume: &Volume,
@@ -500,20 +501,22 @@ impl BrickHost {
     }
 
     fn record_start_failure(&self, volume: &Volume, brick: &reg::Brick, words: &str) {
-        let problem = StartFailure {
+        let mut failures = self.lock_start_failures();
+        let same = (failures.get(&BrickId(brick.id))).filter(|old| old.message == words);
+        let attempts = same.map_or(1, |old| old.attempts.saturating_add(1));
+        let failure = StartFailure {
             message: words.to_owned(),
             since: Instant::now(),
+            attempts,
         };
-        let old = self
-            .lock_start_failures()
-            .insert(BrickId(brick.id), problem);
-        if old.is_none_or(|old| old.message != words) {
-            error!(
-                volume = volume.name,
-                path = brick.path,
-                words,
-                "cannot start brick"
-            );
+        failures.insert(BrickId(brick.id), failure);
+        drop(failures);
+        let (volume, path) = (&volume.name, &brick.path);
+        match attempts {
+            // After a restart, the local view may still list a brick that was removed.
+            1 => info!(volume, path, words, "cannot start brick; will retry"),
+            2 => error!(volume, path, words, "cannot start brick"),
+            _ => {}
         }
     }
 

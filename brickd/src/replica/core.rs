@@ -136,6 +136,8 @@ pub struct Core {
     /// When the primary was last heard from. Unlike `last_heartbeat_ms`, not reset after a pause.
     primary_heard_ms: u64,
     client_heard_ms: Option<u64>,
+    /// After a handover, the time until which only the successor may go standalone on a timeout.
+    successor_due_ms: u64,
     /// When a client with a session last sent a request to this replica as primary.
     client_request_ms: Option<u64>,
     incoming: Option<IncomingStream>,

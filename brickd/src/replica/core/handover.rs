@@ -5,6 +5,9 @@
 //!    replica takes over as soon as it learns of the epoch, without waiting for the read lease.
 //! 3. The old primary enters the epoch as a backup. It resumes only if the proposal is refused, or if
 //!    it goes standalone.
+//!
+//! With two voters, a link failure can leave either replica unaware of the outcome. The successor then
+//! goes standalone first, and the clients' reports keep the old primary from following.
 
 use mortar_common::BrickId;
 
@@ -56,6 +59,7 @@ impl Core {
                     && links.all(|it| it.received >= self.last_replicated)
                 {
                     self.handover = Some(Handover::Proposed);
+                    self.successor_due_ms = now_ms + 2 * self.takeover_timeout_ms();
                     out.push(Command::SkipOrdered(self.last_number));
                     self.propose_members(self.epoch.in_sync.clone(), to, now_ms, out);
                 }

@@ -6,6 +6,7 @@
 //! Without proof of death, a timeout is not enough:
 //! - A primary needs an active client, so an isolated one neither proposes nor goes standalone.
 //! - A backup goes standalone only if no client hears from the primary either.
+//! - A primary that has just handed over its role lets its successor go first.
 //! - A process that was paused restarts its timeouts.
 //!
 //! A network partition therefore causes a split-brain only if both sides have clients. The replicas
@@ -303,26 +304,11 @@ impl Core {
         self.votes() == VotingMode::Two && self.epoch.in_sync.len() == 2
     }
 
-    /// Returns whether this backup may take over without quorum from a primary that is not proven
-    /// dead. The primary's heartbeats must have timed out, and no client may have reached it
-    /// recently. The volume's other replica sets must also allow the takeover.
-    fn primary_is_silent(&self, now_ms: u64) -> bool {
-        let silent_ms = self.primary_timeout_ms() + self.timing.client_activity_ms;
-        now_ms >= self.last_heartbeat_ms + silent_ms
-            && self.siblings_allow_timeout(now_ms)
-            && !self.clients_reach_primary(now_ms)
-    }
-
     /// Returns whether a client sent a request recently. A primary that is cut off from its backup
     /// continues without quorum only if it has such a client.
     pub(super) fn has_active_client(&self, now_ms: u64) -> bool {
         self.client_request_ms
             .is_some_and(|here| now_ms < here + self.timing.client_activity_ms)
-    }
-
-    fn clients_reach_primary(&self, now_ms: u64) -> bool {
-        self.client_heard_ms
-            .is_some_and(|heard| now_ms < heard + self.timing.client_activity_ms)
     }
 
     fn reconcile_stopped(&mut self, now_ms: u64, out: &mut Vec<Command>) {

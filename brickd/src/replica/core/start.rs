@@ -93,6 +93,7 @@ impl Core {
             primary_death: None,
             primary_heard_ms: now_ms,
             client_heard_ms: None,
+            successor_due_ms: 0,
             client_request_ms: None,
             incoming: None,
             received: BTreeSet::new(),

@@ -25,8 +25,8 @@ pub struct Timing {
     pub first_start_ms: u64,
     /// Interval between retries of an unanswered proposal.
     pub propose_retry_ms: u64,
-    /// How long client activity counts as recent. With two voters, a backup does not go standalone
-    /// if a client has heard from the primary within this time.
+    /// How long client activity counts as recent. With two voters, a backup also waits this much
+    /// longer than the primary before it goes standalone.
     pub client_activity_ms: u64,
 }
 

@@ -358,12 +358,10 @@ impl Replica {
 
     /// Helps a backup to tell a dead primary from a network partition, by recording when a client
     /// last reached the primary. The client reports that time in its keepalive `alive`. Does
-    /// nothing on the primary, or if the client names a different primary.
+    /// nothing if the client names this replica as its primary.
     pub(in crate::replica) fn record_primary_contact(&self, alive: &KeepAlive) {
-        let mut core = self.lock_core();
-        let primary = core.primary().map_or(0, |primary| primary.0);
-        if primary != 0 && primary == alive.primary && primary != self.setting().me.0 {
-            core.note_client_reached_primary(
+        if alive.primary != 0 && alive.primary != self.setting().me.0 {
+            self.lock_core().note_client_reached_primary(
                 now_ms().saturating_sub(u64::from(alive.heard_ms_ago)),
             );
         }

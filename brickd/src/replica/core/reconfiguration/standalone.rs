@@ -34,13 +34,15 @@ impl Core {
         let recent = |heard_ms: u64| now_ms < heard_ms + self.timing.ping_timeout_ms;
         match self.role {
             Role::Primary | Role::Recovering => {
+                let evicts_on_timeout = self.may_evict_on_timeout(now_ms)
+                    && !(self.has_proposed_handover() && self.yields_to_partner(now_ms));
                 !self.links.is_empty()
                     && self.links.iter().all(|(brick, link)| {
                         let incarnation = link.incarnation;
                         let clear =
                             !self.may_have_gone_standalone(*brick, incarnation, link.replied_ms);
                         clear && self.died_with_its_vote(*brick, incarnation)
-                            || !recent(link.heard_ms) && self.may_evict_on_timeout(now_ms)
+                            || !recent(link.heard_ms) && evicts_on_timeout
                             || clear
                                 && no_quorum
                                 && (link.failed || self.is_dead(*brick, incarnation))
@@ -55,10 +57,26 @@ impl Core {
                 let heard = recent(self.last_heartbeat_ms);
                 clear && heard && self.died_with_its_vote(primary, incarnation)
                     || clear && no_quorum && self.is_dead(primary, incarnation)
-                    || self.primary_is_silent(now_ms)
+                    || now_ms >= self.last_heartbeat_ms + self.takeover_timeout_ms()
+                        && self.siblings_allow_timeout(now_ms)
+                        && !self.yields_to_partner(now_ms)
             }
             _ => false,
         }
+    }
+
+    /// Returns how long a primary must be silent before its backup takes over without quorum.
+    pub(in crate::replica::core) fn takeover_timeout_ms(&self) -> u64 {
+        self.primary_timeout_ms() + self.timing.client_activity_ms
+    }
+
+    /// Returns whether the partner, although silent, may be serving as primary or be about to.
+    ///
+    /// A client's report is up to two heartbeats old, and later under load. It therefore counts for
+    /// the whole takeover timeout. That delays no takeover from a primary that has really failed.
+    fn yields_to_partner(&self, now_ms: u64) -> bool {
+        let is_recent = |since_ms: u64| now_ms < since_ms + self.takeover_timeout_ms();
+        now_ms < self.successor_due_ms || self.client_heard_ms.is_some_and(is_recent)
     }
 
     /// Switches this replica to serving alone, without registry quorum, by storing an epoch with

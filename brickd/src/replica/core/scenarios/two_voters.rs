@@ -133,14 +133,31 @@ fn standalone_flag_is_stored_before_changes_are_applied() {
 fn backup_does_not_go_standalone_while_clients_reach_the_primary() {
     let mut b = Harness::backup(2, VotingMode::Two);
     for _ in 0..10 {
-        assert_eq!(
-            stored(&b.advance(1_000)),
-            None,
-            "a client still reaches the primary"
-        );
-        b.core.note_client_reached_primary(b.now);
+        assert_eq!(stored(&b.advance(1_200)), None);
+        // Each heartbeat reports the reply to the previous one, or comes from a cut-off client.
+        b.core.note_client_reached_primary(b.now - 1_200);
+        b.core.note_client_reached_primary(0);
     }
-    assert!(stored(&b.advance(2_500)).is_some());
+    assert!(stored(&b.advance(6_000)).is_some());
+}
+
+#[test]
+fn primary_that_is_cut_off_in_a_handover_yields_to_its_successor() {
+    let mut a = Harness::primary(2, VotingMode::Two);
+    a.core.hand_over(B, 0, a.now);
+    assert!(a.core.has_proposed_handover());
+    for second in 1..30 {
+        a.core.note_client_request(a.now);
+        assert_eq!(stored(&a.advance(1_000)), None, "after {second} s");
+        if second >= 9 {
+            a.core.note_client_reached_primary(a.now);
+        }
+    }
+    let takes_over = (0..8).any(|_| {
+        a.core.note_client_request(a.now);
+        stored(&a.advance(1_000)).is_some()
+    });
+    assert!(takes_over, "the successor has failed too");
 }
 
 /// Sets up a split-brain: the replica under test goes standalone in epoch 2, and `other` reports a

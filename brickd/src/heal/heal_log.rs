@@ -4,7 +4,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mortar_common::{BrickId, Incarnation};
+use mortar_common::{BrickId, Gfid, Incarnation};
 use mortar_proto::data::{Change, EpochRef};
 
 use super::dirty::{CompareScope, DirtyRecords};
@@ -251,11 +251,14 @@ impl HealLog {
         }
     }
 
-    /// Returns whether the heal log lists nothing to heal and no unconfirmed change sent to the
-    /// partner replica. Unconfirmed changes received from the partner are not considered.
-    pub fn has_no_dirty_or_sent(&self) -> bool {
+    /// Returns the objects that are dirty or in an unconfirmed change sent to the partner replica.
+    /// Returns `None` if any directory entry is, or may be. Unconfirmed changes received from the
+    /// partner are not considered.
+    pub fn objects_if_no_entry_changed(&self) -> Option<Vec<Gfid>> {
         let inner = self.lock();
-        inner.dirty.is_empty() && inner.sent.is_empty()
+        let mut objects = inner.dirty.objects_if_no_entry_changed()?;
+        objects.extend(inner.sent.objects_if_no_entry_changed()?);
+        Some(objects)
     }
 
     /// Decides whether a client change can be sent to the partner replica while that replica is

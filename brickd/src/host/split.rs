@@ -19,8 +19,9 @@ use mortar_proto::registry::Volume;
 use tracing::{info, warn};
 
 use super::{BrickHost, lock};
-use crate::heal::DirtyRecords;
+use crate::heal::query::if_exists;
 use crate::heal::record::DirtyBatch;
+use crate::heal::{DirtyRecords, HealLog};
 use crate::options::{Options, merges_splits};
 use crate::replica::Replica;
 use crate::replica::core::{Pairing, StandaloneChanges};
@@ -160,7 +161,7 @@ impl BrickHost {
             let changes = partner.map(|partner| replica.standalone_log(partner));
             // Without a heal log, assume that everything changed.
             let changes = changes.and_then(Result::ok).flatten();
-            changes.is_some_and(|changes| changes.has_no_dirty_or_sent())
+            changes.is_some_and(|changes| has_nothing_to_keep(replica, &changes))
         };
         let replicas = self.local_replicas_of(volume).into_iter();
         let mut diverged = replicas.filter(|replica| match replica.pairing() {
@@ -193,6 +194,7 @@ impl BrickHost {
         };
         replica.on_merge_read_started();
         let changes = match replica.standalone_log(partner).map_err(MergeError::from)? {
+            Some(changes) if has_nothing_to_keep(replica, &changes) => DirtyRecords::new(),
             Some(changes) => changes.with_records(DirtyRecords::clone),
             None => {
                 let mut all = DirtyRecords::new();
@@ -302,6 +304,14 @@ impl BrickHost {
             false => format!("Healing {file} failed: {error}."),
         })
     }
+}
+
+/// Returns whether the standalone `log` of `replica` lists at most unlinked files that are freed. The
+/// other side's open files are freed when its sessions expire. The heal restores them.
+fn has_nothing_to_keep(replica: &Replica, log: &HealLog) -> bool {
+    let is_freed = |gfid| matches!(if_exists(replica.store().object(gfid)), Ok(None));
+    let objects = log.objects_if_no_entry_changed();
+    objects.is_some_and(|objects| objects.into_iter().all(is_freed))
 }
 
 /// Returns the other brick in the replica set of `brick`, or `None` unless the set has exactly two

@@ -76,6 +76,14 @@ impl DirtyRecords {
                 .is_some_and(|object| object.listing.is_some() || object.names.contains_key(name))
     }
 
+    /// Returns the dirty objects, or `None` if a directory entry has changed, or may have.
+    pub fn objects_if_no_entry_changed(&self) -> Option<Vec<Gfid>> {
+        let is_exact = self.comparison_generation.is_none();
+        let mut objects = self.objects.values();
+        (is_exact && objects.all(|it| it.listing.is_none() && it.names.is_empty()))
+            .then(|| self.objects.keys().copied().collect())
+    }
+
     /// Returns the changed directory entries that this heal log lists by name, as (parent, name).
     pub fn dirty_entries(&self) -> Vec<(Gfid, Vec<u8>)> {
         let of_object = |(parent, object): (&Gfid, &super::ObjectRecords)| {

@@ -69,7 +69,7 @@ impl Tail {
     /// Returns the changes to record in the heal log of a replica that is being evicted. The list
     /// may contain duplicates. It consists of:
     /// - the recent changes whose sequence numbers are in `named`;
-    /// - all recent changes that are still retained in memory;
+    /// - all recent changes above number `after` that are still retained in memory;
     /// - `unacked`, the changes that the evicted replica has not acknowledged.
     ///
     /// Even an acknowledged change can make the replicas differ, if this replica crashes before
@@ -77,10 +77,11 @@ impl Tail {
     pub fn possibly_divergent(
         &self,
         named: &[u64],
+        after: u64,
         unacked: impl IntoIterator<Item = Arc<OrderedChange>>,
     ) -> Vec<Arc<OrderedChange>> {
         let mut concerned = self.get(named);
-        concerned.extend(self.above(0));
+        concerned.extend(self.above(after));
         concerned.extend(unacked);
         concerned
     }
@@ -269,7 +270,7 @@ mod tests {
     fn change_acked_only_by_an_evicted_replica_is_marked_dirty() {
         let tail = Tail::default();
         (3..=5).for_each(|number| tail.push(&numbered(number), 2));
-        let concerned = tail.possibly_divergent(&[5], [numbered(7)]);
+        let concerned = tail.possibly_divergent(&[5], 0, [numbered(7)]);
         assert_eq!(numbers(concerned), [3, 4, 5, 7]);
     }
 }

@@ -406,23 +406,24 @@ impl Replica {
             Some(stream) => lock_unacked(&stream.unacked).values().cloned().collect(),
             None => Vec::new(),
         };
-        let unacked = self.tail.possibly_divergent(numbers, sent);
-        let changes = || unacked.iter().map(|numbered| &numbered.change);
-        let (votes, role) = {
+        let (votes, role, complete) = {
             let core = self.lock_core();
-            (core.votes(), core.role().clone())
+            (core.votes(), core.role().clone(), core.complete())
         };
         if votes == VotingMode::Two {
             // A primary's unacknowledged changes may exist only here. Everything a backup has
             // received is also on its primary, unless the primary restarts, in which case all that
             // it may have missed counts.
-            let ordered = match role == Role::Primary {
-                true => Ordered::Here,
-                false => Ordered::There,
+            // The tail of an idle primary still holds its last change, which both replicas have.
+            let (ordered, after) = match role == Role::Primary {
+                true => (Ordered::Here, complete),
+                false => (Ordered::There, 0),
             };
+            let in_flight = self.tail.possibly_divergent(numbers, after, sent.clone());
             let note = || {
+                let changes = in_flight.iter().map(|it| &it.change);
                 self.heal_tracker
-                    .start_standalone_log(brick, eviction, ordered, changes())
+                    .start_standalone_log(brick, eviction, ordered, changes)
             };
             if let Err(failure) = self.retry_while_disk_full(note) {
                 error!(%failure, "cannot start logging the changes made without the evicted \
@@ -431,9 +432,11 @@ impl Replica {
                 return self.disk_failed(&failure);
             }
         }
+        let unacked = self.tail.possibly_divergent(numbers, 0, sent);
         let note = || {
+            let changes = unacked.iter().map(|it| &it.change);
             self.heal_tracker
-                .on_partner_evicted(brick, eviction.epoch, changes())
+                .on_partner_evicted(brick, eviction.epoch, changes)
         };
         if let Err(failure) = self.retry_while_disk_full(note) {
             error!(%failure, "cannot write the heal log for an evicted replica; taking this brick offline");

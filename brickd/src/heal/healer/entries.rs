@@ -87,13 +87,18 @@ impl Healer<'_> {
             let last = last.clone();
             let mut pending = Vec::with_capacity(names.len());
             for (name, counter) in names {
-                let held = if_exists(self.port.source().lookup(parent, &name))?;
-                pending.push(PendingEntry {
+                let entry = PendingEntry {
                     parent,
+                    object: if_exists(self.port.source().lookup(parent, &name))?,
                     name: Bytes::from(name),
                     counter,
-                    object: held,
-                });
+                };
+                // A query would wait for the changes in flight, and leave the target idle.
+                let file = entry.gfid().zip(entry.object);
+                let needs_no_query = file.is_some_and(|(id, it)| self.is_wholly_dirty(id, it.size));
+                if !(needs_no_query && self.try_send_small_file(&entry)?) {
+                    pending.push(entry);
+                }
             }
             let gfids: Vec<Gfid> = pending.iter().filter_map(PendingEntry::gfid).collect();
             self.cache_target_objects(&gfids)?;

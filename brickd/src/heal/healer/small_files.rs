@@ -31,9 +31,6 @@ impl Healer<'_> {
         &mut self,
         entries: Vec<PendingEntry>,
     ) -> Result<Vec<PendingEntry>, HealError> {
-        if !self.port.takes_whole_files() {
-            return Ok(entries);
-        }
         let mut others = Vec::new();
         for entry in entries {
             if !self.try_send_small_file(&entry)? {
@@ -43,13 +40,26 @@ impl Healer<'_> {
         Ok(others)
     }
 
-    fn try_send_small_file(&mut self, entry: &PendingEntry) -> Result<bool, HealError> {
+    /// Returns whether the attributes and all `size` bytes of `gfid` must be sent, whether or not the
+    /// target has the object.
+    pub(super) fn is_wholly_dirty(&self, gfid: Gfid, size: u64) -> bool {
+        self.heal_log().with_records(|dirty| {
+            let first = dirty.pending_range(gfid, 0).unwrap_or_default();
+            dirty.is_blocked(gfid) && first.start == 0 && first.end >= size
+        })
+    }
+
+    /// Heals `entry` and its object, if that is a small file that the target is not known to have.
+    pub(super) fn try_send_small_file(&mut self, entry: &PendingEntry) -> Result<bool, HealError> {
         let object = entry.object.filter(is_small_and_dense).unwrap_or_default();
         let Some(gfid) = object.gfid.filter(|it| !self.target_cache.contains_key(it)) else {
             return Ok(false);
         };
         let bytes = object.size.next_multiple_of(BLOCK_BYTES);
-        if self.short_of_space || !self.port.try_reserve_space(bytes, INODES_PER_OBJECT) {
+        if !self.port.takes_whole_files()
+            || self.short_of_space
+            || !self.port.try_reserve_space(bytes, INODES_PER_OBJECT)
+        {
             return Ok(false);
         }
         if self.verifies && object.size > 0 {
@@ -98,7 +108,9 @@ impl Healer<'_> {
             return Ok(None);
         }
         // The target may keep only a part of the step if it crashes.
-        self.mark_fully_dirty(gfid, &object)?;
+        if !self.is_wholly_dirty(gfid, object.size) {
+            self.mark_fully_dirty(gfid, &object)?;
+        }
         let step = HealFileStep {
             file: Some(file),
             entry: Some(HealNameStep {

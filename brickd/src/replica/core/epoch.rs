@@ -20,8 +20,8 @@ impl Core {
     /// commands to execute. Adopts a newer epoch, and stops healing removed bricks.
     ///
     /// Fences this replica if its epoch conflicts with the registry's (split-brain). A conflict is
-    /// not a split-brain if `view` is outdated, or if this replica is the only member of both
-    /// epochs.
+    /// not a split-brain if `view` is outdated, or if only this replica can have served in either
+    /// epoch.
     pub fn view(&mut self, view: RegistryView, now_ms: u64) -> Vec<Command> {
         let mut out = Vec::new();
         self.registry_read_done |= view.linearizable;
@@ -50,7 +50,9 @@ impl Core {
             Relation::Older => self.unregistered |= view.linearizable,
             Relation::Diverged => {
                 let lags = !view.linearizable && theirs.number < self.epoch.number;
-                if self.standalone && self.is_sole_member_of(&view.epoch) {
+                if self.standalone && self.is_sole_member_of(&view.epoch)
+                    || self.has_missed_handover(theirs)
+                {
                     self.supersede(&view, &mut out);
                 } else if !lags {
                     self.fence_on_split_brain(&mut out);
@@ -201,9 +203,11 @@ impl Core {
     /// to be in a conflicting epoch. `history` lists the ancestors of `epoch`. This happens if that
     /// replica continued without quorum before the registry committed a delayed proposal.
     fn diverges_from_newer(&self, epoch: &Epoch, history: &[EpochRef]) -> bool {
-        self.newer.is_some_and(|newer| {
+        let diverges = |newer: EpochRef| {
             newer.number <= epoch.number && newer != epoch_ref(epoch) && !history.contains(&newer)
-        })
+        };
+        // The successor supersedes a handover that it has missed.
+        self.newer.is_some_and(diverges) && !self.is_handover(epoch)
     }
 
     /// Switches to the epoch that this replica proposed, now that the registry has committed it.
@@ -249,7 +253,7 @@ impl Core {
 
     /// Returns whether this replica is the primary and only member of `epoch`, and has not
     /// restarted since it became a member.
-    fn is_sole_member_of(&self, epoch: &Epoch) -> bool {
+    pub(super) fn is_sole_member_of(&self, epoch: &Epoch) -> bool {
         let me = Copy {
             brick: self.me.0,
             incarnation: self.incarnation.0,
@@ -258,7 +262,7 @@ impl Core {
     }
 
     /// Resolves a false split-brain, in which this replica's epoch conflicts with the registry's
-    /// epoch in `view`, but this replica is the only member of both. Stores a new epoch that
+    /// epoch in `view`, but no other replica can have served in either. Stores a new epoch that
     /// descends from both, without waiting for quorum. Does nothing while another epoch is being
     /// stored.
     ///
@@ -304,7 +308,7 @@ impl Core {
         } else {
             if !is_mine && self.descends_from(epoch_ref(&current)) {
                 self.unregistered = true;
-            } else if !is_mine {
+            } else if !is_mine && !self.has_missed_handover(epoch_ref(&current)) {
                 self.fence_on_split_brain(out);
             }
             if let Some(view) = &mut self.view {

@@ -7,11 +7,17 @@
 //!    it goes standalone.
 //!
 //! With two voters, a link failure can leave either replica unaware of the outcome. The successor then
-//! goes standalone first, and the clients' reports keep the old primary from following.
+//! goes standalone first, and the clients' reports keep the old primary from following. The
+//! handover's epoch ID is predictable, so both replicas recognize a late commit, which is no
+//! split-brain.
 
 use mortar_common::BrickId;
+use mortar_proto::data::EpochRef;
+use mortar_proto::registry::Epoch;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Command, Core, Role};
+use super::history::epoch_ref;
+use super::{Command, Core, Proposal, Role};
 
 /// A handover is cancelled if the changes in flight take longer than this.
 const DRAIN_TIMEOUT_MS: u64 = 1_000;
@@ -21,6 +27,14 @@ const DRAIN_TIMEOUT_MS: u64 = 1_000;
 pub(super) enum Handover {
     Draining { to: BrickId, since_ms: u64 },
     Proposed,
+}
+
+/// Returns the epoch in which `to` succeeds the primary of `parent` by a handover.
+fn handover_epoch(parent: EpochRef, to: BrickId) -> EpochRef {
+    EpochRef {
+        number: parent.number + 1,
+        id: xxh3_64_with_seed(&to.0.to_le_bytes(), parent.id).max(1),
+    }
 }
 
 impl Core {
@@ -61,12 +75,42 @@ impl Core {
                     self.handover = Some(Handover::Proposed);
                     self.successor_due_ms = now_ms + 2 * self.takeover_timeout_ms();
                     out.push(Command::SkipOrdered(self.last_number));
-                    self.propose_members(self.epoch.in_sync.clone(), to, now_ms, out);
+                    let EpochRef { number, id } = handover_epoch(self.epoch_ref(), to);
+                    let next = Epoch {
+                        number,
+                        id,
+                        in_sync: self.epoch.in_sync.clone(),
+                        primary: to.0,
+                    };
+                    let proposal = Proposal {
+                        expect: self.epoch_ref(),
+                        next,
+                        unregistered_ancestors: Vec::new(),
+                        sent_ms: now_ms,
+                        no_quorum: false,
+                        chosen_by: None,
+                    };
+                    self.propose(proposal, out);
                 }
             }
             Some(Handover::Proposed) if self.proposal.is_none() => self.handover = None,
             Some(Handover::Proposed) | None => {}
         }
+    }
+
+    /// Returns whether `epoch` hands the primary role to this replica, which went standalone before
+    /// it learned of that. No change can have been ordered in `epoch`.
+    pub(super) fn has_missed_handover(&self, epoch: EpochRef) -> bool {
+        let mut parents = self.history.iter();
+        self.standalone
+            && self.is_sole_member_of(&self.epoch)
+            && parents.any(|parent| handover_epoch(*parent, self.me) == epoch)
+    }
+
+    /// Returns whether `epoch` hands this replica's current epoch over to another primary.
+    pub(super) fn is_handover(&self, epoch: &Epoch) -> bool {
+        self.epoch.primary == self.me.0
+            && handover_epoch(self.epoch_ref(), BrickId(epoch.primary)) == epoch_ref(epoch)
     }
 
     fn is_healthy(&self, successor: BrickId, now_ms: u64) -> bool {

@@ -139,6 +139,7 @@ impl Core {
         self.states.insert(brick, reported);
         match self.relation_to(&state) {
             Relation::Newer => self.note_newer_epoch(theirs, now_ms, &mut out),
+            Relation::Diverged if self.has_missed_handover(theirs) => {}
             // Split-brain. The replica backed by the registry survives, or else the former primary.
             // The other is fenced and keeps its data.
             Relation::Diverged if self.unregistered || self.standalone => {

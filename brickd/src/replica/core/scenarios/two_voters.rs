@@ -142,6 +142,29 @@ fn backup_does_not_go_standalone_while_clients_reach_the_primary() {
 }
 
 #[test]
+fn late_commit_of_a_handover_fences_neither_replica() {
+    let mut a = Harness::primary(2, VotingMode::Two);
+    let (first, handover, _) = proposal(&a.core.hand_over(B, 0, a.now)).expect("a handover");
+    let mut b = Harness::backup(2, VotingMode::Two);
+    let takeover = stored(&b.advance(7_500)).expect("a takeover").clone();
+    b.core.on_epoch_stored(ref_of(&takeover), b.now);
+
+    a.core.on_heartbeat(B, ref_of(&takeover), 0, a.now);
+    a.learn(&handover, &[first]);
+    assert_eq!(*a.core.role(), Role::Backup);
+    b.report_state(A.0, incarnation_of(A.0), ref_of(&handover), &[first]);
+    let commands = b.view(&handover, &[first], true);
+    let next = stored(&commands).expect("a common successor").clone();
+    assert_ne!(*b.core.role(), Role::Split);
+
+    let commands = b.core.on_epoch_stored(ref_of(&next), b.now);
+    let (expect, ..) = proposal(&commands).expect("a registration");
+    assert_eq!(expect, ref_of(&handover));
+    a.learn(&next, b.core.history());
+    assert_eq!(*a.core.role(), Role::Out);
+}
+
+#[test]
 fn primary_that_is_cut_off_in_a_handover_yields_to_its_successor() {
     let mut a = Harness::primary(2, VotingMode::Two);
     a.core.hand_over(B, 0, a.now);

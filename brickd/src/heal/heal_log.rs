@@ -252,12 +252,12 @@ impl HealLog {
     }
 
     /// Returns the objects that are dirty or in an unconfirmed change sent to the partner replica.
-    /// Returns `None` if any directory entry is, or may be. Unconfirmed changes received from the
+    /// Returns `None` if more than timestamps may have changed. Unconfirmed changes received from the
     /// partner are not considered.
-    pub fn objects_if_no_entry_changed(&self) -> Option<Vec<Gfid>> {
+    pub fn objects_if_unmodified(&self) -> Option<Vec<Gfid>> {
         let inner = self.lock();
-        let mut objects = inner.dirty.objects_if_no_entry_changed()?;
-        objects.extend(inner.sent.objects_if_no_entry_changed()?);
+        let mut objects = inner.dirty.objects_if_unmodified()?;
+        objects.extend(inner.sent.objects_if_unmodified()?);
         Some(objects)
     }
 

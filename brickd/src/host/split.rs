@@ -83,8 +83,9 @@ impl BrickHost {
             _ => "; every other replica set then also keeps its brick on that HOST",
         };
         Some(format!(
-            "run 'mortar volume heal {} split-brain source-brick HOST:BRICK' to keep that brick \
-             and discard the changes on the other bricks{all}",
+            "compare both sides with 'mortar volume heal {0} info split-brain', then run 'mortar \
+             volume heal {0} split-brain source-brick HOST:BRICK' to keep that brick and discard \
+             the changes on the other bricks{all}",
             volume.name
         ))
     }
@@ -310,7 +311,7 @@ impl BrickHost {
 /// other side's open files are freed when its sessions expire. The heal restores them.
 fn has_nothing_to_keep(replica: &Replica, log: &HealLog) -> bool {
     let is_freed = |gfid| matches!(if_exists(replica.store().object(gfid)), Ok(None));
-    let objects = log.objects_if_no_entry_changed();
+    let objects = log.objects_if_unmodified();
     objects.is_some_and(|objects| objects.into_iter().all(is_freed))
 }
 

@@ -76,11 +76,12 @@ impl DirtyRecords {
                 .is_some_and(|object| object.listing.is_some() || object.names.contains_key(name))
     }
 
-    /// Returns the dirty objects, or `None` if a directory entry has changed, or may have.
-    pub fn objects_if_no_entry_changed(&self) -> Option<Vec<Gfid>> {
-        let is_exact = self.comparison_generation.is_none();
-        let mut objects = self.objects.values();
-        (is_exact && objects.all(|it| it.listing.is_none() && it.names.is_empty()))
+    /// Returns the dirty objects if only their timestamps are dirty, as after they were freed.
+    pub fn objects_if_unmodified(&self) -> Option<Vec<Gfid>> {
+        let is_unmodified = |(gfid, it): (&Gfid, &super::ObjectRecords)| {
+            it.listing.is_none() && it.names.is_empty() && !self.has_changed(*gfid)
+        };
+        (self.comparison_generation.is_none() && self.objects.iter().all(is_unmodified))
             .then(|| self.objects.keys().copied().collect())
     }
 

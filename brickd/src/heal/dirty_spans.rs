@@ -8,8 +8,8 @@
 //! of the name, would let one unpacked archive dirty everything.
 //!
 //! A span is made durable before the first change in it is applied. It is dropped when all replicas
-//! are in sync, have confirmed a sync that covers its last change, and it has been idle for a
-//! minute. Two replicas can therefore differ only in objects within the spans of one or the other:
+//! are in sync, have confirmed a sync that covers its last change, and it has been idle for
+//! 10 s. Two replicas can therefore differ only in objects within the spans of one or the other:
 //! every difference stems from a change that one of them applied after it last dropped that span.
 //!
 //! A full comparison is needed only for a replica that was never in sync, has no span file, or was
@@ -35,8 +35,9 @@ const WIDTHS: [u32; 4] = [0, 6, 12, HANDLE_BUCKET_BITS];
 const CREATED_PER_WINDOW_MAX: usize = 16;
 /// The rate limit window for [`CREATED_PER_WINDOW_MAX`].
 const WINDOW_MS: u64 = 10_000;
-/// A span may be dropped after this long without a change.
-const IDLE_MS: u64 = 60_000;
+/// A span may be dropped after this long without a change. Recreating it costs an fsync, and keeping
+/// it costs a comparison after a crash.
+const IDLE_MS: u64 = 10_000;
 /// Placeholder for the last change number of a span that an earlier incarnation recorded.
 const UNKNOWN: u64 = u64::MAX;
 
@@ -163,7 +164,7 @@ impl DirtySpans {
 
     /// Removes obsolete records from the brick's write-intent log. Each record flags a group of
     /// objects as modified. A record is obsolete once the group's last change is durable on all
-    /// replicas and at least a minute old.
+    /// replicas and at least [`IDLE_MS`] old.
     ///
     /// - `number`: all replicas must be in sync and have flushed every change up to this number.
     /// - `in_sync_from`: the change number at which this replica came in sync. Used as the last

@@ -485,8 +485,8 @@ impl HealTracker {
     /// unless this replica and all `others` in its set are in sync.
     ///
     /// Each log entry (a dirty time span) marks a group of objects, those created in one time
-    /// range, as possibly modified. An entry is dropped once its objects have been unchanged for a
-    /// minute and their changes are durable on all replicas.
+    /// range, as possibly modified. An entry is dropped once its objects have been unchanged for
+    /// 10 s and their changes are durable on all replicas.
     pub fn trim_dirty_spans(&self, others: &[BrickId]) -> Result<(), BrickError> {
         let (number, in_sync_from) = {
             let inner = self.lock();

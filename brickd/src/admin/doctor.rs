@@ -208,7 +208,7 @@ fn suggested_fix(volume: &str, brick: &BrickState, issue: &str) -> String {
                  progress"
             )
         }
-        CopyRole::CopyDown if issue.contains("it has no .mortar") => format!(
+        CopyRole::CopyDown if issue.contains("is its disk mounted?") => format!(
             "mount the brick's disk and run 'mortar volume start {volume} force'; if the disk \
              was replaced, rebuild the brick with 'mortar volume reset-brick {volume} {place} \
              start' and 'mortar volume reset-brick {volume} {place} {place} commit force'"

@@ -7,6 +7,7 @@ mod heal;
 mod heal_entry;
 mod link;
 mod rename;
+mod set_aside;
 mod setattr;
 mod unlink;
 mod write;

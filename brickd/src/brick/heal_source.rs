@@ -92,6 +92,11 @@ impl HealSource for Brick {
         )
     }
 
+    fn set_aside_orphans(&self) -> Result<usize, BrickError> {
+        let moved = self.inner.set_aside_orphans();
+        self.map_errno("moving orphans to .mortar/stray", moved)
+    }
+
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError> {
         self.map_errno("listing .mortar/orphan", self.inner.orphans())
     }

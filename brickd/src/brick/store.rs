@@ -401,4 +401,6 @@ pub trait HealSource: Store {
     ) -> Result<(), BrickError>;
     /// Returns the gfids of all orphans: objects that are retained without a directory entry.
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError>;
+    /// Moves the orphans out of the volume without deleting their data, and returns their number.
+    fn set_aside_orphans(&self) -> Result<usize, BrickError>;
 }

@@ -219,7 +219,7 @@ impl Ports for SetPorts {
         }
     }
 
-    fn last_in_sync(&self, brick: BrickId) -> Option<EpochRef> {
+    fn last_in_sync(&self, brick: BrickId, before: u64) -> Option<EpochRef> {
         let host = self.host.upgrade()?;
         let view = host.registry.view();
         let set = self.set.set(&view, &self.volume)?;
@@ -228,7 +228,7 @@ impl Ports for SetPorts {
         epochs
             .into_iter()
             .rev()
-            .find(|epoch| epoch.lists(brick.0))
+            .find(|epoch| epoch.number < before && epoch.lists(brick.0))
             .map(|epoch| EpochRef {
                 number: epoch.number,
                 id: epoch.id,

@@ -26,6 +26,7 @@ impl Replica {
         // The replica cannot act in an epoch until it is stored. On a full disk, wait: stopping the
         // replica would not free any space.
         let stored = self.retry_while_disk_full(|| {
+            self.keep_orphans_if_forced(&epoch)?;
             let mut newest = self
                 .stored_epoch
                 .lock()
@@ -46,6 +47,33 @@ impl Replica {
             Ok(true) => self.event(|core, now| core.on_epoch_stored(reference, now)),
             Err(error) => self.disk_failed(&error),
         }
+    }
+
+    /// Saves the orphans from being freed if `next` makes this replica primary although it is out of
+    /// sync. They may be files and directories that an interrupted heal was renaming.
+    fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), crate::brick::BrickError> {
+        let (me, stored) = (self.setting().me, self.store.stored_state().epoch);
+        let is_left_out =
+            |it: &Epoch| next.primary == me.0 && it.number < next.number && !it.lists(me.0);
+        let Some(stored) = stored.filter(is_left_out) else {
+            return Ok(());
+        };
+        // This replica may have missed the epoch in which it rejoined.
+        let in_sync = self.ports.last_in_sync(me, next.number);
+        if in_sync.is_some_and(|it| it.number > stored.number) {
+            return Ok(());
+        }
+        let count = self.store.set_aside_orphans()?;
+        if count > 0 {
+            tracing::warn!(
+                brick = %self.setting().brick_dir.display(),
+                count,
+                "this brick was forced to serve before its heal had finished: files and \
+                 directories without a name were moved to its .mortar/stray; copy what you need \
+                 into the mount"
+            );
+        }
+        Ok(())
     }
 
     /// Persists this replica's sync point in `.mortar/volume`: all changes up to number `up_to` are

@@ -35,8 +35,8 @@ pub trait Ports: Send + Sync {
     /// Sends a control message, such as a heartbeat, to the peer that hosts brick `to`, without
     /// blocking.
     fn send(&self, to: BrickId, message: link_message::What);
-    /// Returns the newest epoch known to list `brick` as in sync, or `None` if there is none.
-    fn last_in_sync(&self, brick: BrickId) -> Option<EpochRef>;
+    /// Returns the newest epoch below number `before` that is known to list `brick` as in sync.
+    fn last_in_sync(&self, brick: BrickId, before: u64) -> Option<EpochRef>;
     /// Returns the ids of all bricks in the replica set, including this one.
     fn bricks(&self) -> Vec<BrickId>;
     /// Returns the display name (`HOST:/path`) of `brick`.

@@ -385,6 +385,9 @@ impl HealSource for HealStore {
     ) -> Result<(), BrickError> {
         unsupported()
     }
+    fn set_aside_orphans(&self) -> Result<usize, BrickError> {
+        unsupported()
+    }
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError> {
         unsupported()
     }

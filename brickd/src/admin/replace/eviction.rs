@@ -63,9 +63,11 @@ impl AdminService {
             .collect();
         if others.is_empty() {
             return Err(Refusal(format!(
-                "cannot remove {}: no in-sync replica would remain; wait until another brick is \
-                 healed and 'mortar volume heal {} info' lists nothing",
-                outgoing.spec, outgoing.volume.name
+                "cannot remove {}: no in-sync replica would remain; wait until 'mortar volume heal \
+                 {volume} info' lists nothing, or, if this brick's disk is lost, continue with \
+                 another brick's older data: 'mortar volume start {volume} force HOST:BRICK'",
+                outgoing.spec,
+                volume = outgoing.volume.name
             )));
         }
         let states = self.brick_states(&view, &outgoing.volume.name).await;

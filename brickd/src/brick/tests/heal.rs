@@ -470,3 +470,43 @@ fn lost_ranges_stay_exact_beside_the_largest_xattrs() {
     let is_readable = |at| fix.brick().read(file, at, 1, &mut Vec::new()).is_ok();
     assert!(offsets().all(|at| !is_readable(at) && is_readable(at + 4_096)));
 }
+
+#[test]
+fn objects_that_a_heal_has_unlinked_are_set_aside_with_their_data() {
+    let (empty, fix) = (Fixture::new(), Fixture::new());
+    let below = fix.dir(fix.dir(Gfid::ROOT, "dir"), "below");
+    for (parent, name) in [(Gfid::ROOT, "file"), (below, "deep")] {
+        fix.write(fix.file(parent, name), 0, name.as_bytes());
+    }
+    let shared = fix.file(below, "shared");
+    fix.apply(Step::HealName(HealNameStep {
+        parent: Some(Gfid::ROOT),
+        name: "link".into(),
+        gfid: Some(shared),
+        directory: false,
+    }));
+    for name in ["file", "dir"] {
+        heal_name(&empty, &fix, Gfid::ROOT, name);
+    }
+
+    assert_eq!(fix.brick().set_aside_orphans().unwrap(), 2);
+    let strays = std::fs::read_dir(fix.root().join(".mortar/stray")).unwrap();
+    let mut contents = Vec::from_iter(strays.map(|it| {
+        let path = it.unwrap().path();
+        let file = if path.is_dir() {
+            path.join("below/deep")
+        } else {
+            path
+        };
+        std::fs::read_to_string(file).unwrap()
+    }));
+    contents.sort();
+    assert_eq!(contents, ["deep", "file"]);
+    assert_eq!(fix.brick().orphans().unwrap(), []);
+    assert_eq!(fix.object(shared).nlink, 1);
+    assert!(
+        fix.handles()
+            .iter()
+            .all(|it| [Gfid::ROOT, shared].contains(it))
+    );
+}

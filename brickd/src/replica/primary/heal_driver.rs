@@ -114,7 +114,7 @@ impl Replica {
         }
         let marks = match self
             .heal_tracker
-            .ensure_heal_log(target, self.ports.last_in_sync(target))
+            .ensure_heal_log(target, self.ports.last_in_sync(target, u64::MAX))
         {
             Ok(marks) => marks,
             Err(failure) => return self.disk_failed(&failure),

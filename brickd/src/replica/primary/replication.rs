@@ -456,7 +456,7 @@ impl Replica {
             let listed = epoch.in_sync.iter().any(|copy| copy.brick == brick.0);
             if !listed {
                 self.heal_tracker
-                    .ensure_heal_log(brick, self.ports.last_in_sync(brick))?;
+                    .ensure_heal_log(brick, self.ports.last_in_sync(brick, u64::MAX))?;
                 if votes == VotingMode::Two {
                     self.heal_tracker.resume_standalone_log(brick)?;
                 }

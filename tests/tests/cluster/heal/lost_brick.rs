@@ -189,3 +189,34 @@ enum Emptied {
     Backup,
     WhileDown,
 }
+
+/// An open unlinked file stands in for one that an interrupted heal has left without a name.
+#[test]
+fn forced_brick_keeps_its_files_that_have_no_name() {
+    let cluster = Cluster::three_peers();
+    let (one, two) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    one.mortar("volume heal v01 disable").ok();
+    let mount = cluster.mount("client", "gfs03:/v01", "io-timeout=20");
+    fs::write(mount.join("file"), "only copy").unwrap();
+    let _open = fs::File::open(mount.join("file")).unwrap();
+    fs::remove_file(mount.join("file")).unwrap();
+    two.kill_brickd();
+    fs::write(mount.join("missed"), "").unwrap();
+    two.start_brickd();
+    let status = || two.mortar("volume status v01").ok();
+    wait_until(NOTICED_WITHIN, "the brick awaits its heal", || {
+        status().contains("self-heal is disabled")
+    });
+
+    one.kill_brickd();
+    let brick = cluster.brick("gfs02");
+    let force = format!("volume start v01 force gfs02:{}", brick.display());
+    wait_until(NOTICED_WITHIN, "the status advises force", || {
+        status().contains(&force)
+    });
+    two.mortar(&force).ok();
+
+    let strays = fs::read_dir(brick.join(".mortar/stray")).unwrap();
+    let contents = Vec::from_iter(strays.map(|it| fs::read(it.unwrap().path()).unwrap()));
+    assert_eq!(contents, [b"only copy"]);
+}

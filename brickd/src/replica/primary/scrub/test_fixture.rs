@@ -74,7 +74,7 @@ impl Ports for FakePorts {
         Ok((here, greeting))
     }
     fn send(&self, _: BrickId, _: link_message::What) {}
-    fn last_in_sync(&self, _: BrickId) -> Option<EpochRef> {
+    fn last_in_sync(&self, _: BrickId, _: u64) -> Option<EpochRef> {
         None
     }
     fn bricks(&self) -> Vec<BrickId> {

@@ -22,6 +22,10 @@ impl HealSource for FakeStore {
         Ok((offset < size).then(|| (offset, size - offset, false)))
     }
 
+    fn set_aside_orphans(&self) -> Result<usize, BrickError> {
+        unreachable!("this store is never forced to serve")
+    }
+
     fn orphans(&self) -> Result<Vec<Gfid>, BrickError> {
         let nodes = self.nodes();
         let orphans = nodes.iter().filter(|(_, node)| node.object.nlink == 0);

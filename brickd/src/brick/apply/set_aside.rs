@@ -1,0 +1,94 @@
+//! Moves the orphans of a partly healed brick to `.mortar/stray`.
+//!
+//! A heal removes the old name of a renamed object and adds the new one separately. If the brick is
+//! forced to serve in between, the object is an orphan, which a primary would free.
+
+use std::ffi::CStr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::rc::Rc;
+
+use mortar_common::Gfid;
+use rustix::fs::{AtFlags, Mode, renameat, unlinkat};
+use rustix::io::Errno;
+
+use crate::brick::disk_format::{EntryName, HandleName};
+use crate::brick::durable::OPEN_DIR;
+use crate::brick::handle::each_entry;
+use crate::brick::inner::Inner;
+
+impl Inner {
+    /// Moves each orphan that has content to `.mortar/stray`, and returns their number. It can
+    /// be repeated after a crash.
+    pub(in crate::brick) fn set_aside_orphans(&self) -> Result<usize, Errno> {
+        let mut moved = 0;
+        for gfid in self.orphans()? {
+            let handle = HandleName::of(gfid);
+            let name = handle.gfid_c_str();
+            match rustix::fs::openat(&self.orphan, name, OPEN_DIR, Mode::empty()) {
+                Ok(dir) => {
+                    self.listings.invalidate(gfid);
+                    self.detach_tree(dir)?;
+                    self.move_to_strays(self.orphan.as_fd(), name, gfid)?;
+                }
+                Err(Errno::NOTDIR) if self.is_unlinked_data(&handle)? => {
+                    self.move_to_strays(self.handle.as_fd(), handle.c_str(), gfid)?;
+                    self.unmark_orphan(&handle)?;
+                }
+                Err(Errno::NOTDIR | Errno::NOENT) => continue,
+                Err(error) => return Err(error),
+            }
+            self.drop_handle(gfid)?;
+            moved += 1;
+        }
+        Ok(moved)
+    }
+
+    fn is_unlinked_data(&self, handle: &HandleName) -> Result<bool, Errno> {
+        match self.stat_handle(handle) {
+            Ok(it) => Ok(it.st_mode & libc::S_IFMT == libc::S_IFREG
+                && it.st_nlink == 1
+                && it.st_size > 0),
+            Err(Errno::NOENT) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn move_to_strays(&self, dir: BorrowedFd<'_>, name: &CStr, gfid: Gfid) -> Result<(), Errno> {
+        // An earlier forced start may have kept another version.
+        let place = format!("{gfid}.{:x}", mortar_common::ids::random_id());
+        renameat(dir, name, &self.stray, &*place)
+    }
+
+    /// Removes the handles of everything below the orphan directory `top`. A file that has another
+    /// name stays in the volume, and loses its entry here instead.
+    fn detach_tree(&self, top: OwnedFd) -> Result<(), Errno> {
+        let mut pending = vec![(Rc::new(top), EntryName::unchecked(b"."))];
+        while let Some((parent, name)) = pending.pop() {
+            let dir = Rc::new(rustix::fs::openat(
+                &parent,
+                name.c_str(),
+                OPEN_DIR,
+                Mode::empty(),
+            )?);
+            let mut names = Vec::new();
+            each_entry(&dir, &mut |name, _| {
+                names.push(EntryName::unchecked(name.to_bytes()));
+                Ok(())
+            })?;
+            for name in &names {
+                let stat = rustix::fs::statat(&dir, name.c_str(), AtFlags::SYMLINK_NOFOLLOW)?;
+                if stat.st_mode & libc::S_IFMT == libc::S_IFDIR {
+                    pending.push((Rc::clone(&dir), EntryName::unchecked(name.bytes())));
+                } else if stat.st_nlink > 2 {
+                    unlinkat(&dir, name.c_str(), AtFlags::empty())?;
+                    continue;
+                }
+                if let Some(child) = self.gfid_at(dir.as_fd(), name.c_str())? {
+                    self.listings.invalidate(child);
+                    self.drop_handle(child)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -22,6 +22,7 @@ use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, Op, StatFsOp, op};
 use rustix::fs::{XattrFlags, setxattr};
+use rustix::process::setpriority_process;
 use tests::cluster::{Cluster, Host, Mount, PORT, VOLUME, wait_until};
 
 const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
@@ -32,6 +33,8 @@ const FILES: usize = 200;
 /// Clients start in groups of this size, and only while the hosts have room for their connections.
 const GROUP: usize = 20;
 const BUSY_CONNECTIONS_MAX: usize = 2_000;
+/// Real clients have CPUs of their own. These would take two thirds of the CPU time in a failover.
+const CLIENT_NICE: i32 = 19;
 const SAMPLE_TIME: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// First argument of a client process.
@@ -144,6 +147,8 @@ impl Fleet<'_> {
 
     fn grow_to(&mut self, clients: usize) {
         let host = self.cluster.host("clients");
+        // The clients inherit this thread's priority.
+        setpriority_process(None, CLIENT_NICE).expect("lower the priority");
         while self.len() < clients {
             self.cluster.reset_watchdog();
             self.wait_for_connections(BUSY_CONNECTIONS_MAX);
@@ -160,6 +165,7 @@ impl Fleet<'_> {
             let new = self.libraries[started..].iter_mut();
             new.for_each(LibraryClient::expect_ok);
         }
+        setpriority_process(None, 0).expect("restore the priority");
         self.wait_for_connections(0);
     }
 
@@ -184,7 +190,7 @@ impl Fleet<'_> {
     /// Kills a host, and returns the time until one more mount has written to every replica set.
     fn fail_over(&mut self) -> Duration {
         let mount = self.cluster.mount("client", "gfs02:/v01", "");
-        let dir = mount.join(self.len().to_string());
+        let dir = mount.join(mortar_common::ids::random_id().to_string());
         fs::create_dir(&dir).expect("create a directory");
         setxattr(
             &dir,

@@ -22,6 +22,7 @@ mod external_deletion;
 mod growth;
 mod handle;
 mod heal_source;
+mod inheritance;
 mod inner;
 mod inode_cache;
 mod inode_index;

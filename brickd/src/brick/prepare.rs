@@ -20,7 +20,7 @@ use super::inner::{Inner, disk_clock_ms, is_full};
 use super::store::BrickError;
 use super::volume_file::VolumeFile;
 use super::xattr::{self, XattrTarget};
-use super::{BrickIdentity, Reserve, dirty_spans};
+use super::{BrickIdentity, Reserve, dirty_spans, inheritance};
 use crate::xattr_size::EXT4_XATTR_BYTES_MAX;
 pub(super) use probe::supports_acls;
 use teardown::remove_metadata;
@@ -310,7 +310,7 @@ fn write_initial_metadata(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
         rustix::fs::mkdirat(&private, dir, private_mode)?;
     }
     if file.made_folder {
-        rustix::fs::fchmod(&root, Mode::from_raw_mode(0o755))?;
+        inheritance::reset(root.as_fd(), Mode::from_raw_mode(0o755))?;
     }
     let root_handle = KernelHandle::of(root.as_fd())?.to_text();
     VolumeFile {

@@ -28,6 +28,7 @@ impl Inner {
         new_handles: Option<String>,
         swept_from_ms: Option<u64>,
     ) -> Result<(), Errno> {
+        self.retry_with_ballast(BallastUse::Metadata, || self.clear_inheritance())?;
         if new_handles.is_some() {
             // The brick was copied or restored, so its dirty time spans do not cover the changes
             // made since.

@@ -40,6 +40,8 @@ impl Inner {
             self.drop_handle(gfid)?;
             moved += 1;
         }
+        // After a power cut, the epoch that is stored next must not find them as orphans again.
+        self.sync_disk()?;
         Ok(moved)
     }
 

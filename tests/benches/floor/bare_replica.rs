@@ -141,7 +141,11 @@ fn apply(change: Change, number: u64, dir: &File, file: &mut File) -> io::Result
     let init = |path: &str, flags| -> io::Result<File> {
         let file = File::from(openat(dir, path, flags, Mode::RWXU)?);
         fsetxattr(&file, "trusted.mortar", &BLOCK[..48], XattrFlags::empty())?;
-        set_attributes(&file).map(|()| file)
+        match change {
+            Change::MkDir => set_attributes(&file)?,
+            _ => file.set_modified(UNIX_EPOCH)?,
+        }
+        Ok(file)
     };
     match change {
         Change::Create => {

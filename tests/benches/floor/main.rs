@@ -16,7 +16,8 @@ use tests::cluster::{Cluster, wait_until};
 use bare_replica::BLOCK;
 use role::Role;
 
-const ROUNDS: usize = 15;
+/// For its first 5 s, a primary keeps unlinked files as orphans. Most rounds must come later.
+const ROUNDS: usize = 61;
 const FILES: usize = 200;
 
 /// How a row's work is run in each round.

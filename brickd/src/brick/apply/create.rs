@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use mortar_common::Gfid;
 use mortar_common::placement::policy::PlacementPolicy;
@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use super::{ChangeStamp, EntryCreated, required_gfid};
 use crate::brick::disk_format::{self, EntryName, HandleName, INERT_DEVICE, clamp_time};
-use crate::brick::durable::{OPEN, OPEN_DIR};
+use crate::brick::durable::{self, OPEN, OPEN_DIR};
 use crate::brick::handle::Target;
 use crate::brick::inner::{Inner, disk_clock_ms};
 use crate::brick::inode_cache::{CachedInode, InodeState, Touch};
@@ -29,6 +29,8 @@ pub(in crate::brick) struct NewObject<'a> {
     pub rdev: u64,
     /// Symlink target.
     pub target: &'a [u8],
+    /// The data of a regular file.
+    pub content: &'a [u8],
     pub acl_access: &'a [u8],
     pub acl_default: &'a [u8],
     /// Value of the placement policy xattr, [`PlacementPolicy::XATTR`].
@@ -61,7 +63,22 @@ impl NewObject<'_> {
     fn permissions(&self) -> Mode {
         Mode::from_raw_mode(self.mode & 0o7777)
     }
+
+    /// Returns whether creating the object with its permissions sets them exactly. A chown would
+    /// clear setuid and setgid, and a staged directory may be left over from an earlier attempt.
+    fn is_created_with_mode(&self) -> bool {
+        self.file_type() == libc::S_IFREG && self.mode & (0o7000 | *UMASK) == 0
+    }
 }
+
+/// The umask of this process, or all bits if it is unknown.
+static UMASK: LazyLock<u32> = LazyLock::new(|| {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let octal = status.lines().find_map(|it| it.strip_prefix("Umask:"));
+    octal
+        .and_then(|it| u32::from_str_radix(it.trim(), 8).ok())
+        .unwrap_or(0o777)
+});
 
 impl Inner {
     pub(super) fn create(&self, stamp: ChangeStamp, step: &CreateStep) -> Result<(), Errno> {
@@ -74,6 +91,7 @@ impl Inner {
             gid: step.gid,
             rdev: step.rdev,
             target: &step.target,
+            content: &[],
             acl_access: &step.acl_access,
             acl_default: &step.acl_default,
             placement: &step.placement,
@@ -175,18 +193,21 @@ impl Inner {
         let is_symlink = new.file_type() == libc::S_IFLNK;
         let _symlink_guard = is_symlink.then(|| self.new_symlinks.of(new.gfid));
         let mut descriptor = None;
-        let private = Mode::from_raw_mode(0o600);
+        let mode = match new.is_created_with_mode() {
+            true => new.permissions(),
+            false => Mode::from_raw_mode(0o600),
+        };
         self.in_bucket(&handle, || match new.file_type() {
             libc::S_IFREG => {
                 let flags = OPEN | OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-                rustix::fs::openat(&self.handle, handle.c_str(), flags, private).map(Some)
+                rustix::fs::openat(&self.handle, handle.c_str(), flags, mode).map(Some)
             }
             libc::S_IFLNK => {
                 rustix::fs::symlinkat(new.target, &self.handle, handle.c_str()).map(|()| None)
             }
             libc::S_IFIFO | libc::S_IFSOCK | libc::S_IFCHR | libc::S_IFBLK => {
                 let kind = FileType::from_raw_mode(new.mode);
-                rustix::fs::mknodat(&self.handle, handle.c_str(), kind, private, INERT_DEVICE)
+                rustix::fs::mknodat(&self.handle, handle.c_str(), kind, mode, INERT_DEVICE)
                     .map(|()| None)
             }
             _ => Err(Errno::INVAL),
@@ -196,7 +217,7 @@ impl Inner {
             Some(fd) => Target::Fd(Arc::new(fd)),
             None => Target::Handle(handle),
         };
-        let presence = match self.init_attributes(new, &target) {
+        let presence = match self.init_object(new, &target) {
             Ok(presence) => presence,
             Err(error) => {
                 self.drop_handle(new.gfid)?;
@@ -213,14 +234,14 @@ impl Inner {
         Ok(inode)
     }
 
-    /// Sets the owner, mode, ACLs, placement policy, gfid xattr and timestamps of a newly created
+    /// Sets the owner, mode, ACLs, placement policy, gfid xattr, content and timestamps of a new
     /// object. Returns a bitmask of the kinds of xattr that the object now has, for the inode
     /// cache.
-    fn init_attributes(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
+    fn init_object(&self, new: &NewObject<'_>, target: &Target) -> Result<u32, Errno> {
         if (new.uid, new.gid) != (0, 0) {
             self.set_owner(target, Some(new.uid), Some(new.gid))?;
         }
-        if new.file_type() != libc::S_IFLNK {
+        if new.file_type() != libc::S_IFLNK && !new.is_created_with_mode() {
             self.set_permissions(target, new.permissions())?;
         }
         let state = new.initial_state(0);
@@ -243,6 +264,9 @@ impl Inner {
             }
             xattr::presence(of)
         })?;
+        if let (Target::Fd(fd), [_, ..]) = (target, new.content) {
+            durable::write_all(fd, 0, new.content)?;
+        }
         self.set_times(target, Some(new.atime), Some(state.mtime))?;
         Ok(presence)
     }
@@ -322,7 +346,7 @@ impl Inner {
         let opened = rustix::fs::openat(&self.txn, name.gfid_c_str(), OPEN_DIR, Mode::empty())?;
         let fd = Arc::new(opened);
         let target = Target::Fd(Arc::clone(&fd));
-        let presence = self.init_attributes(new, &target)?;
+        let presence = self.init_object(new, &target)?;
         drop(target);
         make_handle(fd.as_fd())?;
         let state = new.initial_state(presence);

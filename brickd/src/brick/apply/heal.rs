@@ -87,8 +87,11 @@ impl Inner {
         if file.xattrs.is_empty() {
             let parent = required_gfid(entry.parent)?;
             let name = disk_format::EntryName::new(parent, &entry.name)?;
-            let new = new_object(stamp, gfid, object, &[]);
-            match self.create_with_content(&new, (parent, &name), content) {
+            let new = NewObject {
+                content,
+                ..new_object(stamp, gfid, object, &[])
+            };
+            match self.create_with_content(&new, (parent, &name)) {
                 // The general steps replace what is in the way.
                 Err(Errno::EXIST) => {}
                 created => return created,
@@ -106,29 +109,24 @@ impl Inner {
         self.heal_entry(stamp, entry)
     }
 
-    /// Creates a regular file with `content` as the entry `name` of `parent`. Changes nothing if the
+    /// Creates the regular file `new` as the entry `name` of `parent`. Changes nothing if the
     /// file or the entry exists.
     fn create_with_content(
         &self,
         new: &NewObject<'_>,
         (parent, name): (Gfid, &disk_format::EntryName),
-        content: &[u8],
     ) -> Result<(), Errno> {
         let (parent_inode, dir) = self.dir(parent)?;
         let _creating = self.link_locks.begin_transition(new.gfid);
         let inode = self.create_node_at_handle(new)?;
         let handle = HandleName::of(new.gfid);
-        let linked = inode.descriptor().ok_or(Errno::INVAL).and_then(|fd| {
-            durable::write_all(&fd, 0, content)?;
-            self.set_times(&Target::Fd(fd), None, Some(new.state.mtime))?;
-            rustix::fs::linkat(
-                &self.handle,
-                handle.c_str(),
-                &dir,
-                name.c_str(),
-                AtFlags::empty(),
-            )
-        });
+        let linked = rustix::fs::linkat(
+            &self.handle,
+            handle.c_str(),
+            &dir,
+            name.c_str(),
+            AtFlags::empty(),
+        );
         if let Err(error) = linked {
             self.drop_handle(new.gfid)?;
             return Err(error);
@@ -315,6 +313,7 @@ fn new_object<'a>(
         gid: object.gid,
         rdev: object.rdev,
         target,
+        content: &[],
         acl_access: &[],
         acl_default: &[],
         placement: &[],

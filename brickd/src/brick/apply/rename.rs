@@ -273,6 +273,7 @@ impl Inner {
             gid: step.whiteout_gid,
             rdev: 0,
             target: &[],
+            content: &[],
             acl_access: &[],
             acl_default: &[],
             placement: &[],

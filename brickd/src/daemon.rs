@@ -166,11 +166,10 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     raise_descriptor_limit();
     cpu_latency::set_policy(config.cpu_latency);
     let _lock = lock::acquire(&config.data_dir)?;
-    let listener =
-        std::net::TcpListener::bind(config.listen).map_err(|source| DaemonError::Listen {
-            address: config.listen,
-            source,
-        })?;
+    let listener = listen::bind(config.listen).map_err(|source| DaemonError::Listen {
+        address: config.listen,
+        source,
+    })?;
     let (advertise_host, port) = config.advertised()?;
     let control = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(CONTROL_THREADS)

@@ -26,6 +26,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const PEEK_PAUSE: Duration = Duration::from_millis(1);
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Maximum number of connections that wait to be accepted. Clients connect together after a failover,
+/// and each beyond this limit loses a second to a SYN retransmission.
+const LISTEN_BACKLOG: i32 = 4_096;
 /// Maximum number of accepted connections queued for the control plane.
 const CONTROL_BACKLOG: usize = 64;
 /// Valid first four bytes of a connection: data protocol, gRPC, or an HTTP/1 request.
@@ -33,6 +36,13 @@ const PROTOCOL_PREFIXES: [&[u8; 4]; 4] = [&MAGIC, GRPC, b"GET ", b"HEAD"];
 const GRPC: &[u8; 4] = b"PRI ";
 /// Stack size of a thread that serves a data connection.
 const STACK_BYTES: usize = 512 << 10;
+
+/// Opens the port. Connections queue until [`start`].
+pub fn bind(address: std::net::SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
+    Ok(listener)
+}
 
 /// Spawns the thread that accepts connections until `stopping` is set. Returns the channel that
 /// delivers gRPC and HTTP/1 connections to the control plane.

@@ -101,3 +101,14 @@ fn threads_grow_with_neither_idle_mounts_nor_bricks() {
             && client.connections_with(host) == mounts.len()
     });
 }
+
+#[test]
+fn a_burst_of_connects_waits_for_a_busy_host() {
+    let cluster = Cluster::one_host();
+    let host = cluster.host("gfs01");
+    host.freeze_brickd();
+    let connects = (0..500).map_while(|_| host.connect(Duration::from_secs(5)).ok());
+    let queued = Vec::from_iter(connects).len();
+    host.thaw_brickd();
+    assert_eq!(queued, 500);
+}

@@ -266,14 +266,17 @@ struct IncomingStream {
     incarnation: Incarnation,
 }
 
+/// Some of the other replicas of a set.
+type Backups = smallvec::SmallVec<[BrickId; 2]>;
+
 /// An ordered change that has not been replied to yet.
 #[derive(Clone, Debug)]
 struct PendingChange {
     ordered_ms: u64,
     /// In-sync replicas that have not acknowledged receipt yet.
-    to_hold: BTreeSet<BrickId>,
+    to_hold: Backups,
     /// In-sync replicas that have not applied the change yet.
-    to_apply: BTreeSet<BrickId>,
+    to_apply: Backups,
     /// When the local apply was requested.
     apply_ms: Option<u64>,
     /// The local disk was full when the change was to be applied.

@@ -1,11 +1,11 @@
 //! Ordering of changes on the primary, and tracking of their acks.
 
-use std::collections::BTreeSet;
-
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 
-use super::{ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, Role, WaitFor};
+use super::{
+    Backups, ChangeAck, Command, Core, NotServing, OrderedChange, PendingChange, Role, WaitFor,
+};
 
 /// Maximum number of changes in flight. Further changes wait before they are ordered.
 pub const IN_FLIGHT_MAX: usize = 4096;
@@ -30,9 +30,9 @@ impl Core {
                 vec![brick]
             }
             WaitFor::Nothing | WaitFor::Everyone => {
-                let waited_for: BTreeSet<BrickId> = match wait {
+                let waited_for: Backups = match wait {
                     WaitFor::Everyone => self.links.keys().copied().collect(),
-                    _ => BTreeSet::new(),
+                    _ => Backups::new(),
                 };
                 let pending = PendingChange {
                     ordered_ms: now_ms,
@@ -107,12 +107,12 @@ impl Core {
             .range_mut(..=number)
             .map(|(_, pending)| pending)
         {
-            pending.to_hold.remove(&from);
+            pending.to_hold.retain(|it| *it != from);
         }
         if ack == ChangeAck::Applied
             && let Some(pending) = self.pending.get_mut(&number)
         {
-            pending.to_apply.remove(&from);
+            pending.to_apply.retain(|it| *it != from);
         }
         self.advance_pending(now_ms, &mut out);
         if self.is_draining() {
@@ -259,8 +259,9 @@ impl Core {
     pub(super) fn stop_waiting_for(&mut self, brick: BrickId) -> Vec<u64> {
         let mut unacked = Vec::new();
         for (number, pending) in &mut self.pending {
-            pending.to_hold.remove(&brick);
-            if pending.to_apply.remove(&brick) {
+            pending.to_hold.retain(|it| *it != brick);
+            if pending.to_apply.contains(&brick) {
+                pending.to_apply.retain(|it| *it != brick);
                 unacked.push(*number);
             }
         }

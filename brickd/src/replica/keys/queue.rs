@@ -15,6 +15,8 @@ use super::{Key, Keys, Mode};
 /// The caller bounds the number of tickets.
 #[derive(Debug)]
 pub struct KeyQueue<T> {
+    /// The only ticket. It needs no lanes until a second one is admitted.
+    sole: Option<(T, Keys)>,
     tickets: HashMap<T, Ticket>,
     lanes: HashMap<Key, Lane<T>>,
 }
@@ -44,6 +46,7 @@ impl<T> Lane<T> {
 impl<T> Default for KeyQueue<T> {
     fn default() -> Self {
         KeyQueue {
+            sole: None,
             tickets: HashMap::default(),
             lanes: HashMap::default(),
         }
@@ -60,6 +63,16 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
     /// locks. Returns `true` if it can run immediately; otherwise a later [`KeyQueue::done`]
     /// returns it. A ticket must not be admitted again before it is done.
     pub fn admit(&mut self, ticket: T, keys: Keys) -> bool {
+        if let Some((first, its_keys)) = self.sole.take() {
+            self.enqueue(first, its_keys);
+        } else if self.tickets.is_empty() {
+            self.sole = Some((ticket, keys));
+            return true;
+        }
+        self.enqueue(ticket, keys)
+    }
+
+    fn enqueue(&mut self, ticket: T, keys: Keys) -> bool {
         debug_assert!(!self.tickets.contains_key(&ticket), "ticket admitted twice");
         let mut missing = 0;
         for (key, mode) in keys.iter() {
@@ -82,6 +95,9 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
     /// Returns the requests that can now run, in the order in which they were unblocked. Ignores an
     /// unknown ticket.
     pub fn done(&mut self, ticket: &T) -> Vec<T> {
+        if self.sole.take_if(|it| it.0 == *ticket).is_some() {
+            return Vec::new();
+        }
         let Some(finished) = self.tickets.remove(ticket) else {
             return Vec::new();
         };
@@ -123,26 +139,27 @@ impl<T: Clone + Eq + Hash> KeyQueue<T> {
     /// Returns whether the request `ticket` has been granted all its locks and has not released
     /// them yet.
     pub fn is_running(&self, ticket: &T) -> bool {
-        self.tickets
-            .get(ticket)
-            .is_some_and(|state| state.missing == 0)
+        match &self.sole {
+            Some((sole, _)) => sole == ticket,
+            None => self.tickets.get(ticket).is_some_and(|it| it.missing == 0),
+        }
     }
 
     /// Returns the number of tickets that are running or waiting.
     #[cfg(test)]
     pub fn len(&self) -> usize {
-        self.tickets.len()
+        self.tickets.len() + usize::from(self.sole.is_some())
     }
 
     /// Returns whether no ticket is running or waiting.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.tickets.is_empty()
+        self.len() == 0
     }
 
     /// Returns the number of keys that are held or waited for.
     #[cfg(test)]
     pub(super) fn active_keys(&self) -> usize {
-        self.lanes.len()
+        self.lanes.len() + self.sole.as_ref().map_or(0, |it| it.1.iter().count())
     }
 }

@@ -30,6 +30,9 @@ pub trait RequestHandler: Send + Sync + 'static {
     /// Executes one FUSE request and sends its reply through the given responder.
     fn serve(&self, request: Request<'_>, response: impl Responder);
 
+    /// Returns `false` only if serving `request` waits neither for a brick nor for another request.
+    fn may_block(&self, request: &Request<'_>) -> bool;
+
     /// Handles FUSE_FORGET: decrements the lookup count of `node` by `lookups`. No reply is sent.
     fn forget(&self, node: NodeId, lookups: u64);
 
@@ -335,6 +338,14 @@ impl RequestHandler for Handler {
         }
         if let Some(kind) = kind {
             self.fs.router().latencies().record(kind, began.elapsed());
+        }
+    }
+
+    fn may_block(&self, request: &Request<'_>) -> bool {
+        match request.op {
+            Operation::Release { handle } => self.fs.release_may_unlock(handle),
+            Operation::ReleaseDir { .. } => false,
+            _ => true,
         }
     }
 

@@ -137,28 +137,67 @@ impl<S: RequestHandler> Shared<S> {
     fn read_and_serve(&self, thread: usize, channel: &Arc<Channel>) -> io::Result<()> {
         let mut buffer = device::receive_buffer();
         while self.readers.acquire_slot() == WorkerAction::Read {
-            self.order.begin_read(thread);
-            let received = channel.receive(&mut buffer);
-            self.readers.release_slot();
-            match received {
-                Ok(Received::Message(len)) => {
-                    self.handle_message(&buffer[..len.min(buffer.len())], thread, channel);
-                }
-                Ok(Received::Retry) => self.order.end_read(thread, None),
-                Ok(Received::Unmounted) => self.readers.shut_down(),
-                Err(error) => {
+            self.serve_in_slot(&mut buffer, thread, channel)
+                .inspect_err(|error| {
+                    self.readers.release_slot();
                     tracing::error!(
                         "cannot read from /dev/fuse; this worker thread exits: {error}"
                     );
-                    return Err(error);
-                }
-            }
+                })?;
         }
         Ok(())
     }
 
-    fn handle_message(&self, bytes: &[u8], thread: usize, channel: &Arc<Channel>) {
-        let decoded = decode::decode(bytes);
+    /// Serves messages until one may block, and releases the reader slot before it serves that one.
+    ///
+    /// A FORGET or RELEASE arrives together with the application's next request. If both released
+    /// their slots, every close and unlink would wake a third thread.
+    fn serve_in_slot(
+        &self,
+        buffer: &mut [u8],
+        thread: usize,
+        channel: &Arc<Channel>,
+    ) -> io::Result<()> {
+        loop {
+            self.order.begin_read(thread);
+            let bytes = match channel.receive(buffer)? {
+                Received::Message(len) => &buffer[..len.min(buffer.len())],
+                Received::Retry => {
+                    self.order.end_read(thread, None);
+                    continue;
+                }
+                Received::Unmounted => {
+                    self.readers.shut_down();
+                    return Ok(());
+                }
+            };
+            let decoded = decode::decode(bytes);
+            let may_block = decoded.as_ref().map_or(true, |it| self.may_block(it));
+            if may_block {
+                self.readers.release_slot();
+            }
+            self.handle_message(bytes, decoded, thread, channel);
+            if may_block {
+                return Ok(());
+            }
+        }
+    }
+
+    fn may_block(&self, message: &Message<'_>) -> bool {
+        match &message.body {
+            Body::Forget(..) | Body::BatchForget(_) => false,
+            Body::Request(request) => self.handler.may_block(request),
+            Body::ReadDir(..) | Body::Interrupt(_) | Body::Init(_) | Body::Destroy => true,
+        }
+    }
+
+    fn handle_message(
+        &self,
+        bytes: &[u8],
+        decoded: Result<Message<'_>, DecodeError>,
+        thread: usize,
+        channel: &Arc<Channel>,
+    ) {
         let chunk = decoded.as_ref().ok().and_then(append_chunk_of);
         let unique = decode::unique_of(bytes);
         // These guards are held until the request completes: other requests may wait on them.

@@ -341,6 +341,13 @@ impl Fs {
         }
     }
 
+    /// Returns whether [`Fs::release`] may have to send an unlock.
+    pub fn release_may_unlock(&self, handle: u64) -> bool {
+        // The record of each lock shares this flag, also while a failing unlock has taken it.
+        let file = self.handles.file(handle);
+        file.is_ok_and(|it| std::sync::Arc::strong_count(&it.locks_lost) > 1)
+    }
+
     /// Closes a file handle after its last descriptor is closed, and releases all locks taken
     /// through it. If the unlock fails, returns the error and queues a retry; the handle is closed
     /// anyway. The primary is told of the close in the background.

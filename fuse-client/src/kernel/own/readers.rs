@@ -29,7 +29,7 @@ struct State {
 /// The next action of a worker thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WorkerAction {
-    /// Read one message, then call [`Readers::release_slot`].
+    /// Read messages, and call [`Readers::release_slot`] before serving one that may block.
     Read,
     /// Exit: the file system has been unmounted.
     Exit,

@@ -63,6 +63,10 @@ impl RequestHandler for Arc<TestHandler> {
         }
     }
 
+    fn may_block(&self, request: &Request<'_>) -> bool {
+        !matches!(request.op, Operation::Release { .. })
+    }
+
     fn pending_releases(&self) -> &Arc<PendingReleases> {
         &self.closes
     }

@@ -21,10 +21,8 @@ use crate::replica::heal_tracker::Ordered;
 use crate::replica::{Replica, now_ms};
 use crate::steps::is_heal;
 
-/// First delay before a stream reconnects. A replica refuses it while it stores a new epoch.
-const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
-/// The delay doubles up to this limit.
-const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(100);
+/// Delay before a stream reconnects.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Write timeout after which a stream is disconnected. The core decides what happens next.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -58,7 +56,7 @@ impl Replica {
         incarnation: Incarnation,
         serial: StreamSerial,
     ) {
-        let (mut logged, mut delay) = (false, RECONNECT_DELAY_MIN);
+        let mut logged = false;
         while !self.is_stopped() && self.streams.is_current(to, serial) {
             match self.run_stream(to, incarnation, serial) {
                 Ok(()) | Err(FrameError::Closed) => logged = false,
@@ -68,10 +66,9 @@ impl Replica {
                 }
                 Err(_) => {}
             }
-            if self.stop.sleep(delay) {
+            if self.stop.sleep(RECONNECT_DELAY) {
                 return;
             }
-            delay = (delay * 2).min(RECONNECT_DELAY_MAX);
         }
     }
 

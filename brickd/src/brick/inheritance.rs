@@ -20,8 +20,11 @@ impl Inner {
             return Ok(());
         }
         for name in names_in(&self.handle)? {
-            let bucket = rustix::fs::openat(&self.handle, &*name, OPEN_DIR, Mode::empty())?;
-            reset(bucket.as_fd(), Mode::RWXU)?;
+            match rustix::fs::openat(&self.handle, &*name, OPEN_DIR, Mode::empty()) {
+                Ok(bucket) => reset(bucket.as_fd(), Mode::RWXU)?,
+                Err(Errno::NOTDIR | Errno::LOOP) => {}
+                Err(error) => return Err(error),
+            }
         }
         // These are last, so that an interrupted pass is repeated.
         [&self.private, &self.txn, &self.handle]

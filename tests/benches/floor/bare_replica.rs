@@ -141,11 +141,7 @@ fn apply(change: Change, number: u64, dir: &File, file: &mut File) -> io::Result
     let init = |path: &str, flags| -> io::Result<File> {
         let file = File::from(openat(dir, path, flags, Mode::RWXU)?);
         fsetxattr(&file, "trusted.mortar", &BLOCK[..48], XattrFlags::empty())?;
-        match change {
-            Change::MkDir => set_attributes(&file)?,
-            _ => file.set_modified(UNIX_EPOCH)?,
-        }
-        Ok(file)
+        set_attributes(&file).map(|()| file)
     };
     match change {
         Change::Create => {

@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use mortar_common::Gfid;
 use mortar_common::placement::policy::PlacementPolicy;
@@ -63,22 +63,7 @@ impl NewObject<'_> {
     fn permissions(&self) -> Mode {
         Mode::from_raw_mode(self.mode & 0o7777)
     }
-
-    /// Returns whether creating the object with its permissions sets them exactly. A chown would
-    /// clear setuid and setgid, and a staged directory may be left over from an earlier attempt.
-    fn is_created_with_mode(&self) -> bool {
-        self.file_type() == libc::S_IFREG && self.mode & (0o7000 | *UMASK) == 0
-    }
 }
-
-/// The umask of this process, or all bits if it is unknown.
-static UMASK: LazyLock<u32> = LazyLock::new(|| {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let octal = status.lines().find_map(|it| it.strip_prefix("Umask:"));
-    octal
-        .and_then(|it| u32::from_str_radix(it.trim(), 8).ok())
-        .unwrap_or(0o777)
-});
 
 impl Inner {
     pub(super) fn create(&self, stamp: ChangeStamp, step: &CreateStep) -> Result<(), Errno> {
@@ -193,21 +178,18 @@ impl Inner {
         let is_symlink = new.file_type() == libc::S_IFLNK;
         let _symlink_guard = is_symlink.then(|| self.new_symlinks.of(new.gfid));
         let mut descriptor = None;
-        let mode = match new.is_created_with_mode() {
-            true => new.permissions(),
-            false => Mode::from_raw_mode(0o600),
-        };
+        let private = Mode::from_raw_mode(0o600);
         self.in_bucket(&handle, || match new.file_type() {
             libc::S_IFREG => {
                 let flags = OPEN | OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-                rustix::fs::openat(&self.handle, handle.c_str(), flags, mode).map(Some)
+                rustix::fs::openat(&self.handle, handle.c_str(), flags, private).map(Some)
             }
             libc::S_IFLNK => {
                 rustix::fs::symlinkat(new.target, &self.handle, handle.c_str()).map(|()| None)
             }
             libc::S_IFIFO | libc::S_IFSOCK | libc::S_IFCHR | libc::S_IFBLK => {
                 let kind = FileType::from_raw_mode(new.mode);
-                rustix::fs::mknodat(&self.handle, handle.c_str(), kind, mode, INERT_DEVICE)
+                rustix::fs::mknodat(&self.handle, handle.c_str(), kind, private, INERT_DEVICE)
                     .map(|()| None)
             }
             _ => Err(Errno::INVAL),
@@ -241,7 +223,7 @@ impl Inner {
         if (new.uid, new.gid) != (0, 0) {
             self.set_owner(target, Some(new.uid), Some(new.gid))?;
         }
-        if new.file_type() != libc::S_IFLNK && !new.is_created_with_mode() {
+        if new.file_type() != libc::S_IFLNK {
             self.set_permissions(target, new.permissions())?;
         }
         let state = new.initial_state(0);

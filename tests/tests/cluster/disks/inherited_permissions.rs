@@ -51,7 +51,10 @@ fn objects_inherit_no_group_or_acl_from_the_host() {
     ["handle", "txn"]
         .iter()
         .for_each(|it| share_with_a_group(&private.join(it)));
+    let foreign = private.join("handle/notes");
+    fs::write(&foreign, "").unwrap();
     hosts[0].start_brickd();
     cluster.wait_in_sync(VOLUME);
+    fs::remove_file(foreign).unwrap();
     assert_nothing_is_inherited(&cluster, &mount, "upgraded");
 }

@@ -480,9 +480,13 @@ impl Store for Brick {
         self.inner.check_external_deletion(mode)
     }
 
+    fn applied(&self) -> u64 {
+        self.inner.applied.number()
+    }
+
     fn stored_state(&self) -> StoredState {
         StoredState {
-            applied: self.inner.applied.number(),
+            applied: self.applied(),
             ..lock(&self.inner.state).stored(self.inner.last_applied.load(Ordering::Relaxed))
         }
     }

@@ -89,8 +89,9 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
         };
         brick.detail += &format!(
             ". If the brick or peer that this brick is waiting for is permanently lost, {advice}. \
-             That discards any changes that only the other replicas have. Files that an unfinished \
-             heal was renaming are moved to .mortar/stray in the brick"
+             That discards any changes that only the other replicas have. If a heal of this brick \
+             was interrupted, files can mix old and new data, and those that it was renaming are \
+             moved to .mortar/stray in the brick"
         );
         if was_never_in_sync(volume, brick.id) {
             brick.detail += ". Warning: this brick was never fully healed, so forcing it would lose the \

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use mortar_common::link_dir::LinkDir;
-use mortar_common::{FsError, Gfid};
+use mortar_common::{BrickId, FsError, Gfid, Incarnation};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
     Change, CopySynced, DiskSpace, EpochRef, Extent, FileSums, HealObjectStep, Object, ReadDir,
@@ -169,6 +169,9 @@ pub fn check_sort_key(order: CheckOrder, gfid: Gfid) -> (u32, u64, Gfid) {
 pub struct StoredState {
     /// The newest epoch that this replica has been part of or has learned of.
     pub epoch: Option<Epoch>,
+    /// The newest epoch that was stored by an incarnation which it lists. This disk has not served
+    /// in any later one. `None` stands for `epoch`.
+    pub entered: Option<EpochRef>,
     /// Earlier epochs, newest last.
     pub history: Vec<EpochRef>,
     /// The epoch that this replica created without quorum, if the registry has not committed it.
@@ -190,6 +193,25 @@ pub struct StoredState {
     /// The highest change number applied here, excluding heals. The brick maintains it; storing it
     /// has no effect.
     pub applied: u64,
+}
+
+impl StoredState {
+    /// Returns the last epoch in which this disk may have served.
+    pub fn last_entered(&self) -> EpochRef {
+        let stored = self.epoch.as_ref().map(|epoch| EpochRef {
+            number: epoch.number,
+            id: epoch.id,
+        });
+        self.entered.or(stored).unwrap_or_default()
+    }
+
+    /// Replaces the epoch on behalf of the running `incarnation` of `brick`.
+    pub fn set_epoch(&mut self, epoch: Epoch, brick: BrickId, incarnation: Incarnation) {
+        let mut members = epoch.in_sync.iter();
+        let is_member = members.any(|it| (it.brick, it.incarnation) == (brick.0, incarnation.0));
+        self.entered = (!is_member).then(|| self.last_entered());
+        self.epoch = Some(epoch);
+    }
 }
 
 /// The local storage of one replica. All calls block and may be made from any thread.
@@ -289,6 +311,10 @@ pub trait Store: Send + Sync {
 
     /// Returns the replication state kept in `.mortar/volume`.
     fn stored_state(&self) -> StoredState;
+    /// Returns [`StoredState::applied`] without waiting for the disk.
+    fn applied(&self) -> u64 {
+        self.stored_state().applied
+    }
     /// Atomically and durably replaces the replication state in `.mortar/volume`.
     fn store_state(&self, state: &StoredState) -> Result<(), BrickError>;
 

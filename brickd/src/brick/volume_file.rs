@@ -88,6 +88,9 @@ pub(super) struct VolumeFile {
     /// sets [`StoredState::copied`].
     #[prost(string, tag = "18")]
     pub private_handle: String,
+    /// See [`StoredState::entered`].
+    #[prost(message, optional, tag = "19")]
+    pub entered: Option<EpochRef>,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -239,6 +242,7 @@ impl StateFile {
         StoredState {
             epoch: self.file.epoch.clone(),
             history: self.file.history.clone(),
+            entered: self.file.entered,
             alone: self.file.alone,
             synced: self.file.synced,
             last_number: self.file.last_number.max(last_applied),
@@ -253,6 +257,7 @@ impl StateFile {
         let next = VolumeFile {
             epoch: state.epoch.clone(),
             history: state.history.clone(),
+            entered: state.entered,
             alone: state.alone,
             synced: state.synced,
             last_number: state.last_number,

@@ -27,6 +27,7 @@ mod join;
 mod lease;
 mod order;
 mod reconfiguration;
+mod rollback;
 #[cfg(test)]
 mod scenarios;
 mod siblings;
@@ -61,6 +62,8 @@ pub struct Core {
 
     /// The current epoch. It is already stored on disk.
     epoch: Epoch,
+    /// See `StoredState::entered`.
+    entered: EpochRef,
     /// Ancestors of the current epoch, newest last.
     history: Vec<EpochRef>,
     /// The current epoch was created standalone, and the registry has not confirmed it.

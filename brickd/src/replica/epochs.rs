@@ -38,7 +38,7 @@ impl Replica {
             let mut state = self.store.stored_state();
             state.history = history.clone();
             state.alone = standalone.then_some(reference);
-            state.epoch = Some(epoch.clone());
+            state.set_epoch(epoch.clone(), self.setting().me, self.setting().incarnation);
             state.last_number = state.last_number.max(self.lock_core().last_number());
             self.store.store_state(&state).map(|()| true)
         });

@@ -137,7 +137,8 @@ impl Replica {
         state.alone = core.standalone();
         state.serving = matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering);
         state.last_number = core.last_number();
-        state.applied_at_start = core.takeover_rank();
+        state.takeover_rank = core.takeover_rank(self.store.applied());
+        state.rolled_back = core.is_rolled_back();
         state.copied = core.was_copied();
         state.page_cache = self.heal_tracker.page_cache_id().id();
         state.applying = !matches!(core.role(), Role::Primary | Role::Split);

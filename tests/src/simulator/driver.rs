@@ -460,7 +460,10 @@ impl World {
         };
         let replica = &mut self.replicas[host];
         replica.stored.alone = alone.then_some(named);
-        replica.stored.epoch = Some(epoch);
+        let incarnation = Incarnation(replica.incarnation);
+        replica
+            .stored
+            .set_epoch(epoch, World::brick(host), incarnation);
         replica.stored.history = history.clone();
         replica.stored.last_number = replica.core.as_ref().map_or(0, Core::last_number);
         if alone {

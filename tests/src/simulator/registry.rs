@@ -107,8 +107,13 @@ impl World {
     }
 
     fn view_of(&self, epoch: &Epoch, history: &[EpochRef], linearizable: bool) -> RegistryView {
+        let last_in_sync = |brick| {
+            let last = self.registry.last_in_sync(brick, epoch, history)?;
+            Some((brick, last.number))
+        };
         RegistryView {
             synced: 0,
+            last_in_sync: self.bricks().into_iter().filter_map(last_in_sync).collect(),
             epoch: epoch.clone(),
             history: history.to_vec(),
             bricks: self.bricks(),

@@ -118,9 +118,9 @@ impl World {
             epoch: Some(core.epoch_ref()),
             history: core.history().to_vec(),
             alone: core.standalone(),
-            serving: *core.role() == Role::Primary,
+            serving: matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering),
             last_number: core.last_number(),
-            applied_at_start: core.takeover_rank(),
+            takeover_rank: core.takeover_rank(self.replicas[host].stored.applied),
             ..CopyState::default()
         }
     }

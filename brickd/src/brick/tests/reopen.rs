@@ -46,6 +46,7 @@ fn stored_state_and_heal_logs_persist() {
             primary: 77,
         }),
         history: vec![epoch(2), epoch(3)],
+        entered: Some(epoch(3)),
         alone: Some(epoch(4)),
         synced: 12,
         last_number: 15,

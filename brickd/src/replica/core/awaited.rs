@@ -17,6 +17,8 @@ pub enum Awaited {
     Newer(BrickId),
     /// A replica that may have newer data.
     PerhapsNewer(BrickId),
+    /// The last in-sync replica, whose disk has lost changes.
+    RolledBack(BrickId),
     /// Any replica that has the changes which this replica's disk has lost.
     LostState,
 }
@@ -25,7 +27,9 @@ impl Awaited {
     /// Returns the brick being waited for, or `None` if the wait is not for a specific brick.
     pub fn brick(self) -> Option<BrickId> {
         match self {
-            Awaited::Newer(brick) | Awaited::PerhapsNewer(brick) => Some(brick),
+            Awaited::Newer(brick) | Awaited::PerhapsNewer(brick) | Awaited::RolledBack(brick) => {
+                Some(brick)
+            }
             Awaited::Registry
             | Awaited::Quorum
             | Awaited::OtherVoter
@@ -53,6 +57,10 @@ impl Awaited {
             }
             Awaited::Newer(_) => format!("waiting for {name}: it holds newer data"),
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),
+            Awaited::RolledBack(_) => format!(
+                "waiting for {name}: it was in sync last, but has been rolled back or has lost \
+                 files, so this brick may be more complete"
+            ),
             Awaited::LostState => {
                 "this brick's disk was rolled back to an older state or has lost files: waiting \
                  for a replica that has the newer data. If none is in sync, force the most \

@@ -48,6 +48,9 @@ impl Core {
             }
             // A peer's locally applied state may be stale; a linearizable read is not.
             Relation::Older => self.unregistered |= view.linearizable,
+            Relation::Diverged if self.is_rolled_back_to_ancestor_of(&view) => {
+                self.adopt(view.epoch.clone(), view.history.clone(), &mut out);
+            }
             Relation::Diverged => {
                 let lags = !view.linearizable && theirs.number < self.epoch.number;
                 if self.standalone && self.is_sole_member_of(&view.epoch)
@@ -395,6 +398,9 @@ impl Core {
     /// stopped replica stays stopped.
     fn enter(&mut self, storing: StoringEpoch, now_ms: u64, out: &mut Vec<Command>) {
         let old = std::mem::replace(&mut self.epoch, storing.epoch);
+        if self.is_member() {
+            self.entered = self.epoch_ref();
+        }
         self.history = storing.history;
         self.standalone = storing.standalone;
         self.unregistered = storing.unregistered;

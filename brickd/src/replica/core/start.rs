@@ -5,19 +5,15 @@
 //! backed by the registry, usually the old primary. The other is fenced ([`Role::Split`]) and
 //! accepts no writes. Until then both serve clients as primary, and a client stays with the one
 //! that serves it.
-//!
-//! A replica whose disk was rolled back does not take over. Each replica stores in `.mortar/volume`
-//! how far the *others* have synced, so a partner detects the rollback even after both have
-//! restarted. The registry stores the same for a replica whose partners are all evicted. A rollback
-//! by less than one sync is not detected, so the replica with the newest change takes over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mortar_common::{BrickId, Incarnation};
-use mortar_proto::data::{CopySynced, EpochRef};
+use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Copy;
 
 use super::history::{self, Relation, epoch_ref};
+use super::rollback::Ranking;
 use super::{
     Awaited, Command, Core, Death, DeathCause, Pairing, PartnerState, ReportedState, Role,
     Siblings, Timing, VotingMode,
@@ -64,6 +60,7 @@ impl Core {
             emptied_at_start: stored.emptied,
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,
             epoch,
+            entered: stored.last_entered(),
             registry_read_done: false,
             started_ms: now_ms,
             ticked_ms: now_ms,
@@ -155,17 +152,6 @@ impl Core {
         out
     }
 
-    /// Detects that this replica's disk was rolled back, as by a snapshot restore, and flags it.
-    /// The evidence is another replica's `state`, if it shows that this replica once synced more
-    /// changes than it had at startup. Does nothing once this replica has accepted new changes.
-    fn detect_rollback(&mut self, state: &PartnerState) {
-        let mine = |synced: &&CopySynced| synced.brick == self.me.0;
-        let known = state.recorded.iter().find(mine);
-        if let (Some(known), Some(mine)) = (known, self.synced_at_start) {
-            self.rolled_back |= known.number > mine;
-        }
-    }
-
     /// Decides the next step of a replica that is neither in sync nor being healed: wait, continue
     /// without quorum, or propose itself as primary.
     pub(super) fn reconcile_startup(&mut self, now_ms: u64, out: &mut Vec<Command>) {
@@ -207,50 +193,12 @@ impl Core {
             }
             return self.report_waiting(now_ms, Awaited::OtherVoter, out);
         }
-        if let Some(brick) = self.better_candidate(now_ms) {
-            return self.report_waiting(now_ms, Awaited::Newer(brick), out);
+        match self.rank(now_ms) {
+            Ranking::First => self.take_over(now_ms, out),
+            Ranking::Wait(awaited) => self.report_waiting(now_ms, awaited, out),
+            Ranking::RolledBack => self.rolled_back = true,
+            Ranking::YieldTo(better) => self.yield_to(better, now_ms, out),
         }
-        self.take_over(now_ms, out);
-    }
-
-    /// Returns whether this replica's disk was emptied, or rolled back to before changes that it
-    /// had synced, as far as is known.
-    pub fn is_rolled_back(&self) -> bool {
-        self.rolled_back
-    }
-
-    /// Returns this replica's rank when restarted replicas choose a primary: the number of the
-    /// newest change on its disk at startup. Returns 0 if it is not a candidate. Reported as
-    /// `CopyState.applied_at_start`.
-    pub fn takeover_rank(&self) -> u64 {
-        match self.role {
-            Role::Starting | Role::Waiting(_) | Role::Out if !self.rolled_back => {
-                self.applied_at_start
-            }
-            _ => 0,
-        }
-    }
-
-    /// Returns whether, at startup, the brick directory was a file-by-file copy of a brick (such as
-    /// a restored backup) that had not been compared with another replica yet. Reported as
-    /// `CopyState.copied`.
-    pub fn was_copied(&self) -> bool {
-        self.copied_at_start
-    }
-
-    /// Returns another restarted member of the epoch that should become primary instead of this
-    /// replica, if any. An original brick beats one restored by copying its files; among equals,
-    /// the one with the newest change wins.
-    fn better_candidate(&self, now_ms: u64) -> Option<BrickId> {
-        let rank = (!self.copied_at_start, self.applied_at_start);
-        let is_better = |(brick, reported): &(&BrickId, &ReportedState)| {
-            history::member_incarnation(&self.epoch, **brick).is_some()
-                && reported.state.applied_at_start > 0
-                && (!reported.state.copied, reported.state.applied_at_start) > rank
-                && now_ms < reported.at_ms + self.timing.ping_timeout_ms
-                && !self.is_dead(**brick, Incarnation(reported.state.incarnation))
-        };
-        self.states.iter().find(is_better).map(|(brick, _)| *brick)
     }
 
     /// Sets the role of an evicted replica, which must wait for the primary to heal it. The role is
@@ -261,7 +209,11 @@ impl Core {
         if self.is_known_alive(primary, now_ms) {
             return self.become_role(Role::Out, out);
         }
-        self.report_waiting(now_ms, Awaited::Newer(primary), out);
+        let awaited = match self.recent_state(primary, now_ms) {
+            Some(state) if state.rolled_back => Awaited::RolledBack(primary),
+            Some(_) | None => Awaited::Newer(primary),
+        };
+        self.report_waiting(now_ms, awaited, out);
     }
 
     /// Returns the other members of the epoch that may hold newer data than this replica. These are
@@ -324,11 +276,8 @@ impl Core {
     /// Returns whether `brick` is a live member of the epoch: it reported its state within the ping
     /// timeout, has not restarted since it joined, and is not known to be dead.
     fn is_known_alive(&self, brick: BrickId, now_ms: u64) -> bool {
-        self.states.get(&brick).is_some_and(|reported| {
-            let partner_incarnation = Incarnation(reported.state.incarnation);
-            history::member_incarnation(&self.epoch, brick) == Some(partner_incarnation)
-                && !self.is_dead(brick, partner_incarnation)
-                && now_ms < reported.at_ms + self.timing.ping_timeout_ms
+        self.recent_state(brick, now_ms).is_some_and(|state| {
+            history::member_incarnation(&self.epoch, brick) == Some(Incarnation(state.incarnation))
         })
     }
 

@@ -41,6 +41,7 @@ pub struct Harness {
     pub now: u64,
     pub votes: VotingMode,
     pub bricks: u64,
+    pub last_in_sync: Vec<(BrickId, u64)>,
 }
 
 impl Harness {
@@ -56,6 +57,7 @@ impl Harness {
             now,
             votes,
             bricks,
+            last_in_sync: Vec::new(),
         }
     }
 
@@ -90,6 +92,7 @@ impl Harness {
             now,
             votes,
             bricks,
+            last_in_sync: Vec::new(),
         }
     }
 
@@ -134,6 +137,7 @@ impl Harness {
     ) -> Vec<Command> {
         let view = RegistryView {
             synced: 0,
+            last_in_sync: self.last_in_sync.clone(),
             epoch: epoch.clone(),
             history: history.to_vec(),
             bricks: (1..=self.bricks).map(BrickId).collect(),

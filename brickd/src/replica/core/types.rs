@@ -277,6 +277,8 @@ pub struct RegistryView {
     pub history: Vec<EpochRef>,
     /// The set's bricks. The first becomes the primary of a new set.
     pub bricks: Vec<BrickId>,
+    /// For each of them that was ever in sync, the number of the last epoch in which it was.
+    pub last_in_sync: Vec<(BrickId, u64)>,
     /// The registry's voting mode.
     pub votes: VotingMode,
     /// The change number up to which this replica is known to have synced while it was the only one

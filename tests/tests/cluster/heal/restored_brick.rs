@@ -249,6 +249,70 @@ fn rolled_back_sole_in_sync_brick_waits_for_the_newer_data() {
     assert_eq!(fs::read_to_string(stored).unwrap(), "new");
 }
 
+/// Restores the primary from before its partner's eviction, of which the registry has no sync yet.
+/// Only the partner then has the file `kept`. Returns the restored host and the partner, both down.
+fn restore_from_before_an_eviction<'p>(pool: &'p Pool, save: &str, restore: &str) -> [&'p Host; 2] {
+    let mount = pool.mount();
+    let (restored, partner) = (pool.cluster.primary(NAME), pool.cluster.backup(NAME));
+    let script = |text| run(restored.script(&restored.dir, text), CLI_TIMEOUT).ok();
+    write(&mount, "first", "old");
+    restored.freeze_brickd();
+    script(save);
+    restored.thaw_brickd();
+    write(&mount, "kept", "new");
+    partner.kill_brickd();
+    fs::write(mount.join("late"), "").unwrap();
+    mount.unmount();
+    restored.kill_brickd();
+    script(restore);
+    [restored, partner]
+}
+
+#[test]
+fn backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
+    let pool = Pool::with_witness();
+    let (save, restore) = (
+        "cp -a disk/brick saved",
+        "rm -r disk/brick; cp -a saved disk/brick",
+    );
+    let [restored, partner] = restore_from_before_an_eviction(&pool, save, restore);
+    // The brick learns of the eviction here, and must not trust it after the next restart either.
+    restored.start_brickd();
+    pool.wait_for_status("waiting for");
+    restored.kill_brickd();
+    restored.start_brickd();
+    partner.start_brickd();
+    pool.wait_for_status("this brick may be more complete");
+    let force = format!(
+        "volume start {NAME} force {}",
+        partner.brick_spec("disk/brick")
+    );
+    partner.mortar(&force).ok();
+    pool.assert_kept();
+}
+
+#[test]
+fn snapshot_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
+    let pool = Pool::with_witness();
+    let save = "fsfreeze -f disk; cp --sparse=always disk.img saved; fsfreeze -u disk";
+    let restore = "umount disk; cp --sparse=always saved disk.img; mount -o loop disk.img disk";
+    let [restored, partner] = restore_from_before_an_eviction(&pool, save, restore);
+    restored.start_brickd();
+    partner.start_brickd();
+    // If a sync was recorded in time, the rollback is proven and the set waits for a command.
+    let force = format!(
+        "volume start {NAME} force {}",
+        partner.brick_spec("disk/brick")
+    );
+    wait_until(SYNCED_WITHIN, "the partner serves", || {
+        if pool.status().contains("this brick may be more complete") {
+            partner.mortar(&force);
+        }
+        pool.bricks().iter().all(|it| it.join("kept").exists())
+    });
+    pool.assert_kept();
+}
+
 /// A volume of two replicas, each brick on its own disk.
 struct Pool {
     cluster: Cluster,
@@ -256,7 +320,7 @@ struct Pool {
 
 impl Pool {
     fn new() -> Self {
-        let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+        let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
         let bricks = ["gfs01", "gfs02"].map(|name| {
             cluster.host(name).start_brickd();
             cluster.host(name).small_disk(DISK_MIB, "rw")
@@ -270,6 +334,29 @@ impl Pool {
         first.mortar(&format!("volume start {NAME}")).ok();
         cluster.wait_in_sync(NAME);
         Pool { cluster }
+    }
+
+    fn with_witness() -> Self {
+        let pool = Pool::new();
+        pool.host("gfs03").start_brickd();
+        pool.host("gfs01").mortar("peer probe gfs03").ok();
+        pool
+    }
+
+    fn status(&self) -> String {
+        let command = format!("volume status {NAME}");
+        self.host("gfs03").mortar(&command).combined_output()
+    }
+
+    fn wait_for_status(&self, text: &str) {
+        wait_until(SYNCED_WITHIN, text, || self.status().contains(text));
+    }
+
+    fn assert_kept(&self) {
+        self.cluster.wait_healed(NAME);
+        let [one, other] = self.bricks();
+        assert_bricks_equal(&one, &other);
+        assert_eq!(fs::read_to_string(one.join("kept")).unwrap(), "new");
     }
 
     fn mount(&self) -> Mount {

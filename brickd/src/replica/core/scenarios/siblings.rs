@@ -218,6 +218,7 @@ impl Pool {
         let known = &self.registry[set];
         RegistryView {
             synced: 0,
+            last_in_sync: Vec::new(),
             epoch: known.epoch.clone(),
             history: known.history.clone(),
             bricks: vec![brick(set, 0), brick(set, 1)],

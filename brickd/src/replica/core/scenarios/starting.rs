@@ -255,7 +255,7 @@ fn old_primary_yields_to_a_responsive_replica_with_newer_changes() {
             brick: 2,
             incarnation: 902,
             epoch: Some(ref_of(&first)),
-            applied_at_start: theirs,
+            takeover_rank: theirs,
             copied: copied[1],
             ..CopyState::default()
         };
@@ -265,6 +265,56 @@ fn old_primary_yields_to_a_responsive_replica_with_newer_changes() {
         commands.extend(a.advance(2_000));
         assert!(proposal(&commands).is_some(), "{theirs}");
     }
+}
+
+/// Returns brick 1, restarted from a disk of epoch 1 whose newest change is 70. It has learned that
+/// it is the only member of epoch `number`, and that brick 2 was last in sync in epoch 1.
+fn restarted_from_before_an_eviction(number: u64) -> Harness {
+    let mut a = Harness::restarted(1, 2, VotingMode::Quorum, &epoch(1, 1, &[1, 2], 1), false);
+    a.core.applied_at_start = 70;
+    a.last_in_sync = vec![(A, number), (B, 1)];
+    let mut commands = a.learn(&epoch(number, 2, &[1], 1), &[FIRST]);
+    commands.extend(a.advance(20_000));
+    assert_eq!(proposal(&commands), None);
+    assert_eq!(a.core.role(), &Role::Waiting(Awaited::PerhapsNewer(B)));
+    a
+}
+
+#[test]
+fn disk_from_before_an_eviction_is_ranked_against_the_evicted_replica() {
+    // The current epoch; whether this brick is a file-level copy; the evicted replica's newest
+    // change; the next primary.
+    for (number, copied, theirs, primary) in [
+        (2, false, 0, Some(1)),
+        (2, false, 70, Some(1)),
+        (2, false, 71, Some(2)),
+        (2, true, 70, None),
+        (3, false, 70, Some(1)),
+        (3, false, 71, None),
+    ] {
+        let mut a = restarted_from_before_an_eviction(number);
+        a.core.copied_at_start = copied;
+        let state = CopyState {
+            brick: 2,
+            incarnation: 902,
+            epoch: Some(FIRST),
+            takeover_rank: theirs,
+            ..CopyState::default()
+        };
+        a.core.on_partner_state(state, a.now);
+        a.advance(20_000);
+        let proposed = a.core.proposal.as_ref().map(|it| it.next.primary);
+        assert_eq!(proposed, primary, "{number} {copied} {theirs}");
+        assert_eq!(a.core.is_rolled_back(), primary != Some(1));
+    }
+}
+
+#[test]
+fn forced_start_does_not_fence_a_disk_that_lacks_the_abandoned_epoch() {
+    let mut a = restarted_from_before_an_eviction(2);
+    a.core.rolled_back = true;
+    a.learn(&epoch(3, 3, &[2], 2), &[FIRST]);
+    assert_eq!(a.core.role(), &Role::Waiting(Awaited::Newer(B)));
 }
 
 #[test]

@@ -40,6 +40,7 @@ impl FakePorts {
     fn view(&self) -> RegistryView {
         RegistryView {
             synced: 0,
+            last_in_sync: Vec::new(),
             epoch: self.epoch.lock().unwrap().clone(),
             history: Vec::new(),
             bricks: vec![self.me],

@@ -1,0 +1,155 @@
+//! Keeps a replica whose disk was rolled back, as by a restore, from overwriting newer data.
+//!
+//! Each replica stores in `.mortar/volume` how far the *others* have synced, so a partner detects
+//! the rollback even after both have restarted. The registry stores the same for a replica whose
+//! partners are all evicted.
+//!
+//! A rollback by less than one sync looks like a power loss, so restarted replicas are ranked by
+//! their newest change. That includes an evicted replica, unless the candidate's disk has entered an
+//! epoch without it: the eviction proves nothing about a disk from before it.
+
+use mortar_common::{BrickId, Incarnation};
+use mortar_proto::data::CopySynced;
+use mortar_proto::registry::{Copy, Epoch};
+
+use super::history::Relation;
+use super::{Awaited, Command, Core, PartnerState, Proposal, RegistryView, Role};
+
+/// What a restarted member of the epoch does after ranking itself against the other replicas.
+pub(super) enum Ranking {
+    /// No replica is better: take over.
+    First,
+    /// A replica is better, or has not reported.
+    Wait(Awaited),
+    /// This disk lacks changes of an evicted replica, and may have lost later ones. The
+    /// administrator decides.
+    RolledBack,
+    /// The replica that the current epoch evicted is better. This one may simply have crashed
+    /// before it stored the epoch, so the other takes over without the administrator.
+    YieldTo(Copy),
+}
+
+impl Core {
+    /// Detects that this replica's disk was rolled back, as by a snapshot restore, and flags it.
+    /// The evidence is another replica's `state`, if it shows that this replica once synced more
+    /// changes than it had at startup. Does nothing once this replica has accepted new changes.
+    pub(super) fn detect_rollback(&mut self, state: &PartnerState) {
+        let mine = |synced: &&CopySynced| synced.brick == self.me.0;
+        let known = state.recorded.iter().find(mine);
+        if let (Some(known), Some(mine)) = (known, self.synced_at_start) {
+            self.rolled_back |= known.number > mine;
+        }
+    }
+
+    /// Returns whether this replica's disk was emptied, or rolled back to before changes that it
+    /// had synced, as far as is known.
+    pub fn is_rolled_back(&self) -> bool {
+        self.rolled_back
+    }
+
+    /// Returns this replica's rank when restarted replicas choose a primary: `applied`, the number
+    /// of the newest change on its disk, or 0 if it is not a candidate.
+    pub fn takeover_rank(&self, applied: u64) -> u64 {
+        match self.role {
+            Role::Starting | Role::Waiting(_) | Role::Out if !self.rolled_back => applied,
+            _ => 0,
+        }
+    }
+
+    /// Returns whether, at startup, the brick directory was a file-by-file copy of a brick (such as
+    /// a restored backup) that had not been compared with another replica yet. Reported as
+    /// `CopyState.copied`.
+    pub fn was_copied(&self) -> bool {
+        self.copied_at_start
+    }
+
+    /// Ranks this replica against the other restarted members of its epoch, and against the evicted
+    /// replicas that may be newer than its disk.
+    pub(super) fn rank(&self, now_ms: u64) -> Ranking {
+        let is_better = |state: &&PartnerState| {
+            state.takeover_rank > 0
+                && rank_of(state) > (!self.copied_at_start, self.applied_at_start)
+        };
+        let members = self.epoch.in_sync.iter().map(|it| BrickId(it.brick));
+        let mut members = members.filter_map(|brick| self.recent_state(brick, now_ms));
+        if let Some(member) = members.find(is_better) {
+            return Ranking::Wait(Awaited::Newer(BrickId(member.brick)));
+        }
+        let mut better = Vec::new();
+        for (brick, last_in_sync) in self.evicted_since_entry() {
+            // A replica reports no rank until it learns of its eviction.
+            let state = self.recent_state(brick, now_ms).filter(|it| !it.serving);
+            let Some(state) = state else {
+                return Ranking::Wait(Awaited::PerhapsNewer(brick));
+            };
+            if is_better(&state) && self.relation_to(state) != Relation::Diverged {
+                better.push((state, last_in_sync));
+            }
+        }
+        let best = better
+            .into_iter()
+            .max_by_key(|(it, last)| (rank_of(it), *last));
+        match best {
+            None => Ranking::First,
+            Some((state, last)) if last + 1 == self.epoch.number && !self.copied_at_start => {
+                Ranking::YieldTo(Copy {
+                    brick: state.brick,
+                    incarnation: state.incarnation,
+                })
+            }
+            Some(_) => Ranking::RolledBack,
+        }
+    }
+
+    /// Returns the bricks that were evicted after the last epoch that this disk has entered, each
+    /// with the last epoch in which it was in sync. Returns none if another member remains.
+    fn evicted_since_entry(&self) -> impl Iterator<Item = (BrickId, u64)> + '_ {
+        let view = self.view.iter().filter(|_| self.epoch.in_sync.len() == 1);
+        view.flat_map(|view| &view.last_in_sync)
+            .map(|(brick, last)| (*brick, *last))
+            .filter(|(brick, last)| *brick != self.me && *last >= self.entered.number)
+    }
+
+    /// Returns the state that `brick` reported within the ping timeout, unless it has died since.
+    pub(super) fn recent_state(&self, brick: BrickId, now_ms: u64) -> Option<&PartnerState> {
+        let reported = self.states.get(&brick)?;
+        let is_recent = now_ms < reported.at_ms + self.timing.ping_timeout_ms
+            && !self.is_dead(brick, Incarnation(reported.state.incarnation));
+        is_recent.then_some(&reported.state)
+    }
+
+    /// Proposes an epoch whose only member is the evicted replica `better`.
+    pub(super) fn yield_to(&mut self, better: Copy, now_ms: u64, out: &mut Vec<Command>) {
+        // No heal log lists what this disk lacks. This makes the heal compare the whole brick.
+        self.rolled_back = true;
+        // An ancestor without members tells the registry that the epoch has no changes to merge.
+        let discarded = Epoch {
+            number: self.epoch.number,
+            id: self.epoch.id,
+            ..Epoch::default()
+        };
+        let proposal = Proposal {
+            expect: self.epoch_ref(),
+            next: self.next_epoch(self.epoch.number, vec![better], BrickId(better.brick)),
+            unregistered_ancestors: vec![discarded],
+            sent_ms: now_ms,
+            no_quorum: false,
+            chosen_by: None,
+        };
+        self.propose(proposal, out);
+    }
+
+    /// Returns whether this disk was rolled back to an ancestor of the epoch in `view`. It then has no
+    /// change of the epochs that a forced start has abandoned, although they list this brick.
+    pub(super) fn is_rolled_back_to_ancestor_of(&self, view: &RegistryView) -> bool {
+        (self.rolled_back || self.copied_at_start)
+            && view.epoch.number > self.epoch.number
+            && view.history.contains(&self.entered)
+            && !view.epoch.lists(self.me.0)
+    }
+}
+
+/// An original brick beats one restored by copying its files; among equals, the newest change wins.
+fn rank_of(state: &PartnerState) -> (bool, u64) {
+    (!state.copied, state.takeover_rank)
+}

@@ -13,8 +13,9 @@ use tracing::debug;
 use super::UNREACHABLE_AFTER_MS;
 use super::connect::{CONNECT_TIMEOUT, ConnectTarget, StopFlag, open};
 
-/// Minimum delay before retrying a failed connect.
-const RETRY: Duration = Duration::from_millis(100);
+/// Minimum delay before retrying a failed connect. Messages are dropped meanwhile, so it is shorter
+/// than the start of a brickd.
+const RETRY: Duration = Duration::from_millis(20);
 /// TCP user timeout: a link with data unacknowledged for this long is closed and reopened.
 /// Otherwise, with the kernel's retransmission backoff, a one-minute network outage would stall the
 /// link for another minute.

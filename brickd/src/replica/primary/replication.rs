@@ -21,8 +21,10 @@ use crate::replica::heal_tracker::Ordered;
 use crate::replica::{Replica, now_ms};
 use crate::steps::is_heal;
 
-/// Delay before a stream reconnects.
-const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// First delay before a stream reconnects. A replica refuses it while it stores a new epoch.
+const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
+/// The delay doubles up to this limit.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Write timeout after which a stream is disconnected. The core decides what happens next.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -56,7 +58,7 @@ impl Replica {
         incarnation: Incarnation,
         serial: StreamSerial,
     ) {
-        let mut logged = false;
+        let (mut logged, mut delay) = (false, RECONNECT_DELAY_MIN);
         while !self.is_stopped() && self.streams.is_current(to, serial) {
             match self.run_stream(to, incarnation, serial) {
                 Ok(()) | Err(FrameError::Closed) => logged = false,
@@ -66,9 +68,10 @@ impl Replica {
                 }
                 Err(_) => {}
             }
-            if self.stop.sleep(RECONNECT_DELAY) {
+            if self.stop.sleep(delay) {
                 return;
             }
+            delay = (delay * 2).min(RECONNECT_DELAY_MAX);
         }
     }
 

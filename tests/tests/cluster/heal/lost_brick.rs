@@ -87,6 +87,8 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
             }
         };
         let host = cluster.host(&name);
+        let epoch = || cluster.volume(VOLUME).sets[0].epoch.clone();
+        let before = epoch();
         if emptied == Emptied::WhileDown {
             host.stop_brickd();
         }
@@ -104,6 +106,8 @@ fn a_brick_that_is_emptied_loses_nothing_and_is_healed() {
         if emptied == Emptied::WhileDown {
             host.start_brickd();
         }
+        // Reads do not show that the loss was noticed: leases serve them from the cache.
+        wait_until(NOTICED_WITHIN, "the brick is evicted", || epoch() != before);
         wait_until(NOTICED_WITHIN, "all files are readable again", || {
             (0..FILES).all(|at| fs::read(path(at)).is_ok_and(|it| it == format!("{at}").as_bytes()))
         });

@@ -258,15 +258,20 @@ impl Fs {
     pub(in crate::fs) fn flush_before(&self, caller: Caller, op: &op::Op) -> FsResult<()> {
         let flush =
             |file: Option<Gfid>| self.write_behind.flush(file, |it| it.wait_policy(&caller));
+        // A file that lacks its data must not get a new name.
+        let publish = |files: &[Option<Gfid>]| {
+            flush(None)?;
+            let handles = files
+                .iter()
+                .flatten()
+                .flat_map(|it| self.handles.files_of(*it));
+            handles
+                .filter(|it| it.is_writable)
+                .try_for_each(|it| it.check_writes())
+        };
         match op {
-            op::Op::Link(Link { gfid, .. }) | op::Op::Rename(Rename { gfid, .. }) => {
-                flush(None)?;
-                // A file that lacks its data must not be published.
-                let handles = gfid.iter().flat_map(|it| self.handles.files_of(*it));
-                handles
-                    .filter(|it| it.is_writable)
-                    .try_for_each(|it| it.check_writes())
-            }
+            op::Op::Link(Link { gfid, .. }) => publish(&[*gfid]),
+            op::Op::Rename(Rename { gfid, to_gfid, .. }) => publish(&[*gfid, *to_gfid]),
             op::Op::Unlink(_) | op::Op::Rmdir(_) | op::Op::ReleaseOwner(_) => flush(None),
             op::Op::Setlock(set)
                 if set

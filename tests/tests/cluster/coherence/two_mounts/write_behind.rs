@@ -3,6 +3,7 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::UNIX_EPOCH;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
 use tests::cluster::{VOLUME, signal_process};
 
@@ -100,6 +101,10 @@ fn late_writes_of_a_stopped_client_do_not_replace_newer_data() {
         let published = fs::hard_link(pair.one.join("file"), pair.one.join("link"))
             .and_then(|()| fs::remove_file(pair.one.join("link")));
         assert_eq!(published.is_ok(), synced.is_ok());
+        let [other, damaged] = ["other", "file"].map(|it| pair.one.join(it));
+        fs::write(&other, "new").unwrap();
+        let exchanged = renameat_with(CWD, other, CWD, damaged, RenameFlags::EXCHANGE);
+        assert_eq!(exchanged.is_ok(), synced.is_ok());
         assert_eq!(on_brick(&pair, "file"), b"new");
         assert_eq!(fs::read(pair.one.join("file")).unwrap(), b"new");
         // It succeeds if it was already in flight.

@@ -172,6 +172,8 @@ pub struct StoredState {
     /// The newest epoch that was stored by an incarnation which it lists. This disk has not served
     /// in any later one. `None` stands for `epoch`.
     pub entered: Option<EpochRef>,
+    /// The last epoch in which a primary began to heal this disk.
+    pub healed_in: u64,
     /// Earlier epochs, newest last.
     pub history: Vec<EpochRef>,
     /// The epoch that this replica created without quorum, if the registry has not committed it.

@@ -91,6 +91,9 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::entered`].
     #[prost(message, optional, tag = "19")]
     pub entered: Option<EpochRef>,
+    /// See [`StoredState::healed_in`].
+    #[prost(uint64, tag = "20")]
+    pub healed_in: u64,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -243,6 +246,7 @@ impl StateFile {
             epoch: self.file.epoch.clone(),
             history: self.file.history.clone(),
             entered: self.file.entered,
+            healed_in: self.file.healed_in,
             alone: self.file.alone,
             synced: self.file.synced,
             last_number: self.file.last_number.max(last_applied),
@@ -258,6 +262,7 @@ impl StateFile {
             epoch: state.epoch.clone(),
             history: state.history.clone(),
             entered: state.entered,
+            healed_in: state.healed_in,
             alone: state.alone,
             synced: state.synced,
             last_number: state.last_number,

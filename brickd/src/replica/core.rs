@@ -90,6 +90,8 @@ pub struct Core {
     copied_at_start: bool,
     /// Files had been deleted directly from the brick at startup. See `StoredState::emptied`.
     emptied_at_start: bool,
+    /// See `StoredState::healed_in`.
+    healed_in: u64,
     /// The disk has lost changes that this replica once reported as synced.
     rolled_back: bool,
     /// A linearizable registry read has succeeded since startup.
@@ -418,6 +420,9 @@ impl Core {
                 Role::Backup => (self.synced_at_start, self.rolled_back) = (None, false),
                 Role::Starting | Role::Waiting(_) | Role::Out => {}
                 Role::Split | Role::Stopped(_) => {}
+            }
+            if role == Role::Syncing {
+                self.healed_in = self.epoch.number;
             }
             if role == Role::Primary {
                 self.tenure.number += 1;

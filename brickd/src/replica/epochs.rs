@@ -89,6 +89,7 @@ impl Replica {
         let mut state = self.store.stored_state();
         state.synced = state.synced.max(up_to);
         state.copied &= !is_in_sync;
+        state.healed_in = self.lock_core().healed_in();
         state.recorded = self.heal_tracker.recorded_syncs();
         state.last_number = state.last_number.max(self.lock_core().last_number());
         self.store.store_state(&state)?;
@@ -106,9 +107,21 @@ impl Replica {
     /// any has changed. The numbers later reveal a replica whose disk was rolled back. A write
     /// error stops this replica, unless it is a lack of resources such as free space.
     pub(super) fn store_recorded_syncs(self: &Arc<Self>) {
-        if self.store.stored_state().recorded == self.heal_tracker.recorded_syncs() {
-            return;
+        if self.store.stored_state().recorded != self.heal_tracker.recorded_syncs() {
+            self.store_progress();
         }
+    }
+
+    /// Records in `.mortar/volume` that a heal is about to modify this brick. A full disk does not
+    /// prevent the heal, which may be what frees space.
+    pub(super) fn store_heal_start(self: &Arc<Self>) {
+        let stored = self.store.stored_state().healed_in;
+        if stored != self.lock_core().healed_in() {
+            self.store_progress();
+        }
+    }
+
+    fn store_progress(self: &Arc<Self>) {
         if let Err(failure) = self.store_synced(0)
             && !failure.is_out_of_resources()
         {

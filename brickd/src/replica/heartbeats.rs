@@ -139,6 +139,7 @@ impl Replica {
         state.last_number = core.last_number();
         state.takeover_rank = core.takeover_rank(self.store.applied());
         state.rolled_back = core.is_rolled_back();
+        state.healed_in = core.healed_in();
         state.copied = core.was_copied();
         state.page_cache = self.heal_tracker.page_cache_id().id();
         state.applying = !matches!(core.role(), Role::Primary | Role::Split);

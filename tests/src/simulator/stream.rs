@@ -120,6 +120,7 @@ impl World {
             alone: core.standalone(),
             serving: matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering),
             last_number: core.last_number(),
+            healed_in: core.healed_in(),
             takeover_rank: core.takeover_rank(self.replicas[host].stored.applied),
             ..CopyState::default()
         }

@@ -47,6 +47,7 @@ fn stored_state_and_heal_logs_persist() {
         }),
         history: vec![epoch(2), epoch(3)],
         entered: Some(epoch(3)),
+        healed_in: 2,
         alone: Some(epoch(4)),
         synced: 12,
         last_number: 15,

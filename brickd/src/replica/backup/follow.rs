@@ -139,6 +139,9 @@ impl Replica {
         };
         self.heal_tracker.learn_page_cache(hello);
         self.run_commands(commands);
+        if !hello.joined {
+            self.store_heal_start();
+        }
         let stream = self.adopt_stream(&connection)?;
         connection.set_write_timeout(Some(ACK_TIMEOUT))?;
         frame::send(&mut connection, Kind::Hello, &answer, &[])?;

@@ -17,7 +17,7 @@ pub enum Awaited {
     Newer(BrickId),
     /// A replica that may have newer data.
     PerhapsNewer(BrickId),
-    /// The last in-sync replica, whose disk has lost changes.
+    /// The last in-sync replica, whose disk may have lost changes.
     RolledBack(BrickId),
     /// Any replica that has the changes which this replica's disk has lost.
     LostState,
@@ -58,12 +58,12 @@ impl Awaited {
             Awaited::Newer(_) => format!("waiting for {name}: it holds newer data"),
             Awaited::PerhapsNewer(_) => format!("waiting for {name}: it may hold newer data"),
             Awaited::RolledBack(_) => format!(
-                "waiting for {name}: it was in sync last, but has been rolled back or has lost \
+                "waiting for {name}: it was in sync last, but was restored or has lost \
                  files, so this brick may be more complete"
             ),
             Awaited::LostState => {
-                "this brick's disk was rolled back to an older state or has lost files: waiting \
-                 for a replica that has the newer data. If none is in sync, force the most \
+                "this brick's disk was rolled back to an older state, is a copy, or has lost files: \
+                 waiting for a replica that has the newer data. If none is in sync, force the most \
                  complete one, because the others are healed from it"
                     .to_owned()
             }

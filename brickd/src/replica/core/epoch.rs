@@ -352,8 +352,8 @@ impl Core {
     /// Returns whether this replica, rather than `other`, wins a split-brain and keeps serving.
     ///
     /// If the volume's replica sets have jointly picked a host, the replica on that host wins.
-    /// Otherwise this replica wins if the registry still lists it as primary, in an ancestor of
-    /// this replica's current epoch.
+    /// Otherwise the registry's epoch must be an ancestor of this replica's. If it is one of the
+    /// other's too, its primary wins.
     pub(super) fn is_survivor(&self, other: &PartnerState) -> bool {
         let theirs = match other.changed_nothing {
             true => StandaloneChanges::None,
@@ -364,7 +364,9 @@ impl Core {
         }
         self.view.as_ref().is_some_and(|view| {
             let common = epoch_ref(&view.epoch);
-            view.epoch.primary == self.me.0
+            let is_shared =
+                history::descends_from(other.epoch.unwrap_or_default(), &other.history, common);
+            (view.epoch.primary == self.me.0 || !is_shared)
                 && common != self.epoch_ref()
                 && self.knows_epoch(common)
         })

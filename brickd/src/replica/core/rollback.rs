@@ -10,10 +10,10 @@
 
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::CopySynced;
-use mortar_proto::registry::{Copy, Epoch};
+use mortar_proto::registry::Copy;
 
-use super::history::Relation;
-use super::{Awaited, Command, Core, PartnerState, Proposal, RegistryView, Role};
+use super::history::{self, Relation};
+use super::{Awaited, Command, Core, PartnerState, RegistryView, Role};
 
 /// What a restarted member of the epoch does after ranking itself against the other replicas.
 pub(super) enum Ranking {
@@ -63,6 +63,11 @@ impl Core {
         self.copied_at_start
     }
 
+    /// Returns the last epoch in which a primary began to heal this replica.
+    pub fn healed_in(&self) -> u64 {
+        self.healed_in
+    }
+
     /// Ranks this replica against the other restarted members of its epoch, and against the evicted
     /// replicas that may be newer than its disk.
     pub(super) fn rank(&self, now_ms: u64) -> Ranking {
@@ -70,28 +75,39 @@ impl Core {
             state.takeover_rank > 0
                 && rank_of(state) > (!self.copied_at_start, self.applied_at_start)
         };
-        let members = self.epoch.in_sync.iter().map(|it| BrickId(it.brick));
-        let mut members = members.filter_map(|brick| self.recent_state(brick, now_ms));
-        if let Some(member) = members.find(is_better) {
-            return Ranking::Wait(Awaited::Newer(BrickId(member.brick)));
+        let members = self.epoch.in_sync.iter().map(history::member_ids);
+        for (brick, listed) in members.filter(|(brick, _)| *brick != self.me) {
+            // A report does not expire: a replica that falls silent still has its changes.
+            let state = self.states.get(&brick).map(|it| &it.state);
+            if state.filter(is_better).is_some() {
+                return Ranking::Wait(Awaited::Newer(brick));
+            }
+            if self.copied_at_start && state.is_none_or(|it| it.incarnation == listed.0) {
+                return Ranking::Wait(Awaited::PerhapsNewer(brick));
+            }
         }
+        let Some((last_shared, evicted)) = self.unproven_eviction() else {
+            return Ranking::First;
+        };
         let mut better = Vec::new();
-        for (brick, last_in_sync) in self.evicted_since_entry() {
+        for brick in evicted {
             // A replica reports no rank until it learns of its eviction.
             let state = self.recent_state(brick, now_ms).filter(|it| !it.serving);
             let Some(state) = state else {
                 return Ranking::Wait(Awaited::PerhapsNewer(brick));
             };
-            if is_better(&state) && self.relation_to(state) != Relation::Diverged {
-                better.push((state, last_in_sync));
+            if self.relation_to(state) == Relation::Diverged {
+                continue;
             }
+            // This brick has begun to heal the other one, in an epoch that its disk has forgotten.
+            if state.healed_in > last_shared.max(self.entered.number) {
+                return Ranking::RolledBack;
+            }
+            better.extend(Some(state).filter(is_better));
         }
-        let best = better
-            .into_iter()
-            .max_by_key(|(it, last)| (rank_of(it), *last));
-        match best {
+        match better.into_iter().max_by_key(|it| rank_of(it)) {
             None => Ranking::First,
-            Some((state, last)) if last + 1 == self.epoch.number && !self.copied_at_start => {
+            Some(state) if last_shared + 1 == self.epoch.number && !self.copied_at_start => {
                 Ranking::YieldTo(Copy {
                     brick: state.brick,
                     incarnation: state.incarnation,
@@ -101,13 +117,17 @@ impl Core {
         }
     }
 
-    /// Returns the bricks that were evicted after the last epoch that this disk has entered, each
-    /// with the last epoch in which it was in sync. Returns none if another member remains.
-    fn evicted_since_entry(&self) -> impl Iterator<Item = (BrickId, u64)> + '_ {
-        let view = self.view.iter().filter(|_| self.epoch.in_sync.len() == 1);
-        view.flat_map(|view| &view.last_in_sync)
-            .map(|(brick, last)| (*brick, *last))
-            .filter(|(brick, last)| *brick != self.me && *last >= self.entered.number)
+    /// Returns the last epoch in which other bricks were in sync, and those bricks. Returns `None` if
+    /// they still are, or if this disk has entered a later epoch. That does not count for a file-level
+    /// copy, whose files can be older than its `.mortar`.
+    fn unproven_eviction(&self) -> Option<(u64, Vec<BrickId>)> {
+        let all = self.view.as_ref()?.last_in_sync.iter();
+        let others = all.filter(|(brick, _)| *brick != self.me);
+        let last = others.clone().map(|(_, epoch)| *epoch).max()?;
+        let evicted = others.filter(|(_, epoch)| *epoch == last);
+        let is_unproven =
+            self.epoch.in_sync.len() == 1 && (self.copied_at_start || self.entered.number <= last);
+        is_unproven.then(|| (last, evicted.map(|(brick, _)| *brick).collect()))
     }
 
     /// Returns the state that `brick` reported within the ping timeout, unless it has died since.
@@ -118,25 +138,12 @@ impl Core {
         is_recent.then_some(&reported.state)
     }
 
-    /// Proposes an epoch whose only member is the evicted replica `better`.
+    /// Proposes an epoch whose only member is the evicted replica `better`. As after a forced start,
+    /// a disk that has served in the current epoch is not overwritten if it turns up later.
     pub(super) fn yield_to(&mut self, better: Copy, now_ms: u64, out: &mut Vec<Command>) {
         // No heal log lists what this disk lacks. This makes the heal compare the whole brick.
         self.rolled_back = true;
-        // An ancestor without members tells the registry that the epoch has no changes to merge.
-        let discarded = Epoch {
-            number: self.epoch.number,
-            id: self.epoch.id,
-            ..Epoch::default()
-        };
-        let proposal = Proposal {
-            expect: self.epoch_ref(),
-            next: self.next_epoch(self.epoch.number, vec![better], BrickId(better.brick)),
-            unregistered_ancestors: vec![discarded],
-            sent_ms: now_ms,
-            no_quorum: false,
-            chosen_by: None,
-        };
-        self.propose(proposal, out);
+        self.propose_members(vec![better], BrickId(better.brick), now_ms, out);
     }
 
     /// Returns whether this disk was rolled back to an ancestor of the epoch in `view`. It then has no

@@ -57,6 +57,7 @@ impl Core {
             synced_at_start: Some(stored.synced),
             applied_at_start: stored.applied,
             copied_at_start: stored.copied,
+            healed_in: stored.healed_in,
             emptied_at_start: stored.emptied,
             rolled_back: stored.emptied && epoch.in_sync.len() > 1,
             epoch,
@@ -210,7 +211,7 @@ impl Core {
             return self.become_role(Role::Out, out);
         }
         let awaited = match self.recent_state(primary, now_ms) {
-            Some(state) if state.rolled_back => Awaited::RolledBack(primary),
+            Some(state) if state.rolled_back || state.copied => Awaited::RolledBack(primary),
             Some(_) | None => Awaited::Newer(primary),
         };
         self.report_waiting(now_ms, awaited, out);

@@ -295,7 +295,8 @@ fn backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
 fn snapshot_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
     let pool = Pool::with_witness();
     let save = "fsfreeze -f disk; cp --sparse=always disk.img saved; fsfreeze -u disk";
-    let restore = "umount disk; cp --sparse=always saved disk.img; mount -o loop disk.img disk";
+    let restore =
+        "umount disk; mv disk.img original; mv saved disk.img; mount -o loop disk.img disk";
     let [restored, partner] = restore_from_before_an_eviction(&pool, save, restore);
     restored.start_brickd();
     partner.start_brickd();
@@ -309,6 +310,15 @@ fn snapshot_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
             partner.mortar(&force);
         }
         pool.bricks().iter().all(|it| it.join("kept").exists())
+    });
+    pool.assert_kept();
+
+    restored.stop_brickd();
+    run_on_host(restored, "umount DIR/disk");
+    run_on_host(restored, "mount -o loop DIR/original DIR/disk");
+    restored.start_brickd();
+    wait_until(SYNCED_WITHIN, "the original disk is merged", || {
+        pool.bricks().iter().all(|it| it.join("late").exists())
     });
     pool.assert_kept();
 }

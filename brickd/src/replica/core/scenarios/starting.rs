@@ -235,7 +235,7 @@ fn rolled_back_replica_does_not_take_over() {
 }
 
 #[test]
-fn old_primary_yields_to_a_responsive_replica_with_newer_changes() {
+fn old_primary_yields_to_a_replica_with_newer_changes_even_if_that_falls_silent() {
     let first = epoch(1, 1, &[1, 2], 1);
     // The partner's newest change; whether this brick and the partner's are file-level copies;
     // whether this brick yields.
@@ -260,10 +260,8 @@ fn old_primary_yields_to_a_responsive_replica_with_newer_changes() {
             ..CopyState::default()
         };
         let mut commands = a.core.on_partner_state(state, a.now);
-        commands.extend(a.advance(4_000));
+        commands.extend(a.advance(20_000));
         assert_eq!(proposal(&commands).is_none(), yields, "{theirs}");
-        commands.extend(a.advance(2_000));
-        assert!(proposal(&commands).is_some(), "{theirs}");
     }
 }
 
@@ -306,6 +304,46 @@ fn disk_from_before_an_eviction_is_ranked_against_the_evicted_replica() {
         let proposed = a.core.proposal.as_ref().map(|it| it.next.primary);
         assert_eq!(proposed, primary, "{number} {copied} {theirs}");
         assert_eq!(a.core.is_rolled_back(), primary != Some(1));
+    }
+}
+
+/// Reports brick 2 with a newer change than brick 1, and asserts that neither takes over.
+fn assert_administrator_decides(mut a: Harness, healed_in: u64) {
+    let state = CopyState {
+        brick: 2,
+        incarnation: 902,
+        epoch: Some(FIRST),
+        takeover_rank: 71,
+        healed_in,
+        ..CopyState::default()
+    };
+    a.core.on_partner_state(state, a.now);
+    a.advance(20_000);
+    assert!(a.core.proposal.is_none());
+    assert_eq!(a.core.role(), &Role::Waiting(Awaited::LostState));
+}
+
+#[test]
+fn partly_healed_replica_does_not_replace_its_rolled_back_source() {
+    assert_administrator_decides(restarted_from_before_an_eviction(2), 2);
+}
+
+#[test]
+fn file_level_copy_does_not_trust_the_eviction_that_it_records() {
+    let mut a = restarted_from_before_an_eviction(2);
+    (a.core.entered, a.core.copied_at_start) = (a.core.epoch_ref(), true);
+    assert_administrator_decides(a, 0);
+}
+
+#[test]
+fn standalone_backup_survives_a_disk_that_diverged_before_their_last_epoch() {
+    let (shared, alone) = (epoch(4, 4, &[1, 2], 1), epoch(5, 5, &[2], 2));
+    for (history, survives) in [(vec![FIRST], true), (vec![FIRST, ref_of(&shared)], false)] {
+        let mut b = Harness::restarted(2, 2, VotingMode::Two, &alone, true);
+        b.core.history = vec![FIRST, ref_of(&shared)];
+        b.view(&shared, &[FIRST], false);
+        b.report_state(1, Incarnation(901), EpochRef { number: 5, id: 9 }, &history);
+        assert_eq!(b.core.role() != &Role::Split, survives);
     }
 }
 

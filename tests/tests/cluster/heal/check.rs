@@ -86,7 +86,12 @@ fn check_reports_all_brick_damage_and_nothing_else() {
     );
 
     let brick = cluster.brick(&cluster.backup(VOLUME).name);
-    let expected = damage_brick(&brick);
+    let primary = cluster.volume(VOLUME).sets[0]
+        .epoch
+        .as_ref()
+        .unwrap()
+        .primary;
+    let expected = damage_brick(&brick, primary);
     let (report, is_clean) = check(&cluster);
     let found = findings(&report);
     assert!(!is_clean && report["ok"] == false, "{report:#}");
@@ -106,7 +111,7 @@ fn check_reports_all_brick_damage_and_nothing_else() {
 }
 
 /// Damages `brick` in many ways. Returns the expected findings as (path prefix, message fragment).
-fn damage_brick(brick: &Path) -> Vec<(&'static str, &'static str)> {
+fn damage_brick(brick: &Path, partner: u64) -> Vec<(&'static str, &'static str)> {
     let file = |number: usize| brick.join(format!("dir/file-{number}"));
     let keeping_mtime = |path: &Path, change: &dyn Fn()| {
         let mtime = fs::metadata(path).unwrap().modified().unwrap();
@@ -143,7 +148,8 @@ fn damage_brick(brick: &Path) -> Vec<(&'static str, &'static str)> {
     keeping_mtime(brick, &|| fs::write(brick.join("stray"), "").unwrap());
     fs::hard_link(file(10), brick.join(".mortar/stray/more")).unwrap();
     fs::write(brick.join(".mortar/txn/left"), "").unwrap();
-    fs::write(brick.join(".mortar/heal/0123456789abcdef"), "").unwrap();
+    // The log of an unknown brick would be deleted a second after the start.
+    fs::write(brick.join(format!(".mortar/heal/{partner:016x}")), "").unwrap();
     vec![
         ("/dir/file-40 ", "the contents differ"),
         ("/sparse ", "the contents differ"),

@@ -88,6 +88,14 @@ impl ReplicaSet {
     pub fn is_in_sync(&self, brick: u64) -> bool {
         self.epoch.as_ref().is_some_and(|epoch| epoch.lists(brick))
     }
+
+    /// Returns the newest epoch with a number below `before` that lists `brick` as in sync.
+    pub fn last_in_sync(&self, brick: u64, before: u64) -> Option<&Epoch> {
+        let epochs = self.history.iter().chain(&self.epoch);
+        epochs
+            .filter(|epoch| epoch.number < before && epoch.lists(brick))
+            .max_by_key(|epoch| epoch.number)
+    }
 }
 
 impl Epoch {

@@ -223,16 +223,10 @@ impl Ports for SetPorts {
         let host = self.host.upgrade()?;
         let view = host.registry.view();
         let set = self.set.set(&view, &self.volume)?;
-        let mut epochs: Vec<&Epoch> = set.history.iter().chain(&set.epoch).collect();
-        epochs.sort_by_key(|epoch| epoch.number);
-        epochs
-            .into_iter()
-            .rev()
-            .find(|epoch| epoch.number < before && epoch.lists(brick.0))
-            .map(|epoch| EpochRef {
-                number: epoch.number,
-                id: epoch.id,
-            })
+        set.last_in_sync(brick.0, before).map(|epoch| EpochRef {
+            number: epoch.number,
+            id: epoch.id,
+        })
     }
 
     fn bricks(&self) -> Vec<BrickId> {

@@ -31,11 +31,8 @@ impl BrickHost {
         let preferred = self.preferred_primaries.of(view, self.votes(view), set);
         let mut bricks: Vec<BrickId> = set.bricks.iter().copied().map(BrickId).collect();
         bricks.sort_by_key(|it| Some(it.0) != preferred);
-        let last_in_sync = |brick: &BrickId| {
-            let epochs = set.history.iter().chain(&set.epoch);
-            let numbers = epochs.filter(|it| it.lists(brick.0)).map(|it| it.number);
-            Some((*brick, numbers.max()?))
-        };
+        let last_in_sync =
+            |brick: &BrickId| Some((*brick, set.last_in_sync(brick.0, u64::MAX)?.number));
         Some(RegistryView {
             last_in_sync: bricks.iter().filter_map(last_in_sync).collect(),
             epoch: set.epoch.clone().unwrap_or_default(),

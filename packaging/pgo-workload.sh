@@ -9,6 +9,14 @@ mortar() {
     "$program" --mode=script --socket "$pool/peer1/admin.sock" "$@"
 }
 
+wait_until_healthy() {
+    local -i deadline=$((SECONDS + 60))
+    until mortar volume status v01 --check >/dev/null; do
+        ((SECONDS < deadline)) || mortar volume status v01 --check
+        sleep 0.2
+    done
+}
+
 tar cf "$TMPDIR/tree.tar" -C "$(dirname "$0")/.." brickd common fuse-client proto tests
 
 for sets in 1 2; do
@@ -30,6 +38,11 @@ for sets in 1 2; do
         # Without a second directory, it would measure the brick's disk too.
         mortar bench "$pool/mnt" "$pool/mnt" --each $((400 / sets))ms >/dev/null 2>&1
     done
+    brick=$(sed -n 's/.* brick start //p' "$TMPDIR/demo")
+    mortar brick stop "$brick"
+    head -c 16M /dev/zero | split --bytes 4k --suffix-length 3 - "$pool/mnt/missed-"
+    mortar brick start "$brick"
+    wait_until_healthy
     # A process writes its profile when it exits.
     tail -n 2 "$TMPDIR/demo" | sh -e
 done

@@ -3,6 +3,7 @@
 mod access_control;
 mod admin_adapters;
 mod connection_limits;
+mod descriptors;
 mod heartbeats;
 mod listen;
 mod lock;
@@ -156,14 +157,19 @@ pub enum DaemonError {
     System(#[from] std::io::Error),
 }
 
-/// Runs the server until it receives SIGTERM or SIGINT, then shuts it down gracefully. Also clears
-/// the process's umask and raises its limit on open files.
+/// Runs the server until it receives SIGTERM or SIGINT, then shuts it down gracefully. Also starts
+/// logging, clears the process's umask and raises its limit on open files.
 ///
 /// # Errors
 /// Fails only during startup.
 pub fn run(config: &Config) -> Result<(), DaemonError> {
     rustix::process::umask(rustix::fs::Mode::empty());
-    raise_descriptor_limit();
+    let reserved = descriptors::reserve();
+    mortar_common::logging::start(&config.log_level, config.log_file.as_deref())
+        .map_err(DaemonError::Config)?;
+    if let Err(error) = reserved {
+        info!(%error, "cannot reserve descriptors: check the limit on open files (RLIMIT_NOFILE)");
+    }
     cpu_latency::set_policy(config.cpu_latency);
     let _lock = lock::acquire(&config.data_dir)?;
     let listener = listen::bind(config.listen).map_err(|source| DaemonError::Listen {
@@ -213,21 +219,6 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     control.shutdown_timeout(Duration::from_secs(1));
     info!("stopped");
     Ok(())
-}
-
-/// Raises the soft limit on open files (`RLIMIT_NOFILE`) to the hard limit; a failure is only
-/// logged. Bricks keep files open and every client thread has its own connection, so the usual 1024
-/// is far too low.
-fn raise_descriptor_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
-    if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        info!(%error, "cannot raise the limit on open files (RLIMIT_NOFILE)");
-    }
 }
 
 fn serve_control(

@@ -42,13 +42,11 @@ pub fn mount(mount: &Mount) -> ExitCode {
     fuse_client::mount::main_from(arguments)
 }
 
-/// Sets up logging and runs brickd in this process with the command-line `options`. Returns when
+/// Runs brickd in this process with the command-line `options`. Returns when
 /// brickd shuts down.
 pub fn daemon(options: Vec<std::ffi::OsString>) -> Result<Report, Failure> {
     let named = std::iter::once("brickd".into()).chain(options);
     let config = Config::try_parse_from(named).map_err(|error| Failure(error.to_string()))?;
-    mortar_common::logging::start(&config.log_level, config.log_file.as_deref())
-        .map_err(Failure)?;
     brickd::daemon::run(&config).map_err(|error| Failure(format!("brickd: {error}")))?;
     Ok(Report::message(""))
 }

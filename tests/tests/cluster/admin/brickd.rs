@@ -274,3 +274,26 @@ fn mounts_beyond_the_limit_are_refused_while_the_others_and_peers_work() {
     other.mortar("--host gfs01 volume list").ok();
     assert_eq!(fs::read_to_string(path).unwrap(), "kept");
 }
+
+/// Each doubling of the table would stall the heal for an RCU grace period.
+#[test]
+fn heal_does_not_grow_the_descriptor_table() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs03:/v01", "");
+    let table_size = |host| {
+        let pid = cluster.host(host).brickd_pid().unwrap();
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        let line = status.lines().find(|it| it.starts_with("FDSize:"));
+        line.unwrap().to_owned()
+    };
+    let at_start = table_size("gfs02");
+    cluster.host("gfs02").kill_brickd();
+    for number in 0..600 {
+        fs::write(mount.join(number.to_string()), "x").unwrap();
+    }
+    cluster.host("gfs02").start_brickd();
+    wait_until(SOON, "the brick is healed", || {
+        cluster.host("gfs03").in_sync(VOLUME).is_ok()
+    });
+    assert_eq!(table_size("gfs02"), at_start);
+}

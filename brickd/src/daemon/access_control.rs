@@ -15,7 +15,7 @@ use crate::host::{Access, BrickHost};
 
 /// Read-only `Pool` methods that any host may call, because clients and hosts outside the pool need
 /// them. `GetRootNames` checks `auth.allow` itself.
-const PUBLIC_METHODS: [&str; 4] = ["WatchView", "GetRootNames", "Identify", "Recall"];
+const PUBLIC_METHODS: [&str; 5] = ["WatchView", "Barrier", "GetRootNames", "Identify", "Recall"];
 
 /// Returns the access right required to call the gRPC method at `path`, or `None` if the method is
 /// public. The `Claims` service (leased names in the registry) has its own right. All other methods

@@ -6,6 +6,7 @@
 mod channels;
 mod path_info;
 mod peer_addresses;
+mod rollback;
 mod root_entries;
 mod root_squash;
 mod watch;

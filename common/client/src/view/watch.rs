@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{Empty, WatchViewRequest};
+use mortar_proto::registry::View;
 use mortar_proto::wire::{self, VersionSupport};
 use tonic::transport::Channel;
 
-use super::{Host, Shared, advertised, channels, effective_address};
+use super::{Host, Shared, advertised, channels, effective_address, rollback};
 
 /// A peer that does not respond for this long is skipped.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -102,8 +103,13 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
         }
     };
     let mut received = false;
+    let mut latest = View::default();
     loop {
-        match views.message().await {
+        let message = tokio::select! {
+            message = views.message() => message,
+            () = rollback::follow(shared, &mut pool, &latest), if received => views.message().await,
+        };
+        match message {
             Ok(Some(view))
                 if absent == OnAbsent::TryNextHost
                     && !view.volumes.contains_key(&shared.name)
@@ -122,6 +128,7 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
                         effective_address(&shared.lock().overrides, peer.id, advertised(peer));
                     shared.channels.share(address, &channel);
                 }
+                latest = view;
             }
             Ok(None) if received => return Ok(()),
             Ok(None) => {

@@ -82,23 +82,54 @@ fn bricks_update_a_registry_restored_from_a_stale_backup() {
     );
 }
 
+/// Restarts three peers, and meanwhile passes each data directory and its backup to `offline`.
+fn restart_all(cluster: &Cluster, offline: fn(&Path, &Path)) {
+    let peers = PEERS[..3].iter().map(|host| cluster.host(host));
+    for host in peers.clone() {
+        host.stop_brickd();
+        offline(&host.data_dir(), &host.data_dir().with_extension("old"));
+    }
+    peers.for_each(|host| host.start_brickd());
+}
+
+fn back_up(data: &Path, backup: &Path) {
+    let copied = Command::new("cp").arg("-a").args([data, backup]).status();
+    assert!(copied.unwrap().success());
+}
+
+fn roll_back(data: &Path, backup: &Path) {
+    fs::remove_dir_all(data).unwrap();
+    fs::rename(backup, data).unwrap();
+}
+
+#[test]
+fn mount_follows_the_options_of_a_rolled_back_registry() {
+    let cluster = Cluster::three_peers();
+    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
+    mortar("pool admin-allow peers");
+    restart_all(&cluster, back_up);
+    cluster.wait_in_sync(VOLUME);
+    let mount = cluster.mount("client", SOURCE, "");
+    fs::write(mount.join("before"), "kept").unwrap();
+    // The restored registry must not reach this index by itself.
+    for seconds in 10..40 {
+        mortar(&format!("volume set v01 network.ping-timeout {seconds}"));
+    }
+    mortar("volume set v01 features.read-only on");
+    let is_writable = || fs::write(mount.join("probe"), "x").is_ok();
+    wait_until(WITHIN, "the mount is read-only", || !is_writable());
+
+    restart_all(&cluster, roll_back);
+    wait_until(WITHIN, "the mount is writable", is_writable);
+    assert_eq!(fs::read(mount.join("before")).unwrap(), b"kept");
+}
+
 #[test]
 fn bricks_update_a_registry_whose_data_directories_were_all_rolled_back() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
     let spec = |host: &str, path: &str| cluster.host(host).brick_spec(path);
     cluster.bootstrap_with_bricks(&PEERS[..3], &[spec("gfs01", "a"), spec("gfs02", "a")], 2);
-    let restart_all = |meanwhile: &dyn Fn(&Path, &Path)| {
-        let peers = PEERS[..3].iter().map(|host| cluster.host(host));
-        for host in peers.clone() {
-            host.stop_brickd();
-            meanwhile(&host.data_dir(), &host.data_dir().with_extension("old"));
-        }
-        peers.for_each(|host| host.start_brickd());
-    };
-    restart_all(&|data, old| {
-        let copied = Command::new("cp").arg("-a").args([data, old]).status();
-        assert!(copied.unwrap().success());
-    });
+    restart_all(&cluster, back_up);
     cluster.wait_in_sync(VOLUME);
     let more = [spec("gfs02", "b"), spec("gfs03", "b")].join(" ");
     let add = format!("volume add-brick {VOLUME} {more} force");
@@ -108,10 +139,7 @@ fn bricks_update_a_registry_whose_data_directories_were_all_rolled_back() {
     names().for_each(|name| fs::write(mount.join(&name), &name).unwrap());
     mount.unmount();
 
-    restart_all(&|data, old| {
-        fs::remove_dir_all(data).unwrap();
-        fs::rename(old, data).unwrap();
-    });
+    restart_all(&cluster, roll_back);
     wait_until(WITHIN, "the registry has both sets again", || {
         let view = cluster.host("gfs01").view();
         view.is_ok_and(|view| {

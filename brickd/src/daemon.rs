@@ -7,6 +7,7 @@ mod descriptors;
 mod heartbeats;
 mod listen;
 mod lock;
+mod opening;
 mod relay;
 
 use std::net::{IpAddr, SocketAddr};

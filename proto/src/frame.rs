@@ -63,6 +63,44 @@ impl Kind {
     }
 }
 
+/// The fixed part of a frame.
+pub struct Preamble {
+    kind: Kind,
+    header_bytes: usize,
+    payload_bytes: usize,
+    crc: u32,
+}
+
+impl Preamble {
+    /// Decodes the first bytes of a frame.
+    ///
+    /// # Errors
+    /// If the magic number, format or kind is unknown, or the frame is too large.
+    pub fn parse(bytes: &[u8; PREAMBLE_BYTES]) -> Result<Self, FrameError> {
+        let words = bytes.as_chunks().0;
+        if words[0] != MAGIC {
+            return Err(FrameError::Magic(words[0]));
+        }
+        let [form, kind, ..] = words[1];
+        if form != FORMAT_VERSION {
+            return Err(FrameError::Form(form));
+        }
+        let preamble = Preamble {
+            kind: Kind::from_byte(kind).ok_or(FrameError::Kind(kind))?,
+            header_bytes: u32::from_le_bytes(words[2]) as usize,
+            payload_bytes: u32::from_le_bytes(words[3]) as usize,
+            crc: u32::from_le_bytes(words[4]),
+        };
+        check_lengths(preamble.header_bytes, preamble.payload_bytes)?;
+        Ok(preamble)
+    }
+
+    /// Returns the size of the whole frame.
+    pub fn frame_bytes(&self) -> usize {
+        PREAMBLE_BYTES + self.header_bytes + self.payload_bytes
+    }
+}
+
 /// A received frame whose header is not yet decoded.
 #[derive(Clone, Debug)]
 pub struct Frame {
@@ -113,6 +151,9 @@ pub enum FrameError {
         /// The declared payload size.
         payload: usize,
     },
+    /// The first message of a connection exceeds this limit.
+    #[error("the first message of the connection is larger than {0} bytes")]
+    OpeningTooLarge(usize),
     /// The checksum does not match.
     #[error("frame header checksum mismatch")]
     Checksum,
@@ -161,31 +202,15 @@ pub fn receive(from: &mut impl Read) -> Result<Frame, FrameError> {
         return Err(FrameError::Closed);
     }
     from.read_exact(&mut preamble[first..])?;
-    if preamble[..4] != MAGIC {
-        return Err(FrameError::Magic([
-            preamble[0],
-            preamble[1],
-            preamble[2],
-            preamble[3],
-        ]));
-    }
-    if preamble[4] != FORMAT_VERSION {
-        return Err(FrameError::Form(preamble[4]));
-    }
-    let kind = Kind::from_byte(preamble[5]).ok_or(FrameError::Kind(preamble[5]))?;
-    let length = |at: usize| {
-        u32::from_le_bytes([
-            preamble[at],
-            preamble[at + 1],
-            preamble[at + 2],
-            preamble[at + 3],
-        ])
-    };
-    let (header_bytes, payload_bytes) = (length(8) as usize, length(12) as usize);
-    check_lengths(header_bytes, payload_bytes)?;
+    let Preamble {
+        kind,
+        header_bytes,
+        payload_bytes,
+        crc,
+    } = Preamble::parse(&preamble)?;
     let mut body = vec![0; header_bytes + payload_bytes];
     from.read_exact(&mut body)?;
-    if checksum(&preamble[..16], &body[..header_bytes]) != length(16) {
+    if checksum(&preamble[..16], &body[..header_bytes]) != crc {
         return Err(FrameError::Checksum);
     }
     let mut header = Bytes::from(body);

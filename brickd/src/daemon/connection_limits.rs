@@ -53,10 +53,10 @@ impl ConnectionLimits {
         }
     }
 
-    /// Admits a data connection of the mount `client`, which is `None` for a host of the pool. Those
+    /// Admits a data connection of the mount that sent `hello`, which is `None` for a host of the pool. Those
     /// hosts, and mounts that are connected already, may use the headroom that new mounts leave. The
     /// error is the reason for the client's user.
-    pub fn try_acquire_client(&self, client: Option<ClientKey>) -> Result<ClientPermit, String> {
+    pub fn try_acquire_client(&self, hello: Option<&Hello>) -> Result<ClientPermit, String> {
         let max = CLIENT_CONNECTIONS_MAX.min(descriptor_limit() / 2);
         let out_of_connections = || match max < CLIENT_CONNECTIONS_MAX {
             true => TOO_FEW_DESCRIPTORS,
@@ -64,21 +64,24 @@ impl ConnectionLimits {
         };
         let connection =
             Permit::try_acquire(&self.client_connections, max).ok_or_else(out_of_connections)?;
-        let is_new = client.is_some_and(|it| !lock(&self.clients).contains_key(&it));
+        let is_new = hello
+            .is_some_and(|it| !it.mounted && !lock(&self.clients).contains_key(&ClientKey::of(it)));
         if is_new && self.client_connections.load(Ordering::Relaxed) > max / 2 {
             return Err(out_of_connections().to_owned());
         }
         Ok(ClientPermit {
             _connection: connection,
-            _mount: client.map(|it| self.try_acquire_mount(it)).transpose()?,
+            _mount: hello.map(|it| self.try_acquire_mount(it)).transpose()?,
         })
     }
 
-    /// Counts `client` against `--max-clients`. The error is the reason for the client's user.
-    pub fn try_acquire_mount(&self, client: ClientKey) -> Result<MountPermit, String> {
+    /// Counts the sender of `hello` against `--max-clients`, which refuses only new mounts: after a
+    /// restart they must not displace the others. The error is the reason for the client's user.
+    pub fn try_acquire_mount(&self, hello: &Hello) -> Result<MountPermit, String> {
+        let client = ClientKey::of(hello);
         let mut clients = lock(&self.clients);
         if !clients.contains_key(&client) {
-            if clients.len() >= self.clients_max {
+            if clients.len() >= self.clients_max && !hello.mounted {
                 return Err(format!(
                     "its limit of {} clients is reached; raise brickd's --max-clients",
                     self.clients_max
@@ -113,10 +116,10 @@ impl ConnectionLimits {
 
 /// Identifies a mount by its process, or by its session if it is of an older release.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct ClientKey(u64);
+struct ClientKey(u64);
 
 impl ClientKey {
-    pub fn of(hello: &Hello) -> Self {
+    fn of(hello: &Hello) -> Self {
         ClientKey(match hello.from_incarnation {
             0 => hello.session,
             process => process,

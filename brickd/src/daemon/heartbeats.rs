@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::connection_limits::{ClientKey, ConnectionLimits, MountPermit};
+use super::connection_limits::{ConnectionLimits, MountPermit};
 use crate::host::{Access, BrickHost};
 use crate::replica::clients::heartbeats::{CoveredSession, HeartbeatContext};
 use crate::replica::core::VotingMode;
@@ -129,7 +129,7 @@ impl Client {
             self.admitted_under = restriction;
         }
         if self.previous_reply_ms == 0 && !self.host.is_from_pool(self.endpoints) {
-            let permit = self.limits.try_acquire_mount(ClientKey::of(&self.hello));
+            let permit = self.limits.try_acquire_mount(&self.hello);
             self.permit = Some(permit.map_err(Status::resource_exhausted)?);
         }
         Ok(())

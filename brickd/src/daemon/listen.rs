@@ -1,4 +1,4 @@
-//! Listener for brickd's single TCP port. The first four bytes of a connection identify its
+//! Listener for brickd's single TCP port. The first bytes of a connection identify its
 //! protocol: gRPC and HTTP/1 go to the control plane server, and each data connection gets its own
 //! thread.
 
@@ -6,24 +6,22 @@ use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_proto::data::{Hello, Role};
-use mortar_proto::frame::{self, FrameError, Kind, MAGIC};
+use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire::{self, VersionSupport};
 use socket2::{SockRef, TcpKeepalive};
 use tracing::{debug, info};
 
-use super::connection_limits::{ClientKey, ConnectionLimits, ControlConnection, Permit};
-use super::{HELLO_TIMEOUT, relay};
+use super::connection_limits::{ConnectionLimits, ControlConnection, Permit};
+use super::opening::{self, Protocol};
+use super::relay;
 use crate::host::{AccessDenied, BrickHost};
 
 /// Delay after a failed accept. The likely cause is descriptor exhaustion, and no event signals
 /// when descriptors become available.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Polling interval while only part of the four-byte prefix has arrived. The socket stays readable,
-/// so no event signals the rest.
-const PEEK_PAUSE: Duration = Duration::from_millis(1);
 /// Idle time before the first TCP keepalive probe, and the interval between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum number of connections that wait to be accepted. Clients connect together after a failover,
@@ -31,9 +29,6 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const LISTEN_BACKLOG: i32 = 4_096;
 /// Maximum number of accepted connections queued for the control plane.
 const CONTROL_BACKLOG: usize = 64;
-/// Valid first four bytes of a connection: data protocol, gRPC, or an HTTP/1 request.
-const PROTOCOL_PREFIXES: [&[u8; 4]; 4] = [&MAGIC, GRPC, b"GET ", b"HEAD"];
-const GRPC: &[u8; 4] = b"PRI ";
 /// Stack size of a thread that serves a data connection.
 const STACK_BYTES: usize = 512 << 10;
 
@@ -128,12 +123,10 @@ fn serve(
         .with_interval(KEEPALIVE)
         .with_retries(3);
     SockRef::from(&connection).set_tcp_keepalive(&alive)?;
-    connection.set_read_timeout(Some(HELLO_TIMEOUT))?;
-    let first = peek_prefix(&connection)?;
-    if first != MAGIC {
-        connection.set_read_timeout(None)?;
+    let protocol = opening::wait(&connection)?;
+    if protocol != Protocol::Data {
         connection.set_nonblocking(true)?;
-        let page = match (&first != GRPC).then(|| limits.try_acquire_http()) {
+        let page = match (protocol == Protocol::Http).then(|| limits.try_acquire_http()) {
             Some(None) => {
                 host.overload().record_refusal("too many HTTP connections");
                 return Ok(());
@@ -149,7 +142,6 @@ fn serve(
         return Err(FrameError::Kind(frame.kind as u8));
     }
     let hello: Hello = frame.decode()?;
-    connection.set_read_timeout(None)?;
     let us = (host.name(), VersionSupport::ours());
     let address = connection.peer_addr()?.ip();
     let them = match hello.role() {
@@ -169,7 +161,7 @@ fn serve(
     }
     let is_client = hello.role() == Role::Client;
     let endpoints = (address, connection.local_addr()?.ip());
-    let mount = || (!host.is_from_pool(endpoints)).then(|| ClientKey::of(&hello));
+    let mount = || (!host.is_from_pool(endpoints)).then_some(&hello);
     let acquire = || limits.try_acquire_client(mount());
     match is_client.then(acquire).transpose() {
         Ok(_permit) => dispatch(connection, hello, host),
@@ -181,35 +173,6 @@ fn serve(
             };
             frame::send(&mut connection, Kind::Hello, &reply, &[])
         }
-    }
-}
-
-/// Peeks at the first four bytes of a connection to identify its protocol, without consuming them.
-/// Fails if they match no known protocol or do not arrive within `HELLO_TIMEOUT`.
-///
-/// The deadline is explicit because a peek returns partial data immediately, so the socket's read
-/// timeout would never fire.
-fn peek_prefix(connection: &TcpStream) -> Result<[u8; 4], FrameError> {
-    let deadline = Instant::now() + HELLO_TIMEOUT;
-    let mut first = [0; 4];
-    loop {
-        let seen = connection.peek(&mut first)?;
-        if seen == 0 {
-            return Err(FrameError::Closed);
-        }
-        if !PROTOCOL_PREFIXES
-            .iter()
-            .any(|known| first[..seen] == known[..seen])
-        {
-            return Err(FrameError::Magic(first));
-        }
-        if seen == first.len() {
-            return Ok(first);
-        }
-        if Instant::now() >= deadline {
-            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
-        }
-        std::thread::sleep(PEEK_PAUSE);
     }
 }
 

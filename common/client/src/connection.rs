@@ -4,6 +4,7 @@ use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -310,11 +311,19 @@ impl Connection {
     }
 }
 
+static IS_MOUNTED: AtomicBool = AtomicBool::new(false);
+
+/// Records that a host has admitted this process. From then on, no host treats it as a new mount.
+pub(crate) fn record_mount() {
+    IS_MOUNTED.store(true, Ordering::Relaxed);
+}
+
 /// Returns the handshake that identifies this process as a client of `volume`.
 pub(crate) fn client_hello(volume: &[u8]) -> Hello {
     static PROCESS: LazyLock<Incarnation> = LazyLock::new(Incarnation::random);
     Hello {
         from_incarnation: PROCESS.0,
+        mounted: IS_MOUNTED.load(Ordering::Relaxed),
         volume: Bytes::copy_from_slice(volume),
         ..Hello::new(Role::Client)
     }

@@ -1,6 +1,7 @@
 //! Routes a client's operations to the replica sets of a volume. The session with each set is
 //! opened on first use.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -28,8 +29,8 @@ const MIGRATED_MAX: usize = 1 << 16;
 pub struct Router {
     view: Arc<ViewWatch>,
     mount: MountInfo,
-    /// Indexed by replica set. The lock is not held while waiting for a session.
-    sessions: RwLock<Vec<Option<Arc<Session>>>>,
+    /// The lock is not held while waiting for a session.
+    sessions: RwLock<BTreeMap<SetIndex, Arc<Session>>>,
     on_session: OnceLock<OnSession>,
     closed: AtomicBool,
     /// Cached locations of files that are not in the replica set that the layout assigns.
@@ -101,7 +102,8 @@ impl Router {
             .sessions
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        insert_session(&mut sessions, set, session);
+        sessions.insert(set, session);
+        crate::connection::record_mount();
         Ok(())
     }
 
@@ -193,8 +195,7 @@ impl Router {
             .sessions
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        let at = set.0 as usize;
-        if let Some(Some(session)) = sessions.get(at) {
+        if let Some(session) = sessions.get(&set) {
             return Ok(session.clone());
         }
         if self.closed.load(Ordering::Acquire) {
@@ -214,7 +215,7 @@ impl Router {
             );
             FsError::Io
         })?;
-        insert_session(&mut sessions, set, session.clone());
+        sessions.insert(set, session.clone());
         Ok(session)
     }
 
@@ -240,7 +241,7 @@ impl Router {
     /// Returns all sessions created so far.
     pub fn sessions(&self) -> Vec<Arc<Session>> {
         let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
-        sessions.iter().flatten().cloned().collect()
+        sessions.values().cloned().collect()
     }
 
     /// Returns the volume's layout, or `None` if the volume never had several replica sets or no
@@ -282,14 +283,6 @@ impl Router {
 
     fn existing_session(&self, set: SetIndex) -> Option<Arc<Session>> {
         let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
-        sessions.get(set.0 as usize)?.clone()
+        sessions.get(&set).cloned()
     }
-}
-
-fn insert_session(sessions: &mut Vec<Option<Arc<Session>>>, set: SetIndex, session: Arc<Session>) {
-    let at = set.0 as usize;
-    if sessions.len() <= at {
-        sessions.resize(at + 1, None);
-    }
-    sessions[at] = Some(session);
 }

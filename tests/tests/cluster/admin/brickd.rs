@@ -275,6 +275,19 @@ fn mounts_beyond_the_limit_are_refused_while_the_others_and_peers_work() {
     assert_eq!(fs::read_to_string(path).unwrap(), "kept");
 }
 
+#[test]
+fn existing_mounts_are_admitted_by_a_full_host() {
+    let cluster = Cluster::one_host();
+    let mounts = [(); 2].map(|()| cluster.mount("client", "gfs01:/v01", "io-timeout=15"));
+    let host = cluster.host("gfs01");
+    host.stop_brickd();
+    let mut limited = host.brickd_command();
+    limited.env("MORTAR_MAX_CLIENTS", "1");
+    let _brickd = Process::start(limited, &host.log());
+    fs::write(mounts[0].join("file"), "shared").unwrap();
+    assert_eq!(fs::read(mounts[1].join("file")).unwrap(), b"shared");
+}
+
 /// Each doubling of the table would stall the heal for an RCU grace period.
 #[test]
 fn heal_does_not_grow_the_descriptor_table() {

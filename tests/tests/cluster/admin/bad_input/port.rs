@@ -68,7 +68,26 @@ fn connection_that_stalls_after_its_first_bytes_is_closed() {
     let host = cluster.host("gfs01");
     assert_closed_after(host, b"M");
     assert_closed_after(host, b"PRI");
+    assert_closed_after(host, b"PRI * HTTP/2.0\r\n");
+    assert_closed_after(host, b"GET /metrics HTTP/1.1\r\n");
     assert_still_serving(&cluster);
+}
+
+#[test]
+fn handshake_that_trickles_in_is_cut_off() {
+    const BYTE_INTERVAL: Duration = Duration::from_millis(200);
+    let cluster = Cluster::one_host();
+    let mut hello = Vec::new();
+    send(&mut hello, Kind::Hello, &valid_hello(&cluster), &[]).unwrap();
+    for opening in [hello, [&b"GET /"[..], &[b'a'; 80]].concat()] {
+        let mut stream = cluster.host("gfs01").connect(SOON).unwrap();
+        stream.write_all(&opening[..4]).unwrap();
+        let sent = opening[4..].chunks(1).try_for_each(|byte| {
+            std::thread::sleep(BYTE_INTERVAL);
+            stream.write_all(byte)
+        });
+        assert!(sent.is_err(), "brickd waited for the whole handshake");
+    }
 }
 
 #[test]

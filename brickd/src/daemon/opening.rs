@@ -1,0 +1,127 @@
+//! Waits for the opening of a new connection: its Hello frame, HTTP/2 preface or HTTP/1 request head.
+//!
+//! The opening stays in the socket buffer until it is complete. So one deadline and one size limit
+//! cover all protocols, however slowly the bytes arrive.
+
+use std::io;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use mortar_proto::frame::{FrameError, MAGIC, Preamble};
+
+use super::HELLO_TIMEOUT;
+
+/// Maximum size of an opening. It must fit in the initial TCP receive window.
+const OPENING_BYTES_MAX: usize = 32 << 10;
+/// Polling interval for an incomplete opening. The socket stays readable, so no event signals the rest.
+const PEEK_PAUSE: Duration = Duration::from_millis(5);
+const PREFIXES: [(&[u8], Protocol); 4] = [
+    (&MAGIC, Protocol::Data),
+    (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", Protocol::Grpc),
+    (b"GET ", Protocol::Http),
+    (b"HEAD", Protocol::Http),
+];
+
+/// The protocols on brickd's port.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Protocol {
+    Data,
+    Grpc,
+    Http,
+}
+
+/// Returns the protocol of `connection` once its opening can be read without blocking.
+pub(super) fn wait(connection: &TcpStream) -> Result<Protocol, FrameError> {
+    let deadline = Instant::now() + HELLO_TIMEOUT;
+    // Only the first peek can block.
+    connection.set_read_timeout(Some(HELLO_TIMEOUT))?;
+    let mut buffer = vec![0; OPENING_BYTES_MAX];
+    loop {
+        let received = connection.peek(&mut buffer)?;
+        if received == 0 {
+            return Err(FrameError::Closed);
+        }
+        if let Some(protocol) = classify(&buffer[..received])? {
+            connection.set_read_timeout(None)?;
+            return Ok(protocol);
+        }
+        if Instant::now() >= deadline {
+            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+        }
+        std::thread::sleep(PEEK_PAUSE);
+    }
+}
+
+/// Returns the protocol if `received` starts with a complete opening, and `None` if it may yet.
+fn classify(received: &[u8]) -> Result<Option<Protocol>, FrameError> {
+    let matches = |prefix: &[u8]| received.starts_with(prefix) || prefix.starts_with(received);
+    let Some((prefix, protocol)) = PREFIXES.into_iter().find(|it| matches(it.0)) else {
+        let byte = |at| received.get(at).copied().unwrap_or(0);
+        return Err(FrameError::Magic(std::array::from_fn(byte)));
+    };
+    let length = match protocol {
+        Protocol::Data => {
+            let preamble = received.first_chunk().map(Preamble::parse).transpose()?;
+            preamble.map(|it| it.frame_bytes())
+        }
+        Protocol::Grpc => Some(prefix.len()),
+        Protocol::Http => (0..=received.len()).find(|end| {
+            matches!(
+                received[..*end],
+                [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n']
+            )
+        }),
+    };
+    let needed = length.unwrap_or(received.len() + 1);
+    if needed > OPENING_BYTES_MAX {
+        return Err(FrameError::OpeningTooLarge(OPENING_BYTES_MAX));
+    }
+    Ok((needed <= received.len()).then_some(protocol))
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::data::{Hello, Role};
+    use mortar_proto::frame::{self, Kind, PREAMBLE_BYTES};
+
+    use super::*;
+
+    fn hello(payload: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        frame::send(
+            &mut bytes,
+            Kind::Hello,
+            &Hello::new(Role::Client),
+            &[payload],
+        )
+        .unwrap();
+        bytes
+    }
+
+    #[test]
+    fn opening_is_complete_with_its_last_byte() {
+        for (opening, protocol) in [
+            (&hello(b"")[..], Protocol::Data),
+            PREFIXES[1],
+            (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", Protocol::Http),
+            (b"HEAD / HTTP/1.0\n\n", Protocol::Http),
+        ] {
+            let sent = [opening, b"next"].concat();
+            for length in 1..=sent.len() {
+                let expected = (length >= opening.len()).then_some(protocol);
+                assert_eq!(classify(&sent[..length]).unwrap(), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn oversized_opening_is_refused_before_it_is_complete() {
+        let head = [&b"GET "[..], &[b'a'; OPENING_BYTES_MAX - 4]].concat();
+        for start in [&head[..], &hello(&head)[..PREAMBLE_BYTES]] {
+            assert!(matches!(
+                classify(start),
+                Err(FrameError::OpeningTooLarge(_))
+            ));
+        }
+    }
+}

@@ -1,5 +1,9 @@
 //! Compiles the .proto files with protox, so that the build does not need protoc.
 
+use std::path::Path;
+
+use protox::prost::Message;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "proto/data.proto",
@@ -8,6 +12,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(files, ["proto"])?;
+    let path = Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin");
+    std::fs::write(path, descriptors.encode_to_vec())?;
     tonic_prost_build::configure()
         .extern_path(".mortar.Gfid", "::mortar_common::Gfid")
         .bytes(".mortar.data")

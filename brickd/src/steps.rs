@@ -20,7 +20,7 @@ pub use blocks::{BLOCK_BYTES, partial_blocks};
 /// Range end that stands for the end of the file, whatever its size.
 pub const END_OF_FILE: u64 = u64::MAX;
 /// Maximum number of effects of one step, reached by a rename.
-const EFFECTS_MAX: usize = 8;
+const EFFECTS_MAX: usize = 9;
 /// Inodes that a new object may consume: its own and occasionally a handle bucket directory.
 pub const INODES_PER_OBJECT: u64 = 2;
 

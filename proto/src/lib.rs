@@ -37,6 +37,9 @@ pub mod control {
     tonic::include_proto!("mortar.control");
 }
 
+/// The encoded `FileDescriptorSet` of all messages and services.
+pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("descriptors");
+
 /// The mount point reported by sessions that one replica set opens with another.
 pub const INTER_SET_MOUNT_POINT: &str = "replica sets";
 

@@ -7,6 +7,7 @@ pub mod compare;
 pub mod counted;
 pub mod counting_proxy;
 pub mod faults;
+pub mod fuzz;
 pub mod locks;
 pub mod mapping;
 pub mod model;

@@ -107,7 +107,6 @@ impl RawClient {
     /// If the brick closes the connection instead of replying.
     pub fn request_as(&mut self, (slot, seq): (u32, u64), op: op::Op) -> Result<Reply, FrameError> {
         let request = Request {
-            session: self.session,
             slot,
             seq,
             epoch: None,
@@ -117,7 +116,16 @@ impl RawClient {
             abandoned: std::mem::take(&mut self.abandoned),
             ..Default::default()
         };
-        frame::send(&mut self.stream, Kind::Request, &request, &[])?;
+        self.exchange(request, &[])
+    }
+
+    /// Sends `request` and `payload` in this client's session, and returns the reply.
+    ///
+    /// # Errors
+    /// If the brick closes the connection instead of replying.
+    pub fn exchange(&mut self, mut request: Request, payload: &[u8]) -> Result<Reply, FrameError> {
+        request.session = self.session;
+        frame::send(&mut self.stream, Kind::Request, &request, &[payload])?;
         frame::receive(&mut self.stream)?.decode()
     }
 

@@ -191,7 +191,7 @@ impl<'a> Handles<'a> {
                 self.brick
                     .handles_after(self.order, self.bucket, self.after, OBJECTS_MAX)?;
             if batch.is_empty() {
-                match self.brick.bucket_from(self.bucket + 1)? {
+                match self.brick.bucket_from(self.bucket.saturating_add(1))? {
                     Some(bucket) => (self.bucket, self.after) = (bucket, Gfid::default()),
                     None => return Ok(None),
                 }

@@ -69,7 +69,9 @@ impl RequestHandler for Distributor {
     ) -> Result<Vec<data::Result>, NotServed> {
         let layout = self.layout.at_least(request.layout_version);
         let is_distributed = layout.map_err(NotServed::without_effect)?.is_some();
-        if is_distributed && !request.for_set && request.ops.iter().any(plan::is_internal_op) {
+        let is_internal =
+            |op| plan::is_inter_set_op(op) || is_distributed && plan::addresses_internal_object(op);
+        if !request.for_set && request.ops.iter().any(is_internal) {
             return Ok(vec![plan::error_reply(FsError::NotPermitted)]);
         }
         let unlink_count = self.replica.lock_session_state().completed_unlink_count();

@@ -12,6 +12,7 @@ use mortar_common::VolumeId;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{self, Caller, Op, SplitWork};
 use mortar_proto::registry::View;
+use mortar_proto::registry::Volume;
 use tracing::warn;
 
 use super::{BrickHost, lock};
@@ -49,6 +50,11 @@ impl BrickHost {
         (ops, payload): (Vec<Op>, &[u8]),
         timeout: Duration,
     ) -> Option<Vec<data::Result>> {
+        // A client may have named the set, and a session with it would never end.
+        let has_set = |it: &Volume| it.set(set.0).is_some() || it.retired_sets.contains(&set.0);
+        if !self.registry.view().volumes.get(name).is_some_and(has_set) {
+            return None;
+        }
         let router = match self.router(volume, name) {
             Ok(router) => router,
             Err(problem) => {

@@ -25,7 +25,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn start(target: ConnectTarget, messages: Receiver<LinkMessage>, stop: Arc<StopFlag>) {
     std::thread::Builder::new()
-        .name(format!("link-{}", target.host))
+        .name(format!("link-{}", target.host.escape_debug()))
         .stack_size(256 << 10)
         .spawn(move || run(&target, &messages, &stop))
         .map(drop)

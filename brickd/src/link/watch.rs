@@ -33,7 +33,7 @@ pub(super) fn start(
     events: Arc<dyn Events>,
     stop: Arc<StopFlag>,
 ) {
-    let name = format!("watch-{}", target.host);
+    let name = format!("watch-{}", target.host.escape_debug());
     let watcher = Watcher {
         id,
         target,

@@ -60,3 +60,23 @@ fn whiteout_of_a_pointer_changes_an_entry_of_the_visible_directory() {
     assert_eq!(info.effects().count(), 8);
     assert!(info.changes_entry_in(Gfid::ROOT));
 }
+
+#[test]
+fn largest_rename_keeps_its_last_effect() {
+    let any = Some(Gfid::ROOT);
+    let step = Step::Rename(RenameStep {
+        from_parent: any,
+        to_parent: any,
+        gfid: any,
+        replaced: any,
+        whiteout: any,
+        from_shown_in: any,
+        to_shown_in: any,
+        moves_directory: true,
+        ..Default::default()
+    });
+    assert!(matches!(
+        step_info(&step).effects().last(),
+        Some(Effect::MovesDirectory)
+    ));
+}

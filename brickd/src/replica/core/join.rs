@@ -232,7 +232,7 @@ impl Core {
         }
         if complete > self.complete {
             self.complete = complete;
-            self.received = self.received.split_off(&(complete + 1));
+            self.received = self.received.split_off(&complete.saturating_add(1));
         }
         Ok(out)
     }

@@ -65,8 +65,8 @@ pub use forwarding::{ForwardingAction, Redirect};
 pub use migrating::{Member, Migrations};
 pub use read::{READ_BYTES_MAX, read};
 pub use remote::{
-    INTERNAL_DIR_MODE, OtherSets, Prerequisite, hidden_pointer_removal, is_internal,
-    is_internal_op, pointer_dir_of, read_pointer,
+    INTERNAL_DIR_MODE, OtherSets, Prerequisite, addresses_internal_object, hidden_pointer_removal,
+    is_inter_set_op, is_internal, pointer_dir_of, read_pointer,
 };
 pub use remote_request::{RemoteObject, RemoteRequest, RemoteResult};
 pub use rename_decision::Decision;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpStream;
+use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ impl Tail {
     pub fn above(&self, number: u64) -> Vec<Arc<OrderedChange>> {
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         changes
-            .range(number + 1..)
+            .range((Bound::Excluded(number), Bound::Unbounded))
             .map(|(_, numbered)| Arc::clone(numbered))
             .collect()
     }

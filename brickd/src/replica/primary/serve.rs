@@ -10,6 +10,7 @@ mod not_served;
 mod operation;
 mod pipeline;
 mod read;
+mod reply_size;
 
 use std::io::BufReader;
 use std::net::{Shutdown, TcpStream};
@@ -39,6 +40,7 @@ pub use not_served::NotServed;
 use not_served::RequestEffect;
 use operation::Progress;
 pub use operation::{Executed, Lease, Operation, error_result};
+use reply_size::ReplySize;
 
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
 /// which it does at once, possibly on another brick.
@@ -168,7 +170,7 @@ impl Replica {
             output.clear();
             let stamp = self.receive_lease(&request);
             let results = if from_peer {
-                Ok(self.handle_peer_request(&request, &mut output))
+                self.handle_peer_request(&request, &mut output)
             } else {
                 handler.handle(&request, frame.payload, &mut output)
             };
@@ -223,7 +225,12 @@ impl Replica {
 
     /// Executes the heal and scrub queries of another replica, regardless of this replica's role.
     /// Read data is appended to `output`.
-    fn handle_peer_request(&self, request: &Request, output: &mut Vec<u8>) -> Vec<data::Result> {
+    fn handle_peer_request(
+        &self,
+        request: &Request,
+        output: &mut Vec<u8>,
+    ) -> Result<Vec<data::Result>, NotServed> {
+        let mut size = ReplySize::default();
         request
             .ops
             .iter()
@@ -239,6 +246,7 @@ impl Replica {
                 )
                 .unwrap_or_else(|error| plan::error_reply(error.fs_error())),
             })
+            .map(|result| size.add(&result).map(|()| result))
             .collect()
     }
 
@@ -323,7 +331,8 @@ impl Replica {
     ) -> Result<(Vec<data::Result>, Progress), NotServed> {
         let session = SessionId(request.session);
         let changes = !request.ops.iter().all(plan::is_read);
-        let mut results: Vec<data::Result> = Vec::with_capacity(request.ops.len());
+        let mut results: Vec<data::Result> = Vec::with_capacity(1);
+        let mut size = ReplySize::default();
         let mut previous: Option<Gfid> = None;
         let mut progress = Progress::default();
         for (index, op) in (0..).zip(&request.ops) {
@@ -346,6 +355,10 @@ impl Replica {
             let failed = result.errno != 0;
             if failed && changes && failed_at.is_none() {
                 self.record_outcome(request, index, result.errno, None)?;
+            }
+            // A single result is bounded, and measuring it would slow down most requests.
+            if request.ops.len() > 1 {
+                size.add(&result).map_err(|it| progress.ended_by(it))?;
             }
             previous = plan::returned_gfid(&result).or(previous);
             results.push(result);

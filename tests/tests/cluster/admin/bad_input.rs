@@ -2,6 +2,7 @@
 
 mod bricks;
 mod command_line;
+mod fuzzing;
 mod port;
 mod requests;
 mod volumes;

@@ -192,18 +192,26 @@ pub fn is_internal(gfid: Gfid) -> bool {
     gfid == Gfid::POINTERS || gfid.is_link_dir() || gfid.is_pointer()
 }
 
-/// Returns whether `op` is forbidden to clients and may come only from a replica set's primary,
-/// because it is an internal operation or addresses an internal object.
-pub fn is_internal_op(op: &Op) -> bool {
+/// Returns whether only a replica set's primary may send operations of this kind.
+pub fn is_inter_set_op(op: &Op) -> bool {
+    matches!(
+        op.op,
+        Some(
+            OpKind::MakeAway(_)
+                | OpKind::LeaveAway(_)
+                | OpKind::Arrive(_)
+                | OpKind::EndMove(_)
+                | OpKind::TakeOver(_)
+                | OpKind::Migrate(_)
+                | OpKind::Repoint(_)
+        )
+    )
+}
+
+/// Returns whether `op` addresses an internal object of a volume with several replica sets.
+pub fn addresses_internal_object(op: &Op) -> bool {
     let Some(op) = &op.op else { return false };
     let named = match op {
-        OpKind::MakeAway(_)
-        | OpKind::LeaveAway(_)
-        | OpKind::Arrive(_)
-        | OpKind::EndMove(_)
-        | OpKind::TakeOver(_)
-        | OpKind::Migrate(_)
-        | OpKind::Repoint(_) => return true,
         OpKind::Rename(op) => [op.to_parent, op.gfid],
         OpKind::Link(op) => [op.parent, op.gfid],
         _ => [mortar_client::routing_target(op), None],

@@ -49,6 +49,9 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanE
         }
         XattrClass::User | XattrClass::Plain => &op.value,
     };
+    if op.name == "security.capability" && !is_valid_capability(value) {
+        return Err(FsError::Invalid.into());
+    }
     // A merge replays values that were already accepted, possibly by an older release.
     if op.name == PlacementPolicy::XATTR.as_bytes() && context.split == SplitWork::SplitNone {
         check_placement_policy(&object, value)?;
@@ -255,5 +258,15 @@ fn check_total_size(
         Err(FsError::NoSpace.into())
     } else {
         Ok(())
+    }
+}
+
+/// Returns whether the kernel accepts `value` as a file capability of revision 2 or 3. A change that
+/// the kernel refuses would take every replica offline.
+fn is_valid_capability(value: &[u8]) -> bool {
+    match value.as_chunks() {
+        ([[0 | 1, 0, 0, 2], _, _, _, _], []) => true,
+        ([[0 | 1, 0, 0, 3], _, _, _, _, root_id], []) => u32::from_le_bytes(*root_id) != u32::MAX,
+        _ => false,
     }
 }

@@ -4,8 +4,12 @@
 use std::fs;
 use std::time::Duration;
 
+use mortar_common::Gfid;
 use mortar_proto::SLOTS_PER_SESSION;
+use mortar_proto::data::op::Op as OpKind;
+use mortar_proto::data::{Lookup, Op, Read, ReadDir, Request, SetXattr};
 use tests::cluster::{VOLUME, wait_until};
+use tests::fuzz;
 use tests::raw_client::{RawClient, backup_of, primary_of};
 
 use super::*;
@@ -113,4 +117,77 @@ fn invalid_names_on_the_wire_are_rejected() {
             .into_iter()
             .all(|name| name == ".mortar" || name == "good")
     );
+}
+
+#[test]
+fn request_for_a_huge_reply_does_not_exhaust_memory() {
+    let cluster = Cluster::one_host();
+    let (host, volume) = (cluster.host("gfs01"), cluster.volume(VOLUME));
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    fs::write(mount.join("file"), vec![1; 1 << 20]).unwrap();
+    for number in 0..200 {
+        fs::write(mount.join(format!("{number:0255}")), "").unwrap();
+    }
+    let lookup = Lookup {
+        parent: Some(Gfid::ROOT),
+        name: "file".into(),
+    };
+    let found = RawClient::open(host, &volume)
+        .request(OpKind::Lookup(lookup))
+        .unwrap();
+    let read = Read {
+        gfid: found.results[0].objects[0].gfid,
+        offset: 0,
+        len: 1 << 20,
+    };
+    let list = ReadDir {
+        gfid: Some(Gfid::ROOT),
+        max_bytes: 1 << 20,
+        ..Default::default()
+    };
+    fuzz::cap_memory(host);
+    for op in [OpKind::Read(read), OpKind::Readdir(list)] {
+        let request = Request {
+            ops: vec![Op { op: Some(op) }; 50_000],
+            ..Default::default()
+        };
+        let reply = RawClient::open(host, &volume)
+            .exchange(request, &[])
+            .unwrap();
+        assert!(reply.reason.contains("would not fit"), "{}", reply.reason);
+    }
+    fuzz::assert_alive(host);
+}
+
+#[test]
+fn changes_that_the_disk_would_refuse_are_not_ordered() {
+    let cluster = Cluster::one_host();
+    let mut client = RawClient::open(cluster.host("gfs01"), &cluster.volume(VOLUME));
+    let mut errno = |op| {
+        client
+            .request(op)
+            .unwrap()
+            .results
+            .first()
+            .map(|it| it.errno)
+    };
+    let capability = |head: &[u8], tail: &[u8]| {
+        OpKind::Setxattr(SetXattr {
+            gfid: Some(Gfid::ROOT),
+            name: "security.capability".into(),
+            value: [head, tail].concat().into(),
+            ..Default::default()
+        })
+    };
+    for (op, expected) in [
+        (capability(&[], &[]), libc::EINVAL),
+        (capability(&[1, 0, 0, 1], &[0; 8]), libc::EINVAL),
+        (capability(&[2, 0, 0, 2], &[0; 16]), libc::EINVAL),
+        (capability(&[1, 0, 0, 3], &[0xff; 20]), libc::EINVAL),
+        (capability(&[1, 0, 0, 3], &[1; 20]), 0),
+        (capability(&[0, 0, 0, 2], &[1; 16]), 0),
+        (OpKind::TakeOver(Default::default()), libc::EPERM),
+    ] {
+        assert_eq!(errno(op.clone()), Some(expected), "{op:?}");
+    }
 }

@@ -118,7 +118,7 @@ fn setuid_file(set: &mut TestSet, name: &'static str) -> Gfid {
     set.run_ok(OpKind::Setxattr(set_xattr(
         file,
         "security.capability",
-        "cap",
+        "\x01\0\0\x02capability masks",
     )));
     set.store.edit(file, |object| object.mode = FILE | 0o6777);
     file

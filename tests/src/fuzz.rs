@@ -1,0 +1,73 @@
+//! Seeded fuzzing of running servers, with messages that are derived from the `.proto` files.
+
+mod generator;
+pub mod grpc;
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+pub use generator::Generator;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use crate::cluster::{Cluster, Host};
+use crate::{report, scale};
+
+/// Limit on each brickd's heap and stacks. An allocation beyond it aborts the process.
+const MEMORY_BYTES_MAX: u64 = 1 << 30;
+
+/// Calls `round` with a new cluster from `set_up` and a new seed: once, or for `MORTAR_FUZZ_SECONDS`.
+/// The seeds in `regressions`, which have found faults, run first.
+/// `round` returns the number of messages that it sent.
+///
+/// # Panics
+/// If a brickd has panicked or exited after a round.
+pub fn run(
+    regressions: &[u64],
+    set_up: fn() -> Cluster,
+    round: impl Fn(&Cluster, &mut Generator) -> usize,
+) {
+    let seconds = std::env::var("MORTAR_FUZZ_SECONDS");
+    let seconds = seconds.map_or(0, |it| it.parse().expect("a number of seconds"));
+    let deadline = Instant::now() + Duration::from_secs(seconds);
+    let seeds = regressions
+        .iter()
+        .copied()
+        .chain(scale::seed("MORTAR_FUZZ_SEED")..);
+    let mut sent = 0;
+    for (done, seed) in seeds.enumerate() {
+        println!("to repeat this round, set MORTAR_FUZZ_SEED={seed}");
+        let cluster = set_up();
+        let servers = cluster
+            .hosts()
+            .iter()
+            .filter(|it| it.brickd_pid().is_some());
+        let servers = Vec::from_iter(servers);
+        servers.iter().copied().for_each(cap_memory);
+        sent += round(&cluster, &mut Generator::new(seed));
+        servers.into_iter().for_each(assert_alive);
+        if done >= regressions.len() && Instant::now() >= deadline {
+            return report::measurement(&format!("{sent} messages"));
+        }
+    }
+}
+
+/// Limits the memory of the brickd on `host`.
+pub fn cap_memory(host: &Host) {
+    let pid = host.brickd_pid().and_then(|it| Pid::from_raw(it as i32));
+    let limit = Rlimit {
+        current: Some(MEMORY_BYTES_MAX),
+        maximum: Some(MEMORY_BYTES_MAX),
+    };
+    prlimit(Some(pid.expect("a brickd")), Resource::Data, limit).expect("limit the memory");
+}
+
+/// Asserts that the brickd on `host` accepts connections and has logged no panic.
+pub fn assert_alive(host: &Host) {
+    let log = fs::read(host.log()).expect("read the log");
+    let log = String::from_utf8_lossy(&log);
+    let panic = log.lines().skip_while(|it| !it.contains("panicked"));
+    let panic = Vec::from_iter(panic.take(2)).join("\n");
+    assert!(panic.is_empty(), "brickd on {}: {panic}", host.name);
+    host.connect(Duration::from_secs(20))
+        .expect("brickd is running");
+}

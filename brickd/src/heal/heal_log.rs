@@ -22,7 +22,12 @@ pub enum Verdict {
     Logged,
 }
 
+/// Identifies the heal between two losses of the target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct HealAttempt(u64);
+
 struct Inner {
+    attempt: HealAttempt,
     dirty: DirtyRecords,
     /// Changes sent to the partner during its heal that may not have arrived. They block nothing,
     /// and are journaled in case this process exits before the partner confirms them. In a log of
@@ -121,6 +126,7 @@ impl HealLog {
 
     fn from_parts(partner: BrickId, dirty: DirtyRecords, journal: Journal) -> Self {
         let inner = Inner {
+            attempt: HealAttempt(0),
             dirty,
             sent: DirtyRecords::new(),
             received: DirtyRecords::new(),
@@ -290,6 +296,7 @@ impl HealLog {
     /// Fails on a disk error. All records are then in memory, and the next write journals them.
     pub fn on_target_lost(&self, recent: &DirtyRecords) -> Result<(), BrickError> {
         let mut inner = self.lock();
+        inner.attempt.0 += 1;
         inner.dirty.reset();
         inner.sent = DirtyRecords::new(); // `recent` covers all of it.
         let batches = recent.to_batches();
@@ -365,9 +372,26 @@ impl HealLog {
     }
 
     /// Runs `change` on the in-memory dirty records under the lock, without journaling. Used for
-    /// updates that need not persist, such as heal progress.
+    /// updates that need not persist.
     pub fn edit_in_memory<T>(&self, change: impl FnOnce(&mut DirtyRecords) -> T) -> T {
         change(&mut self.lock().dirty)
+    }
+
+    pub(super) fn attempt(&self) -> HealAttempt {
+        self.lock().attempt
+    }
+
+    /// Records the progress of `attempt` in memory, unless its target has been lost meanwhile. The next
+    /// attempt would drop a record that is marked as sent, although the target never applied it.
+    pub(super) fn record_progress(
+        &self,
+        attempt: HealAttempt,
+        change: impl FnOnce(&mut DirtyRecords),
+    ) {
+        let mut inner = self.lock();
+        if inner.attempt == attempt {
+            change(&mut inner.dirty);
+        }
     }
 
     /// Runs `change` on the dirty records under the lock, then wakes the healer. `change` also gets

@@ -24,7 +24,7 @@ use mortar_proto::data::{self, Object, Op};
 
 use super::dirty::DirtyState;
 use super::footprint::{END_OF_FILE, Footprint, StaleMetadata};
-use super::heal_log::HealLog;
+use super::heal_log::{HealAttempt, HealLog};
 use super::port::{HealError, HealPort, Key, TargetLost};
 use super::progress::{HealControl, Progress};
 use super::query::{file_type, if_exists, stat_query, with_labels};
@@ -103,6 +103,7 @@ struct TargetStat {
 /// Heals one syncing replica from the primary's brick.
 pub struct Healer<'a> {
     port: &'a dyn HealPort,
+    attempt: HealAttempt,
     control: &'a HealControl,
     progress: &'a Progress,
     target_cache: HashMap<Gfid, TargetObject>,
@@ -133,6 +134,7 @@ impl<'a> Healer<'a> {
     pub fn new(port: &'a dyn HealPort, control: &'a HealControl, progress: &'a Progress) -> Self {
         Healer {
             port,
+            attempt: port.heal_log().attempt(),
             control,
             progress,
             target_cache: HashMap::new(),
@@ -252,7 +254,8 @@ impl<'a> Healer<'a> {
         self.unreadable
             .retain(|_, tried| tried.elapsed() < UNREADABLE_PAUSE);
         if self.unreadable.contains_key(&gfid) {
-            self.heal_log().edit_in_memory(|dirty| dirty.postpone(gfid));
+            self.heal_log()
+                .record_progress(self.attempt, |dirty| dirty.postpone(gfid));
             return Ok(());
         }
         self.lacking_inode.clear();
@@ -269,7 +272,7 @@ impl<'a> Healer<'a> {
                     return Ok(());
                 }
             } else {
-                self.heal_log().edit_in_memory(|dirty| {
+                self.heal_log().record_progress(self.attempt, |dirty| {
                     dirty.set_attributes_sent(gfid, DirtyState::NeedsResend)
                 });
             }
@@ -287,7 +290,7 @@ impl<'a> Healer<'a> {
                 }
                 (TransferOutcome::Done, TransferOutcome::Done) => {}
             }
-            self.heal_log().edit_in_memory(|dirty| {
+            self.heal_log().record_progress(self.attempt, |dirty| {
                 if dirty.pending_entry_count(gfid) > 0 {
                     dirty.postpone(gfid);
                 }
@@ -402,7 +405,7 @@ impl<'a> Healer<'a> {
             } else {
                 DirtyState::Sent(number)
             };
-            dirty.edit_in_memory(|dirty| {
+            dirty.record_progress(self.attempt, |dirty| {
                 dirty.set_attributes_sent(gfid, state);
                 if file_type(&object) == libc::S_IFREG {
                     dirty.set_range_sent(gfid, object.size..END_OF_FILE, number);
@@ -481,6 +484,8 @@ impl<'a> Healer<'a> {
     fn check_stopped(&self) -> Result<(), HealError> {
         if self.port.stopped() {
             Err(HealError::Stopped)
+        } else if self.heal_log().attempt() != self.attempt {
+            Err(TargetLost.into())
         } else {
             Ok(())
         }

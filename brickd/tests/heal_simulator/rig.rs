@@ -54,6 +54,7 @@ pub struct Stream {
     pub live_left: usize,
     /// Number of port calls until the target is lost.
     pub lost_in: Option<usize>,
+    is_evicted: bool,
     stopped: bool,
     /// A change to inject, and the number of port calls until then.
     pub later: Option<(usize, Step)>,
@@ -99,6 +100,7 @@ impl Rig {
             random: Random(seed),
             live_left: 0,
             lost_in: None,
+            is_evicted: false,
             stopped: false,
             later: None,
             busy: None,
@@ -282,12 +284,18 @@ impl Rig {
         if line.random.below(2) == 0 {
             *self.target.tree.lock().unwrap() = line.synced.clone();
         }
-        self.heal_log
-            .on_target_lost(&line.recent.dirty_records_for(PARTNER))
-            .unwrap();
+        self.evict_target(&mut line);
+        line.is_evicted = false;
         line.recent.untrack_partner(PARTNER);
         let next = line.random.below(400) as usize;
         line.lost_in = (line.random.below(4) > 0).then_some(next);
+    }
+
+    fn evict_target(&self, line: &mut Stream) {
+        if !std::mem::replace(&mut line.is_evicted, true) {
+            let recent = line.recent.dirty_records_for(PARTNER);
+            self.heal_log.on_target_lost(&recent).unwrap();
+        }
     }
 
     pub fn assert_equal(&self) {
@@ -352,6 +360,10 @@ impl HealPort for Rig {
             ..Default::default()
         };
         line.queue.push_back((change, payload));
+        // Another thread evicts the target before the healer has recorded this change as sent.
+        if line.lost_in == Some(0) {
+            self.evict_target(&mut line);
+        }
         Ok(line.number)
     }
     fn wait_for_window(&self, _: u64) -> Result<(), TargetLost> {

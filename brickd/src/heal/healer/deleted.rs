@@ -28,7 +28,7 @@ impl Healer<'_> {
             self.resolve_dirty_directory(gfid)?;
         }
         self.heal_entries(gfid)?;
-        self.heal_log().edit_in_memory(|dirty| {
+        self.heal_log().record_progress(self.attempt, |dirty| {
             dirty.set_range_sent(gfid, 0..END_OF_FILE, 0);
             dirty.set_attributes_sent(gfid, DirtyState::NeedsResend);
         });
@@ -82,7 +82,9 @@ impl Healer<'_> {
         port.wait_for_window(SMALL_CHANGE)?;
         let number = with_keys(port, &[Key::Object(gfid)], || {
             let number = port.send(Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new())?;
-            dirty.edit_in_memory(|dirty| dirty.set_attributes_sent(gfid, DirtyState::Sent(number)));
+            dirty.record_progress(self.attempt, |dirty| {
+                dirty.set_attributes_sent(gfid, DirtyState::Sent(number))
+            });
             Ok(number)
         })?;
         self.count_sent(number, 0);
@@ -96,7 +98,7 @@ impl Healer<'_> {
     fn finish_object(&mut self, gfid: Gfid) {
         let number = self.last_sent;
         self.heal_log()
-            .edit_in_memory(|dirty| dirty.set_all_sent(gfid, number));
+            .record_progress(self.attempt, |dirty| dirty.set_all_sent(gfid, number));
         self.to_free.remove(&gfid);
     }
 

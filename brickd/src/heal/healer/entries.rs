@@ -247,7 +247,9 @@ impl Healer<'_> {
                 directory: again.directory().is_some(),
             };
             let number = port.send(Step::HealName(step), Vec::new())?;
-            dirty.edit_in_memory(|dirty| dirty.set_entry_sent(*parent, name, number));
+            dirty.record_progress(self.attempt, |dirty| {
+                dirty.set_entry_sent(*parent, name, number)
+            });
             Ok(EntrySend::Sent(number))
         })
     }
@@ -366,10 +368,10 @@ impl Healer<'_> {
     /// marked dirty as a whole; afterwards only the entries that differ are dirty.
     pub(super) fn resolve_dirty_directory(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.heal_log()
-            .edit_in_memory(|dirty| dirty.begin_dir_scan(gfid));
+            .record_progress(self.attempt, |dirty| dirty.begin_dir_scan(gfid));
         self.compare_entries(gfid)?;
         self.heal_log()
-            .edit_in_memory(|dirty| dirty.finish_dir_scan(gfid));
+            .record_progress(self.attempt, |dirty| dirty.finish_dir_scan(gfid));
         Ok(())
     }
 

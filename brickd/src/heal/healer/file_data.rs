@@ -135,7 +135,9 @@ impl Healer<'_> {
                     lost: payload.is_none(),
                 };
                 let number = port.send(Step::HealData(step), payload.unwrap_or_default())?;
-                dirty.edit_in_memory(|dirty| dirty.set_range_sent(gfid, block, number));
+                dirty.record_progress(self.attempt, |dirty| {
+                    dirty.set_range_sent(gfid, block, number)
+                });
                 Ok(Some((number, step)))
             })?;
             let Some((number, step)) = sent else {
@@ -179,7 +181,9 @@ impl Healer<'_> {
             let payload = payload.unwrap_or_default();
             let bytes = payload.len() as u64;
             let number = port.send(Step::HealData(step), payload)?;
-            dirty.edit_in_memory(|dirty| dirty.set_range_sent(gfid, range.clone(), number));
+            dirty.record_progress(self.attempt, |dirty| {
+                dirty.set_range_sent(gfid, range.clone(), number)
+            });
             Ok(BlockSend::Sent(range, bytes, number))
         })
     }

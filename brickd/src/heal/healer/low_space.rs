@@ -16,7 +16,8 @@ impl Healer<'_> {
     /// Moves an object to the back of the heal queue and records that the target is short of space.
     pub(super) fn postpone_for_space(&mut self, gfid: Gfid) -> Result<(), HealError> {
         self.short_of_space = true;
-        self.heal_log().edit_in_memory(|dirty| dirty.postpone(gfid));
+        self.heal_log()
+            .record_progress(self.attempt, |dirty| dirty.postpone(gfid));
         Ok(())
     }
 

@@ -121,7 +121,7 @@ impl Healer<'_> {
             }),
         };
         let number = self.port.send(Step::HealFile(step), content)?;
-        log.edit_in_memory(|dirty| {
+        log.record_progress(self.attempt, |dirty| {
             dirty.set_attributes_sent(gfid, DirtyState::Sent(number));
             dirty.set_range_sent(gfid, 0..END_OF_FILE, number);
             dirty.set_entry_sent(entry.parent, &entry.name, number);

@@ -30,6 +30,9 @@ pub const PREAMBLE_BYTES: usize = 20;
 pub const HEADER_BYTES_MAX: usize = 4 << 20;
 /// Maximum payload size: one FUSE write of 1 MiB, plus headroom.
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of operations in a request. An empty one takes two bytes on the wire, and hundreds
+/// in memory.
+pub const OPS_MAX: usize = 1 << 16;
 
 /// The message type of a frame's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,7 +121,26 @@ impl Frame {
     /// # Errors
     /// [`FrameError::Header`] if the header is not a valid `M`.
     pub fn decode<M: prost::Message + Default>(&self) -> Result<M, FrameError> {
+        if self.kind == Kind::Request && self.header.len() > 2 * OPS_MAX {
+            self.check_operation_count()?;
+        }
         M::decode(self.header.clone()).map_err(FrameError::Header)
+    }
+
+    #[cold]
+    fn check_operation_count(&self) -> Result<(), FrameError> {
+        /// A [`crate::data::Request`] that takes no memory.
+        #[derive(prost::Message)]
+        struct Outline {
+            #[prost(message, repeated, tag = "6")]
+            ops: Vec<()>,
+        }
+        let outline: Outline =
+            prost::Message::decode(&self.header[..]).map_err(FrameError::Header)?;
+        match outline.ops.len() {
+            ..=OPS_MAX => Ok(()),
+            count => Err(FrameError::TooManyOperations(count)),
+        }
     }
 }
 
@@ -154,6 +176,9 @@ pub enum FrameError {
     /// The first message of a connection exceeds this limit.
     #[error("the first message of the connection is larger than {0} bytes")]
     OpeningTooLarge(usize),
+    /// A request exceeds [`OPS_MAX`].
+    #[error("request too large: {0} operations")]
+    TooManyOperations(usize),
     /// The checksum does not match.
     #[error("frame header checksum mismatch")]
     Checksum,
@@ -282,6 +307,24 @@ mod tests {
         assert_eq!(frame.kind, Kind::Hello);
         assert_eq!(frame.decode::<Hello>().unwrap().session, 7);
         assert_eq!(&frame.payload[..], b"payload");
+    }
+
+    #[test]
+    fn request_with_too_many_operations_is_not_decoded() {
+        let decode = |count| {
+            let header = b"\x32\x02\x32\x00".repeat(count).into();
+            Frame {
+                kind: Kind::Request,
+                header,
+                payload: Bytes::new(),
+            }
+            .decode::<crate::data::Request>()
+        };
+        assert_eq!(decode(OPS_MAX).unwrap().ops.len(), OPS_MAX);
+        assert!(matches!(
+            decode(OPS_MAX + 1),
+            Err(FrameError::TooManyOperations(_))
+        ));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-PACKAGES="acl attr btrfs-progs busybox-static chromium dbench debootstrap docker-compose docker.io
+PACKAGES="acl attr btrfs-progs busybox-static chromium curl dbench debootstrap docker-compose docker.io
     fio git iptables libfaketime lintian postgresql procps python3 python3-venv rsync samba
     samba-testsuite smbclient sqlite3 strace stress-ng xfsprogs"
 CRATES="pjdfstest@0.2.2 fsx@0.3.2"

@@ -3,8 +3,8 @@
 //!
 //! It makes no decisions about epochs or data. A command either completes or fails with an error
 //! message and leaves no partial state. All RPCs are served on the admin socket (root only) and
-//! also on the TCP port, so that `mortar --host` works. The port should therefore be reachable only
-//! from the pool's own network.
+//! also on the TCP port, so that `mortar --host` works. Unless the pool is secured, the port should
+//! therefore be reachable only from the pool's own network.
 
 mod access_summary;
 pub mod bricks;
@@ -42,6 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::PeerId;
+use mortar_net::{Dialer, Token};
 use mortar_proto::control::admin_server::AdminServer;
 use mortar_proto::control::{Examined, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View, Volume};
@@ -148,7 +149,11 @@ pub trait Registry: Send + Sync + 'static {
     /// error.
     fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>>;
     /// Adds the brickd at `host` (HOST or HOST:PORT) to the pool.
-    fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>>;
+    fn invite(
+        &self,
+        host: String,
+        token: Option<Token>,
+    ) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>>;
     /// Removes a peer from the pool. With `force`, also removes an unreachable peer.
     fn remove(&self, peer: PeerId, force: bool) -> BoxFuture<'_, Result<(), Refusal>>;
     /// Re-forms the registry from this peer's state, with this peer as its only member (`registry
@@ -163,6 +168,10 @@ pub trait Registry: Send + Sync + 'static {
 pub trait Peers: Send + Sync + 'static {
     /// Returns a gRPC channel to `peer`. The channel may connect lazily, on first use.
     fn channel(&self, peer: &Peer) -> Result<Channel, Refusal>;
+    /// Returns the credentials for other connections to peers.
+    fn dialer(&self) -> Dialer {
+        Dialer::default()
+    }
 }
 
 /// The admin service of one brickd. Cheap to clone.

@@ -3,6 +3,7 @@
 mod access_control;
 mod admin_adapters;
 mod connection_limits;
+mod control_connection;
 mod descriptors;
 mod heartbeats;
 mod listen;
@@ -18,14 +19,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mortar_common::{CpuLatency, Incarnation, cpu_latency};
+use mortar_proto::control::security_server::SecurityServer;
 use sd_notify::NotifyState;
 use tokio_stream::StreamExt;
 use tonic::service::Routes;
 use tracing::info;
 
-use self::connection_limits::{ConnectionLimits, ControlConnection};
+use self::connection_limits::ConnectionLimits;
+use self::control_connection::ControlConnection;
 use crate::host::BrickHost;
 use crate::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
+use crate::security::SecurityService;
 use crate::{admin, link, web};
 
 /// Worker threads of the control plane (registry views, administration). Raft has its own.
@@ -191,6 +195,7 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
             timing: Timing::default(),
         }))
         .map_err(|error| DaemonError::Registry(error.to_string()))?;
+    let security = SecurityService::start(registry.clone(), control.handle());
     let host = BrickHost::start(
         registry.clone(),
         control.handle().clone(),
@@ -205,7 +210,15 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
         Arc::clone(&stopping),
     )?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
-    serve_control(&control, config, &registry, &host, (grpc, limits), stopped);
+    serve_control(
+        &control,
+        config,
+        &registry,
+        &host,
+        security,
+        (grpc, limits),
+        stopped,
+    );
     log_startup(config, &registry, &advertise_host, port);
     warn_if_old_kernel();
     notify_systemd(NotifyState::Ready);
@@ -227,6 +240,7 @@ fn serve_control(
     config: &Config,
     registry: &Registry,
     host: &Arc<BrickHost>,
+    security: SecurityService,
     (connections, limits): (
         tokio::sync::mpsc::Receiver<ControlConnection>,
         Arc<ConnectionLimits>,
@@ -244,7 +258,10 @@ fn serve_control(
     let admin = service.server();
     control.spawn(service.clone().finish_replacements());
     let claims = ClaimsService::server(registry);
-    let local_services = Routes::new(admin.clone()).add_service(claims.clone());
+    let security = SecurityServer::new(security);
+    let local_services = Routes::new(admin.clone())
+        .add_service(security.clone())
+        .add_service(claims.clone());
     let incoming =
         tokio_stream::wrappers::ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
     let guard_page = axum::middleware::from_fn_with_state(
@@ -253,12 +270,16 @@ fn serve_control(
     );
     let pages = web::page_router(service.clone())
         .layer(guard_page)
-        .merge(metrics);
+        .merge(metrics)
+        .route_layer(axum::middleware::from_fn_with_state(
+            Arc::clone(host),
+            access_control::require_web_token,
+        ));
     let clients = heartbeats::HeartbeatService::server(Arc::clone(host), limits);
     let guarded = Arc::clone(host);
     let mut ended = stopped.clone();
     control.spawn(async move {
-        let services = Routes::new(raft).add_service(pool).add_service(admin);
+        let services = Routes::new(raft).add_service(pool).add_service(admin).add_service(security);
         let services = services.add_service(claims).add_service(clients).into_axum_router();
         let guard = axum::middleware::from_fn_with_state(guarded, access_control::authorize_grpc);
         let services = services.layer(guard);

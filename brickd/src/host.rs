@@ -2,6 +2,7 @@
 //! state.
 
 mod admission;
+mod authentication;
 mod brick_shutdown;
 mod cross_set;
 mod definitions;
@@ -161,8 +162,9 @@ impl BrickHost {
             wake: tokio::sync::Notify::new(),
             registry_watcher: Mutex::default(),
         });
-        let links = Links::new(process, link_events::LinkEvents::new(&host));
+        let links = Links::new(process, host.dialer(), link_events::LinkEvents::new(&host));
         let _ = host.links.set(links);
+        host.control.spawn(Arc::clone(&host).end_revoked_sessions());
         let follower = Arc::clone(&host);
         let spawned = std::thread::Builder::new()
             .name("host".to_owned())
@@ -247,14 +249,13 @@ impl BrickHost {
             port: peer.port,
             from_peer: me,
             from_process: self.links().process(),
+            dialer: self.dialer(),
         })
     }
 
-    /// Runs `work` on the calling thread inside the control plane's tokio context, so that it can
-    /// register sockets and timers.
-    pub fn in_control_runtime<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _entered = self.control.enter();
-        work()
+    /// Runs `work` on the calling thread, with the sockets and timers of the control plane's runtime.
+    pub fn in_control_runtime<T>(&self, work: impl Future<Output = T>) -> T {
+        self.control.block_on(work)
     }
 
     /// Begins shutdown: stops the background threads, closes this host's own client sessions, and

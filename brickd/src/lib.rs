@@ -3,10 +3,13 @@
 //! Layers, lowest first: [`steps`] (the effect of each kind of change), [`brick`] (one directory on
 //! one disk), [`heal`], [`check`], [`replica`] (ordering, sessions, failover), [`split`]
 //! (split-brain merge), [`distribute`] (operations between replica sets), [`link`] (peer messaging
-//! and failure detection), [`registry`] (the pool's peers and volumes), [`options`] (volume
-//! options), [`host`] (all bricks on this host), [`admin`] (commands).
+//! and failure detection), [`auth`] (callers' identities),
+//! [`registry`] (the pool's peers and volumes), [`options`] (volume
+//! options), [`host`] (all bricks on this host), [`admin`] (commands),
+//! [`security`] (the commands for TLS).
 
 pub mod admin;
+pub mod auth;
 pub mod brick;
 pub mod check;
 pub mod daemon;
@@ -18,6 +21,7 @@ pub mod options;
 pub mod registry;
 pub mod replica;
 pub mod salvage;
+pub mod security;
 pub mod split;
 pub mod steps;
 pub mod web;

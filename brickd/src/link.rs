@@ -12,17 +12,17 @@ mod outgoing;
 mod watch;
 
 use std::collections::HashMap;
-use std::net::TcpStream;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mortar_common::{Incarnation, PeerId};
+use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{Goodbye, LinkMessage, link_message};
 use mortar_proto::frame::{self, FrameError};
 use mortar_proto::registry::Peer;
 use tracing::debug;
 
-pub use connect::{CONNECT_TIMEOUT, ConnectTarget, StopFlag, open, open_at};
+pub use connect::{CONNECT_TIMEOUT, ConnectTarget, StopFlag, connect, open};
 
 /// Interval at which a watched process sends one byte.
 pub const HEARTBEAT_MS: u64 = 500;
@@ -50,6 +50,7 @@ pub trait Events: Send + Sync {
 /// Link and watch connections to all other peers.
 pub struct Links {
     process: Incarnation,
+    dialer: Dialer,
     events: Arc<dyn Events>,
     peers: Mutex<HashMap<PeerId, PeerLink>>,
 }
@@ -65,9 +66,10 @@ struct PeerLink {
 impl Links {
     /// Creates an empty set of peer links. `process` identifies this brickd instance, and `events`
     /// receives messages and liveness changes.
-    pub fn new(process: Incarnation, events: Arc<dyn Events>) -> Arc<Self> {
+    pub fn new(process: Incarnation, dialer: Dialer, events: Arc<dyn Events>) -> Arc<Self> {
         Arc::new(Links {
             process,
+            dialer,
             events,
             peers: Mutex::default(),
         })
@@ -132,7 +134,7 @@ impl Links {
 
     /// Receives messages on an incoming peer link and passes them to the event handler. Blocks
     /// until the connection ends.
-    pub fn serve_link(&self, mut connection: TcpStream) -> Result<(), FrameError> {
+    pub fn serve_link(&self, mut connection: Socket) -> Result<(), FrameError> {
         loop {
             let frame = frame::receive(&mut connection)?;
             self.events.message(frame.decode()?);
@@ -141,7 +143,7 @@ impl Links {
 
     /// Sends heartbeats on an incoming failure detection (watch) connection. Blocks until the
     /// watching peer disconnects.
-    pub fn serve_watch(&self, connection: TcpStream) -> Result<(), FrameError> {
+    pub fn serve_watch(&self, connection: Socket) -> Result<(), FrameError> {
         watch::serve(connection)
     }
 
@@ -166,6 +168,7 @@ impl Links {
             port: peer.port,
             from_peer: me,
             from_process: self.process,
+            dialer: self.dialer.clone(),
         };
         outgoing::start(target.clone(), messages, Arc::clone(&stop));
         watch::start(id, target, Arc::clone(&self.events), Arc::clone(&stop));

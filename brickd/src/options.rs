@@ -205,7 +205,7 @@ const ROOT_SQUASH: Spec = Spec {
     description: "Map root on clients to the user nobody (65534). The pool's own hosts are exempt.",
 };
 
-const READ_ONLY: Spec = Spec {
+pub(crate) const READ_ONLY: Spec = Spec {
     key: "features.read-only",
     kind: Kind::Switch,
     min: 0,

@@ -61,8 +61,9 @@ pub use local_bricks::{LocalBricks, RefusedConnections};
 pub use node::Timing;
 pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
-pub use state::{BRICKS_MAX, HISTORY_MAX, PEERS_MAX, VOLUMES_MAX, apply, definition};
+pub use state::{BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, definition};
 
+use crate::auth::Authenticator;
 use disk::{Disk, Stored};
 use identity::Identity;
 use node::Node;
@@ -117,6 +118,7 @@ pub(crate) struct Inner {
     identity: Mutex<Identity>,
     /// Random process id. Distinguishes hosts cloned from one image, which share the identity.
     process: u64,
+    authenticator: Arc<Authenticator>,
     instance: RwLock<RaftInstance>,
     connections: Connections,
     /// Dedicated Raft connections, so that heartbeats never queue behind other traffic.
@@ -221,6 +223,11 @@ impl Registry {
         self.inner.local()
     }
 
+    /// Returns this host's keys and policy.
+    pub fn authenticator(&self) -> &Arc<Authenticator> {
+        &self.inner.authenticator
+    }
+
     /// Returns the shared cache of gRPC channels to other peers.
     pub fn connections(&self) -> &Connections {
         &self.inner.connections
@@ -291,7 +298,9 @@ impl Registry {
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
         W: FnOnce(Arc<Inner>) -> F,
     {
-        run_on(&self.handle()?, work(Arc::clone(&self.inner))).await?
+        // Boxed, so that the callers' futures do not embed it.
+        let work = Box::pin(work(Arc::clone(&self.inner)));
+        run_on(&self.handle()?, work).await?
     }
 
     fn run_blocking<T, F, W>(&self, work: W) -> Result<T, RegistryError>
@@ -335,6 +344,7 @@ impl Inner {
         std::fs::File::open(&config.data_dir)
             .and_then(|dir| dir.sync_all())
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
+        let authenticator = Authenticator::open(&config.data_dir)?;
         let found = stored.pool.clone();
         let peer = identity.peer;
         let inner = Arc::new(Inner {
@@ -346,8 +356,9 @@ impl Inner {
                 applied: AppliedState::default(),
                 node: None,
             }),
-            connections: Connections::new(runtime.clone()),
-            raft_connections: Connections::without_expiry(runtime),
+            connections: Connections::new(runtime.clone(), authenticator.dialer().clone()),
+            raft_connections: Connections::without_expiry(runtime, authenticator.dialer().clone()),
+            authenticator,
             pool_lock: tokio::sync::Mutex::new(()),
             membership_lock: tokio::sync::Mutex::new(()),
             catch_up: catch_up::CatchUp::default(),

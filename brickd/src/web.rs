@@ -4,6 +4,7 @@
 mod latencies;
 mod metrics;
 mod pool;
+pub mod token;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use mortar_common::{cpu_latency, nss};
+use mortar_net::{Dialer, KeyDir};
 use mortar_proto::registry::VolumeStatus;
 
 use crate::fs::{Fs, Settings};
@@ -180,7 +181,7 @@ fn wait_for_pool(view: &ViewWatch, timeout: Duration) -> Result<Volume, String> 
     let timeout = timeout.max(Duration::from_secs(1));
     let left = timeout.saturating_sub(FIRST_VIEW_TIMEOUT);
     view.wait_first(timeout - left).or_else(|problem| {
-        if !left.is_zero() {
+        if !left.is_zero() && !view.is_denied() {
             let seconds = timeout.as_secs();
             let notice = format!("{problem}; retrying for up to {seconds} s (mount-timeout)");
             tracing::info!("{notice}");
@@ -200,7 +201,8 @@ fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>),
             port: options.port,
         })
         .collect();
-    let view = ViewWatch::start(name, hosts).map_err(|error| {
+    let dialer = Dialer::for_client(KeyDir::new(&options.key_dir)).map_err(|it| it.to_string())?;
+    let view = ViewWatch::start(name, hosts, dialer).map_err(|error| {
         format!("cannot spawn the thread that watches the cluster configuration: {error}")
     })?;
     let volume = match wait_for_pool(&view, options.mount_timeout)? {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Parser;
 use mortar_client::session::Caching;
 use mortar_common::{CpuLatency, values};
+use mortar_net::KeyDir;
 use rustix::mount::MountFlags;
 
 use syntax::{
@@ -27,6 +28,7 @@ const OPTIONS_HELP: &str = "\
 Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   backup-volfile-servers=H2:H3  fallback hosts if the first is unreachable
   port=N                        TCP port of brickd [24017]
+  key-dir=DIR                   this host's keys for a secured pool [/var/lib/mortar/tls]
   mount-timeout=SECONDS         how long to wait for the first host to respond [30]
   attribute-timeout=SECONDS     cache attributes for a fixed time, without leases
   entry-timeout=SECONDS         the same for directory entries
@@ -187,6 +189,8 @@ pub struct MountOptions {
     pub hosts: Vec<String>,
     /// The brickd port on these hosts.
     pub port: u16,
+    /// This host's keys for a secured pool (`key-dir`).
+    pub key_dir: PathBuf,
     /// The volume name.
     pub volume: String,
     /// Path components of the subdirectory to mount; empty for the volume's root.
@@ -273,6 +277,9 @@ impl MountOptions {
         let mut options = MountOptions {
             hosts,
             port: DEFAULT_PORT,
+            key_dir: std::env::var_os(KeyDir::VARIABLE)
+                .unwrap_or(KeyDir::DEFAULT.into())
+                .into(),
             volume,
             subdir,
             source: line.spec.clone(),
@@ -360,6 +367,7 @@ impl MountOptions {
                 self.io_timeout = (!timeout.is_zero()).then_some(timeout);
             }
             "log-level" => self.log_level = parse_log_level(required_value()?)?,
+            "key-dir" => self.key_dir = PathBuf::from(required_value()?),
             "log-file" => self.log_file = Some(PathBuf::from(required_value()?)),
             "inode-limit" | "lru-limit" => {
                 let limit: usize = parse_number(key, required_value()?)?;

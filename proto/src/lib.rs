@@ -8,6 +8,7 @@ mod latency;
 pub mod layout;
 mod rebalance;
 mod results;
+pub mod security;
 pub mod wire;
 
 pub use handshake::Program;

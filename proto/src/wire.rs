@@ -28,8 +28,8 @@ pub const OLDEST: u32 = 1;
 /// reporting the level. The later ones are [`LEVEL_PLACEMENT`], [`LEVEL_COPIES`], [`LEVEL_SETS`],
 /// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
 /// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`], [`LEVEL_MIGRATIONS`],
-/// [`LEVEL_LEASES`], [`LEVEL_OPTIONS`] and [`LEVEL_HANDOVER`].
-pub const LEVEL: u32 = LEVEL_HANDOVER;
+/// [`LEVEL_LEASES`], [`LEVEL_OPTIONS`], [`LEVEL_HANDOVER`] and [`LEVEL_TLS`].
+pub const LEVEL: u32 = LEVEL_TLS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -70,6 +70,8 @@ pub const LEVEL_OPTIONS: u32 = 16;
 /// A primary hands its role to a backup and stays in sync. A heal sends a small file in one step:
 /// `HealFileStep`.
 pub const LEVEL_HANDOVER: u32 = 17;
+/// The pool can be secured: the registry command `ChangeSecurity`.
+pub const LEVEL_TLS: u32 = 18;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

@@ -58,7 +58,8 @@ fn run_client() {
         name: name.to_owned(),
         port: PORT,
     });
-    let view = ViewWatch::start(VOLUME, hosts.to_vec()).expect("watch the registry");
+    let view =
+        ViewWatch::start(VOLUME, hosts.to_vec(), Default::default()).expect("watch the registry");
     view.wait_first(TIMEOUT).expect("read the registry");
     let info = MountInfo {
         host: "clients".to_owned(),

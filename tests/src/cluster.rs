@@ -18,6 +18,7 @@ mod net;
 mod pool;
 mod power;
 mod process;
+mod security;
 mod usage;
 
 use std::fs;

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::name::QUARANTINE_DIR;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{self, Request};
-use mortar_proto::frame::{Frame, Kind, MAGIC, PREAMBLE_BYTES};
+use mortar_proto::data::{self, Reply, Request};
+use mortar_proto::frame::{self, Frame, Kind, MAGIC, PREAMBLE_BYTES};
 
 use crate::cluster::{Host, PORT, signal_process};
 
@@ -29,11 +29,14 @@ pub struct CountingProxy {
     acceptor: Option<std::thread::JoinHandle<()>>,
 }
 
+type Rewrite = Box<dyn FnMut(&mut Reply) + Send>;
+
 /// State shared by the proxy's threads.
 #[derive(Default)]
 struct ProxyState {
     requests: Mutex<Vec<String>>,
     drop_replies: AtomicBool,
+    rewrite: Mutex<Option<Rewrite>>,
     /// A request, and the process to stop before it is forwarded.
     freeze: Mutex<Option<(&'static str, u32)>>,
     /// (session, slot, sequence number) of each change whose reply was dropped.
@@ -97,6 +100,11 @@ impl CountingProxy {
         self.state.drop_replies.store(true, Ordering::Relaxed);
     }
 
+    /// Passes the replies on all later connections through `rewrite`.
+    pub fn rewrite_replies(&self, rewrite: impl FnMut(&mut Reply) + Send + 'static) {
+        *lock(&self.state.rewrite) = Some(Box::new(rewrite));
+    }
+
     /// Stops the process `pid` with SIGSTOP when the request `operations` is next sent, so that it
     /// does not see the reply.
     pub fn freeze_at(&self, operations: &'static str, pid: u32) {
@@ -149,7 +157,7 @@ fn proxy_connection(client: TcpStream, backend: SocketAddr, state: &Arc<ProxySta
     let Ok([mut client, mut brickd, mut other_client, mut other_brickd]) = joined() else {
         return;
     };
-    let state = state.clone();
+    let (state, rewriter) = (state.clone(), state.clone());
     let drop_next_reply: Arc<AtomicBool> = Arc::default();
     let drop_reply = drop_next_reply.clone();
     std::thread::spawn(move || {
@@ -157,10 +165,33 @@ fn proxy_connection(client: TcpStream, backend: SocketAddr, state: &Arc<ProxySta
         let _ = brickd.shutdown(Shutdown::Write);
     });
     std::thread::spawn(move || {
+        let _ = rewrite_replies(&other_brickd, &other_client, &rewriter);
         let _ = forward_replies(&mut other_brickd, &mut other_client, &drop_reply);
         let _ = other_client.shutdown(Shutdown::Both);
         let _ = other_brickd.shutdown(Shutdown::Both);
     });
+}
+
+/// Forwards frames while replies are to be rewritten. Returns at once for gRPC.
+fn rewrite_replies(
+    mut from: &TcpStream,
+    mut to: &TcpStream,
+    state: &ProxyState,
+) -> Result<(), frame::FrameError> {
+    let mut start = [0];
+    while from.peek(&mut start)? == 1 && start[0] == MAGIC[0] && lock(&state.rewrite).is_some() {
+        let frame = frame::receive(&mut from)?;
+        if frame.kind == Kind::Hello {
+            frame::send(&mut to, frame.kind, &frame.decode::<data::Hello>()?, &[])?;
+            continue;
+        }
+        let mut reply = frame.decode()?;
+        lock(&state.rewrite)
+            .iter_mut()
+            .for_each(|it| it(&mut reply));
+        frame::send(&mut to, frame.kind, &reply, &[&frame.payload])?;
+    }
+    Ok(())
 }
 
 /// Forwards replies until EOF, or until a reply arrives while `drop_reply` is set.

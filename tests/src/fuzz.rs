@@ -6,7 +6,7 @@ pub mod grpc;
 use std::fs;
 use std::time::{Duration, Instant};
 
-pub use generator::Generator;
+pub use generator::{Generator, enum_values, message_fields};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::cluster::{Cluster, Host};
@@ -26,6 +26,23 @@ pub fn run(
     set_up: fn() -> Cluster,
     round: impl Fn(&Cluster, &mut Generator) -> usize,
 ) {
+    repeat(regressions, |mut generator| {
+        let cluster = set_up();
+        let servers = Vec::from_iter(
+            cluster
+                .hosts()
+                .iter()
+                .filter(|it| it.brickd_pid().is_some()),
+        );
+        servers.iter().copied().for_each(cap_memory);
+        let sent = round(&cluster, &mut generator);
+        servers.into_iter().for_each(assert_alive);
+        sent
+    });
+}
+
+/// Like [`run`], for a round that sets up and checks its own processes.
+pub fn repeat(regressions: &[u64], round: impl Fn(Generator) -> usize) {
     let seconds = std::env::var("MORTAR_FUZZ_SECONDS");
     let seconds = seconds.map_or(0, |it| it.parse().expect("a number of seconds"));
     let deadline = Instant::now() + Duration::from_secs(seconds);
@@ -36,15 +53,7 @@ pub fn run(
     let mut sent = 0;
     for (done, seed) in seeds.enumerate() {
         println!("to repeat this round, set MORTAR_FUZZ_SEED={seed}");
-        let cluster = set_up();
-        let servers = cluster
-            .hosts()
-            .iter()
-            .filter(|it| it.brickd_pid().is_some());
-        let servers = Vec::from_iter(servers);
-        servers.iter().copied().for_each(cap_memory);
-        sent += round(&cluster, &mut Generator::new(seed));
-        servers.into_iter().for_each(assert_alive);
+        sent += round(Generator::new(seed));
         if done >= regressions.len() && Instant::now() >= deadline {
             return report::measurement(&format!("{sent} messages"));
         }
@@ -53,12 +62,17 @@ pub fn run(
 
 /// Limits the memory of the brickd on `host`.
 pub fn cap_memory(host: &Host) {
-    let pid = host.brickd_pid().and_then(|it| Pid::from_raw(it as i32));
+    cap_memory_of(host.brickd_pid().expect("a brickd"));
+}
+
+/// Limits the memory of a process.
+pub fn cap_memory_of(pid: u32) {
+    let pid = Pid::from_raw(pid as i32);
     let limit = Rlimit {
         current: Some(MEMORY_BYTES_MAX),
         maximum: Some(MEMORY_BYTES_MAX),
     };
-    prlimit(Some(pid.expect("a brickd")), Resource::Data, limit).expect("limit the memory");
+    prlimit(Some(pid.expect("a process")), Resource::Data, limit).expect("limit the memory");
 }
 
 /// Asserts that the brickd on `host` accepts connections and has logged no panic.

@@ -4,6 +4,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use mortar_common::Gfid;
+use mortar_net::tls::Protocol;
+use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{
     Caller, Create, Hello, KeepAlive, Lookup, Op, Reply, Request, Role, SessionOpen, SlotSeq,
     Unlink, op,
@@ -17,7 +19,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A data connection to a brick, with its own session.
 pub struct RawClient {
-    stream: TcpStream,
+    stream: Socket,
     session: u64,
     seq: u64,
     retransmit: bool,
@@ -38,10 +40,21 @@ impl RawClient {
     /// Like [`RawClient::open`], but as a client of the release with the pool level `level`.
     #[track_caller]
     pub fn open_at_level(host: &Host, volume: &Volume, level: u32) -> Self {
+        RawClient::open_with(host, volume, &host.dialer(), level)
+    }
+
+    /// Like [`RawClient::open`], but with the credentials of `dialer`.
+    #[track_caller]
+    pub fn open_as(host: &Host, volume: &Volume, dialer: &Dialer) -> Self {
+        RawClient::open_with(host, volume, dialer, mortar_proto::wire::LEVEL)
+    }
+
+    #[track_caller]
+    fn open_with(host: &Host, volume: &Volume, dialer: &Dialer, level: u32) -> Self {
         let session = rand::random::<u64>().max(1);
         let mut greeting = client_hello(volume, primary_of(volume), session);
         greeting.program.as_mut().expect("a program").level = level;
-        let mut client = RawClient::connect(host, &greeting);
+        let mut client = RawClient::connect(host, dialer, &greeting);
         let open = SessionOpen {
             host: host.name.clone(),
             pid: 1,
@@ -64,13 +77,24 @@ impl RawClient {
     /// If the brick rejects the connection.
     #[track_caller]
     pub fn connect_same_session(&self, host: &Host, volume: &Volume, brick: u64) -> Self {
-        RawClient::connect(host, &client_hello(volume, brick, self.session))
+        RawClient::connect(
+            host,
+            &host.dialer(),
+            &client_hello(volume, brick, self.session),
+        )
     }
 
+    /// Returns the id of the session.
+    pub fn session(&self) -> u64 {
+        self.session
+    }
+
+    /// Sends `greeting` with the credentials of `dialer`, and opens no session.
     #[track_caller]
-    fn connect(host: &Host, greeting: &Hello) -> Self {
-        let stream = host.connect(REPLY_TIMEOUT).expect("connect to brickd");
-        let response = hello(&stream, greeting);
+    pub fn connect(host: &Host, dialer: &Dialer, greeting: &Hello) -> Self {
+        let mut stream = host.connect_as(dialer, Protocol::Data);
+        let response = frame::send(&mut stream, Kind::Hello, greeting, &[])
+            .and_then(|()| frame::receive(&mut stream)?.decode::<Hello>());
         let response = response.expect("receive the Hello reply");
         assert_eq!(response.refusal, "", "the brick rejected the Hello");
         RawClient {

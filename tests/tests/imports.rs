@@ -19,6 +19,23 @@ const RULES: &[Rule] = &[
         may_not_name: &["std::fs", "mortar_client"],
     },
     Rule {
+        of: &["common/net"],
+        may_not_name: &["mortar_client", "fuser::", "brickd::"],
+    },
+    Rule {
+        of: &["brickd/src/auth.rs", "brickd/src/auth"],
+        may_not_name: &[
+            "crate::brick",
+            "crate::replica",
+            "crate::registry",
+            "crate::host",
+        ],
+    },
+    Rule {
+        of: &["brickd/src/security.rs", "brickd/src/security"],
+        may_not_name: &["crate::brick", "crate::replica", "crate::host"],
+    },
+    Rule {
         of: &["common/client"],
         may_not_name: &["std::fs::File", "fuser::", "fuse_client", "brickd::"],
     },

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use mortar_net::{Dialer, KeyDir, root_cause};
 use mortar_proto::control::Empty;
 use mortar_proto::control::admin_client::AdminClient;
+use mortar_proto::control::security_client::SecurityClient;
 use mortar_proto::registry::View;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
@@ -43,9 +45,11 @@ impl BrickdAddress {
     ///
     /// # Errors
     /// Returns the cause as a message.
-    pub async fn connect(&self, limit: Duration) -> Result<Channel, String> {
+    pub async fn connect(&self, key_dir: &Path, limit: Duration) -> Result<Channel, String> {
         let connected = match self {
-            BrickdAddress::Host(host) => tokio::time::timeout(limit, connect_tcp(host)).await,
+            BrickdAddress::Host(host) => {
+                tokio::time::timeout(limit, connect_tcp(host, key_dir)).await
+            }
             BrickdAddress::Socket(path) => tokio::time::timeout(limit, connect_unix(path)).await,
         };
         connected.unwrap_or_else(|_| Err("connection timed out".to_owned()))
@@ -108,10 +112,20 @@ impl<'a> Session<'a> {
 
     /// Connects to brickd and returns a client for its admin service.
     pub async fn client(&self) -> Result<AdminClient<Channel>, Failure> {
+        Ok(AdminClient::new(self.channel().await?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Connects to brickd and returns a client for its security service.
+    pub async fn security(&self) -> Result<SecurityClient<Channel>, Failure> {
+        Ok(SecurityClient::new(self.channel().await?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    async fn channel(&self) -> Result<Channel, Failure> {
         let address = BrickdAddress::from_flags(self.global);
-        let connected = address.connect(CONNECT_TIMEOUT.min(self.timeout)).await;
-        let channel = connected.map_err(|why| self.unreachable(&why))?;
-        Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+        let connected = address
+            .connect(&self.global.key_dir, CONNECT_TIMEOUT.min(self.timeout))
+            .await;
+        connected.map_err(|why| self.unreachable(&why))
     }
 
     /// Awaits the reply to a gRPC call for at most `--timeout`, and converts errors to user-facing
@@ -161,22 +175,10 @@ async fn connect_unix(path: &Path) -> Result<Channel, String> {
         .map_err(|error| root_cause(&error))
 }
 
-async fn connect_tcp(host: &str) -> Result<Channel, String> {
+async fn connect_tcp(host: &str, key_dir: &Path) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{}", host_and_port(host)))
         .map_err(|_| "invalid address, expected HOST[:PORT]".to_owned())?;
-    endpoint
-        .tcp_nodelay(true)
-        .connect()
-        .await
-        .map_err(|error| root_cause(&error))
-}
-
-/// Returns the message of the innermost source of `error`. tonic's own message ("transport error")
-/// is uninformative.
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    cause.to_string()
+    let dialer = Dialer::for_client(KeyDir::new(key_dir)).map_err(|it| it.to_string())?;
+    dialer.refresh(&endpoint).await?;
+    dialer.channel(&endpoint).await
 }

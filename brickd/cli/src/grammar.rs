@@ -1,6 +1,8 @@
 //! The clap definition of the command line. Where gluster uses keywords instead of flags (`replica
 //! 2 transport tcp … force`), the arguments are collected as is and parsed by `keywords`.
 
+mod pool;
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,6 +10,8 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use brickd::admin::{DATA_DIR, PORT, SOCKET_NAME};
+use mortar_net::KeyDir;
+pub use pool::{ClientCommand, PeerCommand, PoolCommand};
 
 /// The group used when none is given.
 const DEFAULT_GROUP: &str = "all";
@@ -65,6 +69,9 @@ pub struct Global {
     #[arg(long, global = true, value_name = "PATH", env = "MORTAR_SOCKET")]
     #[arg(default_value_os_t = default_socket())]
     pub socket: PathBuf,
+    /// Directory of this host's keys, for 'token' and for --host in a secured pool
+    #[arg(long, global = true, value_name = "DIR", env = KeyDir::VARIABLE, default_value = KeyDir::DEFAULT)]
+    pub key_dir: PathBuf,
     /// Timeout for each request to brickd, in seconds
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 120)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
@@ -81,14 +88,20 @@ pub enum Mode {
 }
 
 /// The top-level subcommands.
+// The aliases are abbreviations that were unambiguous in an earlier release.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Add, remove and list peers, the hosts of the pool
     #[command(subcommand, infer_subcommands = true)]
     Peer(PeerCommand),
-    /// List the pool's peers and control administrative access
+    /// List the pool's peers, turn on TLS and control administrative access
     #[command(subcommand, infer_subcommands = true)]
     Pool(PoolCommand),
+    /// Manage the hosts that may use a secured pool
+    #[command(subcommand, infer_subcommands = true)]
+    Client(ClientCommand),
+    /// Print the one-time token with which this host joins a secured pool, as a client or a peer
+    Token,
     /// Create, configure and inspect volumes
     #[command(subcommand, infer_subcommands = true)]
     Volume(VolumeCommand),
@@ -103,6 +116,7 @@ pub enum Command {
     /// Diagnose common problems and suggest a fix for each
     Doctor,
     /// Show live throughput and latency of volumes and clients, until Ctrl-C
+    #[command(aliases = ["t", "to"])]
     Top {
         /// Volume name [default: all]
         name: Option<String>,
@@ -179,6 +193,7 @@ pub enum Command {
         command: Vec<OsString>,
     },
     /// Print a shell completion script
+    #[command(alias = "c")]
     Completions {
         /// The shell to generate completions for
         shell: Shell,
@@ -188,44 +203,6 @@ pub enum Command {
     Man {
         /// Output directory
         dir: PathBuf,
-    },
-}
-
-/// Subcommands of `mortar peer`.
-#[derive(Clone, Debug, Subcommand)]
-pub enum PeerCommand {
-    /// Add a host to the pool
-    Probe {
-        /// Host name or address, with :PORT if brickd does not listen on the default port
-        #[arg(value_name = "HOST[:PORT]")]
-        peer: String,
-    },
-    /// Remove a host from the pool
-    Detach {
-        /// Host name or address
-        #[arg(value_name = "HOST")]
-        peer: String,
-        /// 'force': detach the host even if it is unreachable
-        #[arg(value_name = "force")]
-        words: Vec<String>,
-    },
-    /// Show the other peers and whether they are connected
-    Status,
-}
-
-/// Subcommands of `mortar pool`.
-#[derive(Clone, Debug, Subcommand)]
-pub enum PoolCommand {
-    /// List all peers, including this one
-    List,
-    /// Set which hosts may administer the pool over the network; without arguments, show the
-    /// setting
-    #[command(override_usage = "mortar pool admin-allow [all | peers | <HOST>...]")]
-    AdminAllow {
-        /// 'all', 'peers', or the addresses (10.0.0.7), networks (10.0.0.0/24) and host names to
-        /// allow in addition to the peers
-        #[arg(value_name = "HOST")]
-        hosts: Vec<String>,
     },
 }
 

@@ -30,6 +30,7 @@ mod rebalance;
 mod registry;
 mod remove_brick;
 mod salvage;
+mod security;
 mod set_headings;
 mod top;
 mod volume;
@@ -187,7 +188,7 @@ pub fn main() -> ExitCode {
         Err(error) => return report_usage_error(&error),
     };
     if let Command::Mount(mount) = &cli.command {
-        return local_commands::mount(mount); // Forks, so it must run before any thread starts.
+        return local_commands::mount(mount, &cli.global.key_dir); // Forks, so it must run before any thread starts.
     }
     let format = Format::from_flags(cli.global.json, cli.global.xml);
     match claims::run_holding_claim(&cli) {
@@ -287,6 +288,7 @@ fn run(cli: Cli) -> Result<Report, Failure> {
             .map_err(Failure),
         Command::Daemon { options } => local_commands::daemon(options),
         Command::Completions { shell } => Ok(local_commands::completions(shell)),
+        Command::Token => security::token(global),
         Command::Man { dir } => local_commands::man(&dir),
         Command::Migrate { from, to, last } => migrate::run(&from, &to, last, global.json),
         Command::Salvage {
@@ -311,6 +313,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Volume(command) => volume::run(command, &session).await,
         Command::Brick(command) => brick(command, &session).await,
         Command::Registry(command) => registry::run(command, &session).await,
+        Command::Client(command) => security::client(command, &session).await,
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {
             directory,
@@ -323,6 +326,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Member(MemberCommand::List { group }) => claims::list(&group, global).await,
         // These need no admin connection and were handled earlier.
         Command::Mount(_)
+        | Command::Token
         | Command::Demo(_)
         | Command::Member(MemberCommand::Join { .. })
         | Command::Migrate { .. }

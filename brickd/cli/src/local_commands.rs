@@ -31,10 +31,11 @@ pub fn is_called(name: &str) -> bool {
 
 /// Mounts a volume by running the `mount.mortar` entry point in this process, and returns its exit
 /// status. May fork, so call it before any thread starts.
-pub fn mount(mount: &Mount) -> ExitCode {
+pub fn mount(mount: &Mount, key_dir: &Path) -> ExitCode {
     let mut arguments: Vec<OsString> = vec![HELPER.into()];
     arguments.push(mount.source.clone().into());
     arguments.push(mount.mount_point.clone().into());
+    arguments.push(format!("-okey-dir={}", key_dir.display()).into());
     if !mount.options.is_empty() {
         arguments.push("-o".into());
         arguments.push(mount.options.join(",").into());

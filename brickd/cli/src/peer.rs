@@ -5,6 +5,7 @@ use std::fmt::Write;
 use mortar_common::PeerId;
 use mortar_proto::control::{
     Empty, PeerDetachRequest, PeerName, PeerState, PeerStatusReply, PoolAdminAllowRequest,
+    SecureRequest,
 };
 use serde_json::{Value, json};
 
@@ -20,10 +21,13 @@ const HOST_WIDTH_MIN: usize = 8;
 /// Runs a `mortar peer` subcommand: `probe`, `detach` or `status`.
 pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
-        PeerCommand::Probe { peer } => {
+        PeerCommand::Probe { peer, token } => {
             let mut client = session.client().await?;
             let done = session
-                .call(client.peer_probe(PeerName { host: peer }))
+                .call(client.peer_probe(PeerName {
+                    host: peer,
+                    token: token.unwrap_or_default(),
+                }))
                 .await?;
             if !done.failed && !done.message.is_empty() {
                 return Ok(Report::message(format!("peer probe: {}", done.message)));
@@ -47,7 +51,7 @@ pub async fn run(command: PeerCommand, session: &Session<'_>) -> Result<Report, 
     }
 }
 
-/// Runs a `mortar pool` subcommand: `list` or `admin-allow`.
+/// Runs a `mortar pool` subcommand.
 pub async fn pool(command: PoolCommand, session: &Session<'_>) -> Result<Report, Failure> {
     match command {
         PoolCommand::List => {
@@ -55,6 +59,28 @@ pub async fn pool(command: PoolCommand, session: &Session<'_>) -> Result<Report,
             let xml = schema::peers(reply.peers.iter());
             Ok(Report::new(pool_text(&reply), to_json(&reply)).with_xml(xml))
         }
+        PoolCommand::Secure { force } => report_outcome(
+            "pool secure",
+            session
+                .call(session.security().await?.secure(SecureRequest { force }))
+                .await?,
+        ),
+        PoolCommand::RotateCa => report_outcome(
+            "pool rotate-ca",
+            session
+                .call(session.security().await?.rotate_authority(Empty {}))
+                .await?,
+        ),
+        PoolCommand::WebToken => match session
+            .call(session.security().await?.new_web_token(Empty {}))
+            .await?
+        {
+            done if done.failed => report_outcome("pool web-token", done),
+            done => Ok(Report::new(
+                done.message.clone(),
+                json!({ "token": done.message }),
+            )),
+        },
         PoolCommand::AdminAllow { hosts } if hosts.is_empty() => {
             let view = session.view().await?;
             let text = match &view.admin_allow[..] {

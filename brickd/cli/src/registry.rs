@@ -2,10 +2,13 @@
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use mortar_common::PeerId;
-use mortar_proto::control::{Empty, RegistryMember, RegistryRecoverRequest, RegistryStatusReply};
+use mortar_proto::control::{
+    AuthorityKey, Empty, RegistryMember, RegistryRecoverRequest, RegistryStatusReply,
+};
 use mortar_proto::registry::View;
 use serde_json::{Value, json};
 
@@ -18,6 +21,22 @@ use super::{Failure, Report, report_outcome};
 const BACKUP_BYTES_MAX: u64 = 256 << 20;
 /// The byte order mark that Windows editors put at the start of a UTF-8 file.
 const BOM: &[u8] = "\u{feff}".as_bytes();
+
+/// What the backup of a secured pool holds besides the fields of the view.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub(super) struct Secrets {
+    /// With it, clients trust the restored pool.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    authority_key: String,
+}
+
+#[derive(serde::Serialize)]
+struct Backup<'a> {
+    #[serde(flatten)]
+    view: &'a View,
+    #[serde(flatten)]
+    secrets: Secrets,
+}
 
 /// Runs a `mortar registry` subcommand: `status`, `backup`, `restore` or `recover`.
 pub async fn run(command: RegistryCommand, session: &Session<'_>) -> Result<Report, Failure> {
@@ -58,9 +77,31 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     if view.pool == 0 {
         return Err(failed("this host is in no pool".to_owned()));
     }
-    let text = serde_json::to_string_pretty(&view).map_err(|error| failed(error.to_string()))?;
+    let (mut secrets, mut mode, mut warning) = (Secrets::default(), 0o666, "");
+    if let Some(current) = view.security.as_ref().and_then(|it| it.authorities.last()) {
+        secrets.authority_key = session
+            .call(session.security().await?.get_authority_key(Empty {}))
+            .await?
+            .pem;
+        if !secrets
+            .authority_key
+            .parse::<mortar_net::Key>()
+            .is_ok_and(|it| it.fingerprint().to_string() == current.key)
+        {
+            return Err(failed(
+                "this peer lacks the CA's key: use another peer, or run 'mortar pool rotate-ca'"
+                    .to_owned(),
+            ));
+        }
+        (mode, warning) = (0o600, ", but the key of the pool's CA: keep it secret");
+    }
+    let backup = Backup {
+        view: &view,
+        secrets,
+    };
+    let text = serde_json::to_string_pretty(&backup).map_err(|error| failed(error.to_string()))?;
     if file == Path::new("-") {
-        return Ok(Report::new(text, json!({ "view": view })));
+        return Ok(Report::new(text, json!({ "view": backup })));
     }
     let (_, note) = query_status(None, session).await?;
     if !note.is_empty() && file.exists() {
@@ -74,14 +115,20 @@ async fn backup(file: &Path, session: &Session<'_>) -> Result<Report, Failure> {
     // one.
     let part = temp_path(file);
     let write = || {
-        let mut new = std::fs::File::create(&part)?;
+        // A leftover would keep its mode.
+        let _ = std::fs::remove_file(&part);
+        let mut new = std::fs::File::options()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&part)?;
         new.write_all(text.as_bytes())?;
         new.sync_all()?;
         std::fs::rename(&part, file)
     };
     write().map_err(|error| failed(format!("{}: {error}", file.display())))?;
     Ok(Report::message(format!(
-        "registry backup: success: {} contains {} peers and {} volumes. It contains no file data",
+        "registry backup: success: {} contains {} peers and {} volumes. It contains no file data{warning}",
         file.display(),
         view.peers.len(),
         view.volumes.len()
@@ -95,7 +142,7 @@ fn temp_path(file: &Path) -> PathBuf {
 }
 
 /// Reads a backup. The error is the reason why `file` is none.
-pub(super) fn read_backup(file: &Path) -> Result<View, String> {
+pub(super) fn read_backup(file: &Path) -> Result<(View, Secrets), String> {
     let invalid = |why: &str| {
         format!("not a valid backup: {why}; use a file that 'mortar registry backup' has written")
     };
@@ -113,7 +160,9 @@ pub(super) fn read_backup(file: &Path) -> Result<View, String> {
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
         return Err("the file is in UTF-16: convert it with 'iconv -f utf-16 -t utf-8'".to_owned());
     }
-    let view: View = serde_json::from_slice(text.strip_prefix(BOM).unwrap_or(&text))
+    let text = text.strip_prefix(BOM).unwrap_or(&text);
+    let (view, secrets) = serde_json::from_slice::<View>(text)
+        .and_then(|view| Ok((view, serde_json::from_slice(text)?)))
         .map_err(|error| invalid(&error.to_string()))?;
     // The keys are strings, so they survive a tool that stores numbers as doubles.
     if view.peers.iter().any(|(id, peer)| *id != peer.id) {
@@ -123,7 +172,7 @@ pub(super) fn read_backup(file: &Path) -> Result<View, String> {
     }
     match view.pool == 0 || view.peers.is_empty() {
         true => Err(invalid("the pool ID or the peer list is missing")),
-        false => Ok(view),
+        false => Ok((view, secrets)),
     }
 }
 
@@ -134,12 +183,36 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
             file.display()
         ))
     };
-    let view = read_backup(file).map_err(failed)?;
-    let mut client = session.client().await?;
-    report_outcome(
-        "registry restore",
-        session.call(client.registry_restore(view)).await?,
-    )
+    let (view, Secrets { authority_key: pem }) = read_backup(file).map_err(failed)?;
+    let advice = match (&view.security, pem.is_empty()) {
+        (None, _) => "",
+        (Some(_), false) => {
+            ". 'mortar token' on each host prints its token. Check 'mortar client list', which is that of the backup"
+        }
+        (Some(_), true) => {
+            ". The file lacks the CA's key: run 'mortar pool rotate-ca', and add each peer and client again with a token from 'mortar token'"
+        }
+    };
+    if !pem.is_empty() {
+        report_outcome(
+            "registry restore",
+            session
+                .call(
+                    session
+                        .security()
+                        .await?
+                        .put_authority_key(AuthorityKey { pem }),
+                )
+                .await?,
+        )?;
+    }
+    let mut done = session
+        .call(session.client().await?.registry_restore(view))
+        .await?;
+    if !done.failed {
+        done.message += advice;
+    }
+    report_outcome("registry restore", done)
 }
 
 fn text(reply: &RegistryStatusReply) -> String {

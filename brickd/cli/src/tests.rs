@@ -359,7 +359,7 @@ fn backup_may_have_a_bom_and_a_wrong_file_is_refused_with_the_cause() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let read = |text: String| {
         std::fs::write(&file, text).unwrap();
-        super::registry::read_backup(file.path())
+        super::registry::read_backup(file.path()).map(|it| it.0)
     };
     let view = mortar_proto::registry::View {
         pool: 7,
@@ -386,9 +386,13 @@ fn backup_may_have_a_bom_and_a_wrong_file_is_refused_with_the_cause() {
     let rounded = read(text.replace("\"id\": 1,", "\"id\": 2,")).unwrap_err();
     assert!(rounded.contains("rounded"), "{rounded}");
     std::fs::write(&file, b"\xff\xfe{\0").unwrap();
-    let wide = super::registry::read_backup(file.path()).unwrap_err();
+    let wide = super::registry::read_backup(file.path())
+        .map(|it| it.0)
+        .unwrap_err();
     assert!(wide.contains("UTF-16"), "{wide}");
     file.as_file().set_len(6 << 30).unwrap();
-    let large = super::registry::read_backup(file.path()).unwrap_err();
+    let large = super::registry::read_backup(file.path())
+        .map(|it| it.0)
+        .unwrap_err();
     assert!(large.contains("larger than 256 MiB"), "{large}");
 }

@@ -8,6 +8,9 @@ use crate::options::MountAccess;
 /// Returns a one-line summary of which hosts may mount `volumes` and administer the pool. Where
 /// access is open to any host, the summary includes the command that restricts it.
 pub fn describe_access<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume>) -> String {
+    if view.security.as_ref().is_some_and(|it| it.required) {
+        return "The pool requires TLS: only its peers and the hosts in 'mortar client list' have access.".to_owned();
+    }
     let (restricted, open): (Vec<&Volume>, Vec<&Volume>) =
         { volumes }.partition(|volume| MountAccess::of(volume).is_some());
     let names = |volumes: &[&Volume]| {
@@ -52,6 +55,9 @@ pub fn describe_access<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume
         summary += &format!(
             " Besides root on the pool's hosts, these hosts may administer the pool: {hosts}."
         );
+    }
+    if view.security.is_some() {
+        summary += " TLS is not required yet: run 'mortar pool secure' again.";
     }
     summary.trim_start().to_owned()
 }

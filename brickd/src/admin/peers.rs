@@ -16,7 +16,11 @@ const PROBE_SELF: &str = "Probe on localhost not needed";
 const PEERS: &str = "peers";
 
 impl AdminService {
-    pub(super) async fn probe(&self, host: &str) -> Result<String, Refusal> {
+    pub(super) async fn probe(&self, host: &str, token: &str) -> Result<String, Refusal> {
+        let token = (!token.is_empty())
+            .then(|| token.parse())
+            .transpose()
+            .map_err(Refusal::new)?;
         check_host(host)?;
         let view = self.registry.view();
         let known = view.peers.values().find(|peer| has_host_name(peer, host));
@@ -27,7 +31,10 @@ impl AdminService {
             // recovery. The registry decides.
             Some(_) | None => {}
         }
-        let invited = tokio::time::timeout(REGISTRY_TIMEOUT, self.registry.invite(host.to_owned()));
+        let invited = tokio::time::timeout(
+            REGISTRY_TIMEOUT,
+            self.registry.invite(host.to_owned(), token),
+        );
         match invited.await {
             Err(_) => Err(Refusal(format!(
                 "{host} was probed but did not finish joining within {} s: check 'mortar peer \
@@ -110,7 +117,12 @@ impl AdminService {
             .registry
             .remove(mortar_common::PeerId(peer.id), request.force);
         match tokio::time::timeout(REGISTRY_TIMEOUT, removed).await {
-            Ok(done) => done.map(|()| String::new()),
+            Ok(done) => done.map(|()| match view.security {
+                Some(_) => format!(
+                    "{host} has held the CA's key: run 'mortar pool rotate-ca' unless you trust it"
+                ),
+                None => String::new(),
+            }),
             Err(_) => Err(Refusal(format!(
                 "detaching {host} did not finish within {} s: check 'mortar peer status'",
                 REGISTRY_TIMEOUT.as_secs()

@@ -12,6 +12,7 @@ use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
 
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
+use crate::auth::Principal;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -20,8 +21,8 @@ impl Admin for AdminService {
     type VolumeCheckStream = super::check::CheckReplyStream;
 
     async fn peer_probe(&self, request: Request<PeerName>) -> RpcResult<Done> {
-        let host = request.into_inner().host;
-        self.run_to_completion(|admin| async move { admin.probe(&host).await })
+        let PeerName { host, token } = request.into_inner();
+        self.run_to_completion(|admin| async move { admin.probe(&host, &token).await })
             .await
     }
 
@@ -116,8 +117,10 @@ impl Admin for AdminService {
             .await
     }
 
-    async fn get_view(&self, _: Request<Empty>) -> RpcResult<View> {
-        Ok(Response::new(self.registry.view().as_ref().clone()))
+    async fn get_view(&self, request: Request<Empty>) -> RpcResult<View> {
+        Ok(Response::new(
+            Principal::of_request(&request).restrict(View::clone(&self.registry.view())),
+        ))
     }
 
     async fn volume_status(&self, request: Request<VolumeName>) -> RpcResult<VolumeStatusReply> {
@@ -182,11 +185,12 @@ impl Admin for AdminService {
 impl AdminService {
     async fn restore(&self, view: View) -> Result<String, Refusal> {
         let others: Vec<String> = view.peers.values().map(|it| it.host.clone()).collect();
+        let token = view.security.as_ref().map_or("", |_| " --token TOKEN");
         self.registry.restore(view).await?;
         let me = self.registry.local().host;
         let others = others.iter().filter(|host| **host != me);
         let probes: Vec<String> = others
-            .map(|it| format!("'mortar peer probe {it}'"))
+            .map(|it| format!("'mortar peer probe {it}{token}'"))
             .collect();
         Ok(match probes.is_empty() {
             true => "the pool has been restored from the backup file".to_owned(),

@@ -388,12 +388,12 @@ async fn forcing_a_primary_needs_force_and_a_set_without_primary() {
 async fn probe_and_detach_use_glusterfs_messages() {
     let pool = Pool::new().await;
     let itself = "Probe on localhost not needed";
-    assert_eq!(pool.admin.probe("gfs01").await.unwrap(), itself);
-    assert_eq!(pool.admin.probe("localhost").await.unwrap(), itself);
-    let known = pool.admin.probe("gfs02").await.unwrap();
+    assert_eq!(pool.admin.probe("gfs01", "").await.unwrap(), itself);
+    assert_eq!(pool.admin.probe("localhost", "").await.unwrap(), itself);
+    let known = pool.admin.probe("gfs02", "").await.unwrap();
     assert!(known.starts_with("Host gfs02 port ") && known.ends_with("already in peer list"));
-    assert_eq!(pool.admin.probe("new").await.unwrap(), "");
-    let foreign = pool.admin.probe("foreign").await.unwrap_err().0;
+    assert_eq!(pool.admin.probe("new", "").await.unwrap(), "");
+    let foreign = pool.admin.probe("foreign", "").await.unwrap_err().0;
     assert!(
         foreign.contains("already part of another cluster"),
         "{foreign}"
@@ -401,7 +401,7 @@ async fn probe_and_detach_use_glusterfs_messages() {
     for bad in ["", "a b", "-h", "a\nb", "a/b"] {
         assert!(
             pool.admin
-                .probe(bad)
+                .probe(bad, "")
                 .await
                 .unwrap_err()
                 .0

@@ -8,6 +8,7 @@ use mortar_client::router::Router;
 use mortar_client::session::{Caching, Call, Idempotency, MountInfo};
 use mortar_client::view::{Host, ViewWatch};
 use mortar_common::{FsError, Gfid};
+use mortar_net::Dialer;
 use mortar_proto::control::{VolumeResetRequest, VolumeSetRequest};
 use mortar_proto::data::{Caller, GetAttr, Op, SetAttr, op};
 use mortar_proto::registry::command::What;
@@ -92,8 +93,9 @@ impl AdminService {
             port: peer.port as u16,
         };
         let hosts = self.registry.view().peers.values().map(host).collect();
-        let name = volume.to_owned();
-        let changed = tokio::task::spawn_blocking(move || chown_root(&name, hosts, owner)).await;
+        let (name, dialer) = (volume.to_owned(), self.peers.dialer());
+        let changed =
+            tokio::task::spawn_blocking(move || chown_root(&name, hosts, dialer, owner)).await;
         let why = changed.map_err(|error| error.to_string()).flatten().err()?;
         Some(format!(
             "cannot change the owner of the root directory: {why}; set the option again, or \
@@ -103,8 +105,13 @@ impl AdminService {
 }
 
 /// Changes the owner as a mount would, so that the change is replicated and leases are recalled.
-fn chown_root(volume: &str, hosts: Vec<Host>, owner: RootOwner) -> Result<(), String> {
-    let view = ViewWatch::start(volume, hosts).map_err(|error| error.to_string())?;
+fn chown_root(
+    volume: &str,
+    hosts: Vec<Host>,
+    dialer: Dialer,
+    owner: RootOwner,
+) -> Result<(), String> {
+    let view = ViewWatch::start(volume, hosts, dialer).map_err(|error| error.to_string())?;
     view.wait_first(CHOWN_TIMEOUT)?;
     let client = MountInfo {
         caching: Caching::Timeouts,

@@ -3,17 +3,26 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use mortar_proto::control::{claims_server, clients_server, pool_server};
+use mortar_proto::control::{
+    VolumeName, claims_server, clients_server, pool_server, security_server,
+};
+use mortar_proto::data::Hello;
 use tonic::Status;
-use tonic::transport::server::TcpConnectInfo;
 
+use super::control_connection::Caller;
+use crate::auth::methods::Requirement;
+use crate::auth::{Principal, security_of};
 use crate::host::{Access, BrickHost};
+use crate::web;
 
-/// Read-only `Pool` methods that any host may call, because clients and hosts outside the pool need
+/// Maximum size of a client's command on one volume, which is buffered to find the volume.
+const VOLUME_REQUEST_BYTES_MAX: usize = 1 << 20;
+/// Read-only `Pool` methods that are open to any address, because clients and hosts outside the pool need
 /// them. `GetRootNames` checks `auth.allow` itself.
 const PUBLIC_METHODS: [&str; 5] = ["WatchView", "Barrier", "GetRootNames", "Identify", "Recall"];
 
@@ -25,6 +34,7 @@ fn required_access(path: &str) -> Option<Access<'static>> {
         Some((pool_server::SERVICE_NAME, method)) if PUBLIC_METHODS.contains(&method) => None,
         // It checks `auth.allow` itself.
         Some((clients_server::SERVICE_NAME, "KeepAlive")) => None,
+        Some((security_server::SERVICE_NAME, "Enroll" | "Introduce")) => None,
         Some((claims_server::SERVICE_NAME, _)) => Some(Access::Claims),
         Some(_) | None => Some(Access::Administration),
     }
@@ -33,15 +43,70 @@ fn required_access(path: &str) -> Option<Access<'static>> {
 /// Middleware that forwards an authorized gRPC call and rejects any other with `PERMISSION_DENIED`.
 pub async fn authorize_grpc(
     State(host): State<Arc<BrickHost>>,
+    Extension(caller): Extension<Caller>,
     request: Request,
     next: Next,
 ) -> Response {
-    let Some(access) = required_access(request.uri().path()) else {
-        return next.run(request).await;
-    };
-    match admit(host, access, endpoints_of(&request)).await {
-        Ok(()) => next.run(request).await,
+    match authorize(host, caller, request).await {
+        Ok(request) => next.run(request).await,
         Err(refusal) => Status::permission_denied(refusal).into_http(),
+    }
+}
+
+/// Checks the caller's key and then its address. Attaches the caller to the request.
+async fn authorize(
+    host: Arc<BrickHost>,
+    caller: Caller,
+    request: Request,
+) -> Result<Request, String> {
+    let endpoints = endpoints_of(&request);
+    let (mut head, mut body) = request.into_parts();
+    let (principal, requirement) = (
+        host.identify(&caller.registration),
+        Requirement::of(head.uri.path()),
+    );
+    let mut named = VolumeName::default();
+    if let (Requirement::VolumeAdmin, Principal::Client(_)) = (requirement, &principal) {
+        let bytes = axum::body::to_bytes(body, VOLUME_REQUEST_BYTES_MAX)
+            .await
+            .map_err(|it| it.to_string())?;
+        named = first_message(&bytes).ok_or("the request is malformed")?;
+        body = bytes.into();
+    }
+    requirement.check(&principal, &named.volume)?;
+    if let Some(access) = required_access(head.uri.path()).filter(|_| principal != Principal::Peer)
+    {
+        admit(host, access, endpoints).await?;
+        if let (Access::Claims, Some((address, _))) = (access, endpoints) {
+            caller.registration.set_client(address, &Hello::default());
+        }
+    }
+    head.extensions.insert(principal);
+    head.extensions.insert(caller.tcp);
+    head.extensions.insert(caller.registration);
+    Ok(Request::from_parts(head, body))
+}
+
+/// Decodes the message in a gRPC body that the handler will get.
+fn first_message(body: &[u8]) -> Option<VolumeName> {
+    let ([0, length @ ..], rest) = body.split_first_chunk::<5>()? else {
+        return None;
+    };
+    prost::Message::decode(rest.get(..u32::from_be_bytes(*length) as usize)?).ok()
+}
+
+/// Middleware that demands HTTPS and the web token in a secured pool.
+pub async fn require_web_token(
+    State(host): State<Arc<BrickHost>>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (policy, transport) = (host.authenticator().policy(), caller.registration.transport);
+    match security_of(&policy).and_then(|it| web::token::refusal(it, transport, request.headers()))
+    {
+        Some(refusal) => refusal,
+        None => next.run(request).await,
     }
 }
 
@@ -60,7 +125,7 @@ pub async fn authorize_status_page(
 
 /// Returns the remote and local IP addresses of the request's connection, if known.
 fn endpoints_of(request: &Request) -> Option<(IpAddr, IpAddr)> {
-    let connection = request.extensions().get::<TcpConnectInfo>()?;
+    let connection = &request.extensions().get::<Caller>()?.tcp;
     Some((
         connection.remote_addr()?.ip(),
         connection.local_addr()?.ip(),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mortar_common::PeerId;
+use mortar_net::{Dialer, Token};
 use mortar_proto::control::{Examined, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use tonic::transport::Channel;
@@ -80,10 +81,18 @@ impl admin::Registry for AdminRegistry {
         })
     }
 
-    fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>> {
+    fn invite(
+        &self,
+        host: String,
+        token: Option<Token>,
+    ) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>> {
         Box::pin(async move {
             let (host, port) = split_port(&host)?;
-            let invited = self.0.invite(&host, port).await.map_err(Refusal::new)?;
+            let invited = self
+                .0
+                .invite(&host, port, token)
+                .await
+                .map_err(Refusal::new)?;
             match &invited {
                 registry::ProbeOutcome::Joined(_) => Ok(ProbeOutcome::Joined),
                 registry::ProbeOutcome::Reinstalled(_)
@@ -124,6 +133,10 @@ pub(super) struct AdminPeers(pub(super) Registry);
 impl Peers for AdminPeers {
     fn channel(&self, peer: &Peer) -> Result<Channel, Refusal> {
         self.0.connections().channel(peer).map_err(Refusal)
+    }
+
+    fn dialer(&self) -> Dialer {
+        self.0.authenticator().dialer().clone()
     }
 }
 

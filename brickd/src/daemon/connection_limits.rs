@@ -2,20 +2,12 @@
 //! connections for peers and administration.
 
 use std::collections::HashMap;
-use std::io;
 use std::num::NonZeroU32;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
-use std::time::Duration;
 
 use mortar_proto::data::Hello;
 use rustix::process::{Resource, getrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::time::{Instant, Sleep};
-use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// Maximum number of clients' data connections. New mounts get only the first half, because a
 /// failover multiplies the connections of the others.
@@ -25,8 +17,6 @@ const CLIENT_CONNECTIONS_MAX: usize = 8192;
 const THREADS_MAX: usize = CLIENT_CONNECTIONS_MAX + 2048;
 /// Maximum number of HTTP/1 connections (browsers and Prometheus).
 const HTTP_CONNECTIONS_MAX: usize = 128;
-/// Idle timeout of an HTTP/1 connection.
-const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 const TOO_FEW_DESCRIPTORS: &str =
     "it has too few descriptors for more clients; raise brickd's LimitNOFILE";
@@ -174,77 +164,5 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A gRPC or HTTP/1 connection together with the permits it holds.
-pub struct ControlConnection {
-    stream: TcpStream,
-    _descriptor: Permit,
-    /// Permit and idle timer of an HTTP/1 connection; `None` for gRPC.
-    page: Option<(Permit, Pin<Box<Sleep>>)>,
-}
-
-impl ControlConnection {
-    /// Wraps an accepted socket for async I/O. Must be called in a tokio runtime context.
-    ///
-    /// The connection holds two permits until it closes: `descriptor` counts against the limit on
-    /// file descriptors, and `page` against the limit on HTTP/1 connections. `page` is `None` for
-    /// gRPC. Only HTTP/1 connections get an idle timeout.
-    pub fn new(
-        stream: std::net::TcpStream,
-        descriptor: Permit,
-        page: Option<Permit>,
-    ) -> io::Result<Self> {
-        Ok(ControlConnection {
-            stream: TcpStream::from_std(stream)?,
-            _descriptor: descriptor,
-            page: page.map(|permit| (permit, Box::pin(tokio::time::sleep(HTTP_IDLE_TIMEOUT)))),
-        })
-    }
-}
-
-impl Connected for ControlConnection {
-    type ConnectInfo = TcpConnectInfo;
-
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.stream.connect_info()
-    }
-}
-
-impl AsyncRead for ControlConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        let Some((_, idle)) = &mut self.page else {
-            return read;
-        };
-        if read.is_ready() {
-            idle.as_mut().reset(Instant::now() + HTTP_IDLE_TIMEOUT);
-            return read;
-        }
-        let timed_out = idle.as_mut().poll(context);
-        timed_out.map(|()| Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl AsyncWrite for ControlConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

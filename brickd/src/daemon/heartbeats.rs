@@ -15,7 +15,8 @@ use tonic::transport::server::TcpConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connection_limits::{ConnectionLimits, MountPermit};
-use crate::host::{Access, BrickHost};
+use crate::auth::Registration;
+use crate::host::{Access, AccessDenied, BrickHost};
 use crate::replica::clients::heartbeats::{CoveredSession, HeartbeatContext};
 use crate::replica::core::VotingMode;
 use crate::replica::{Summons, now_ms};
@@ -55,11 +56,17 @@ impl Clients for HeartbeatService {
         let endpoints = connection
             .and_then(|it| Some((it.remote_addr()?.ip(), it.local_addr()?.ip())))
             .ok_or_else(|| Status::internal("the connection has no address"))?;
+        let caller = request
+            .extensions()
+            .get()
+            .cloned()
+            .ok_or_else(|| Status::internal("the connection is not registered"))?;
         let (summon, summoned) = mpsc::channel(SUMMONSES_MAX);
         let client = Client {
             host: Arc::clone(&self.host),
             limits: Arc::clone(&self.limits),
             endpoints,
+            caller,
             heartbeats: request.into_inner(),
             hello: Hello::default(),
             permit: None,
@@ -81,6 +88,7 @@ struct Client {
     host: Arc<BrickHost>,
     limits: Arc<ConnectionLimits>,
     endpoints: (IpAddr, IpAddr),
+    caller: Arc<Registration>,
     heartbeats: Streaming<Heartbeat>,
     hello: Hello,
     /// Counts the mount against `--max-clients` while it has no other connection.
@@ -108,6 +116,14 @@ impl Client {
         };
         if self.previous_reply_ms == 0 {
             self.hello = heartbeat.hello.take().unwrap_or_default();
+            // A change of the caller's rights closes the connection.
+            self.host
+                .privilege(&self.caller.principal(), &self.hello)
+                .map_err(|refusal| match refusal {
+                    AccessDenied::NotAllowed(why) => Status::permission_denied(why),
+                    AccessDenied::Unrecognized(why) => Status::unavailable(why),
+                })?;
+            self.caller.set_client(self.endpoints.0, &self.hello);
         }
         self.admit().await?;
         Ok(Some(self.reply(&heartbeat)))
@@ -143,6 +159,7 @@ impl Client {
         let interval_ms = heartbeat.interval_ms.clamp(INTERVAL_MS, IDLE_INTERVAL_MS);
         let context = HeartbeatContext {
             hello: &self.hello,
+            key: self.caller.transport.key(),
             now_ms: now_ms(),
             previous_reply_ms: self.previous_reply_ms,
             extra_delay_ms: u64::from(interval_ms - INTERVAL_MS),

@@ -3,21 +3,26 @@
 //! thread.
 
 use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mortar_net::Socket;
+use mortar_net::tls::Protocol;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire::{self, VersionSupport};
 use socket2::{SockRef, TcpKeepalive};
 use tracing::{debug, info};
 
-use super::connection_limits::{ConnectionLimits, ControlConnection, Permit};
-use super::opening::{self, Protocol};
+use super::connection_limits::{ConnectionLimits, Permit};
+use super::control_connection::ControlConnection;
+use super::opening::{self, Opening};
 use super::relay;
+use crate::auth::Transport;
 use crate::host::{AccessDenied, BrickHost};
+use crate::replica::clients::privilege::Privilege;
 
 /// Delay after a failed accept. The likely cause is descriptor exhaustion, and no event signals
 /// when descriptors become available.
@@ -109,7 +114,7 @@ fn accept(
 }
 
 fn serve(
-    mut connection: TcpStream,
+    connection: TcpStream,
     descriptor: Permit,
     host: &Arc<BrickHost>,
     grpc: &Grpc,
@@ -123,9 +128,11 @@ fn serve(
         .with_interval(KEEPALIVE)
         .with_retries(3);
     SockRef::from(&connection).set_tcp_keepalive(&alive)?;
-    let protocol = opening::wait(&connection)?;
+    let (protocol, tls) = match opening::wait(&connection)? {
+        Opening::Plaintext(protocol) => (protocol, None),
+        Opening::Tls(protocol) => (protocol, Some(host.server_configs()?.get(protocol))),
+    };
     if protocol != Protocol::Data {
-        connection.set_nonblocking(true)?;
         let page = match (protocol == Protocol::Http).then(|| limits.try_acquire_http()) {
             Some(None) => {
                 host.overload().record_refusal("too many HTTP connections");
@@ -133,17 +140,25 @@ fn serve(
             }
             page => page.flatten(),
         };
-        let handed =
-            host.in_control_runtime(|| ControlConnection::new(connection, descriptor, page))?;
+        let handed = host.in_control_runtime(ControlConnection::accept(
+            connection,
+            tls.map(Into::into),
+            host.authenticator(),
+            descriptor,
+            page,
+        ))?;
         return grpc.blocking_send(handed).map_err(|_| FrameError::Closed);
     }
-    let frame = frame::receive(&mut connection)?;
-    if frame.kind != Kind::Hello {
-        return Err(FrameError::Kind(frame.kind as u8));
-    }
-    let hello: Hello = frame.decode()?;
+    let (mut connection, hello) = opening::receive_hello(connection, tls)?;
+    let transport = connection
+        .remote_key()
+        .map_or(Transport::Plaintext, |it| Transport::Tls(Some(it)));
+    let shutter = connection.clone();
+    let caller = host
+        .authenticator()
+        .register(transport, move || drop(shutter.shutdown(Shutdown::Both)));
     let us = (host.name(), VersionSupport::ours());
-    let address = connection.peer_addr()?.ip();
+    let address = connection.tcp().peer_addr()?.ip();
     let them = match hello.role() {
         Role::Client => format!("the client {address}"),
         _ => format!("the peer {address}"),
@@ -151,20 +166,27 @@ fn serve(
     if let Err(refusal) = wire::negotiate((&us.0, &us.1), (&them, &hello.version_support())) {
         return refuse(&mut connection, host, refusal);
     }
-    if let Err(refusal) = host.admit(&hello, &connection) {
-        debug!(%refusal, "connection refused by access control");
-        let reply = Hello {
-            not_allowed: matches!(refusal, AccessDenied::NotAllowed(_)),
-            ..hello_reply(host, refusal.to_string())
-        };
-        return frame::send(&mut connection, Kind::Hello, &reply, &[]);
-    }
+    let principal = caller.principal();
+    let privilege = match host.admit(&principal, &hello, &connection) {
+        Ok(privilege) => privilege,
+        Err(refusal) => {
+            debug!(%refusal, "connection refused by access control");
+            let reply = Hello {
+                not_allowed: matches!(refusal, AccessDenied::NotAllowed(_)),
+                ..hello_reply(host, refusal.to_string())
+            };
+            return frame::send(&mut connection, Kind::Hello, &reply, &[]);
+        }
+    };
     let is_client = hello.role() == Role::Client;
-    let endpoints = (address, connection.local_addr()?.ip());
+    if is_client && !hello.relayed {
+        caller.set_client(address, &hello);
+    }
+    let endpoints = (address, connection.tcp().local_addr()?.ip());
     let mount = || (!host.is_from_pool(endpoints)).then_some(&hello);
     let acquire = || limits.try_acquire_client(mount());
     match is_client.then(acquire).transpose() {
-        Ok(_permit) => dispatch(connection, hello, host),
+        Ok(_permit) => dispatch(connection, hello, privilege, host),
         Err(refusal) => {
             host.overload().record_refusal(&refusal);
             let reply = Hello {
@@ -177,8 +199,9 @@ fn serve(
 }
 
 fn dispatch(
-    mut connection: TcpStream,
+    mut connection: Socket,
     hello: Hello,
+    privilege: Privilege,
     host: &Arc<BrickHost>,
 ) -> Result<(), FrameError> {
     match hello.role() {
@@ -200,9 +223,11 @@ fn dispatch(
             Err(refusal) => refuse(&mut connection, host, refusal),
         },
         Role::Client | Role::Peer => match host.addressed_brick(&hello) {
-            Ok(brick) => brick.replica().serve(connection, &hello, &*brick),
+            Ok(brick) => brick
+                .replica()
+                .serve(connection, &hello, privilege, &*brick),
             Err(refusal) => match host.relay_target(&hello) {
-                Some(target) => match relay::open(&hello, &target) {
+                Some(target) => match relay::open(&connection, &hello, target) {
                     Ok(opened) => relay::serve(connection, opened),
                     Err(refusal) => refuse(&mut connection, host, refusal),
                 },
@@ -213,7 +238,7 @@ fn dispatch(
 }
 
 fn refuse(
-    connection: &mut TcpStream,
+    connection: &mut Socket,
     host: &Arc<BrickHost>,
     refusal: String,
 ) -> Result<(), FrameError> {
@@ -222,7 +247,7 @@ fn refuse(
 }
 
 fn send_hello_reply(
-    connection: &mut TcpStream,
+    connection: &mut Socket,
     host: &Arc<BrickHost>,
     refusal: String,
 ) -> Result<(), FrameError> {

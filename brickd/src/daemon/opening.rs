@@ -1,13 +1,19 @@
-//! Waits for the opening of a new connection: its Hello frame, HTTP/2 preface or HTTP/1 request head.
+//! Waits for the opening of a new connection: its Hello frame, HTTP/2 preface, HTTP/1 request head or
+//! TLS `ClientHello`.
 //!
 //! The opening stays in the socket buffer until it is complete. So one deadline and one size limit
 //! cover all protocols, however slowly the bytes arrive.
 
-use std::io;
+use std::io::{self, Read};
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mortar_proto::frame::{FrameError, MAGIC, Preamble};
+use mortar_net::Socket;
+use mortar_net::tls::{HANDSHAKE_RECORD, Protocol};
+use mortar_proto::data::Hello;
+use mortar_proto::frame::{self, FrameError, Kind, MAGIC, Preamble};
+use tokio_rustls::rustls::ServerConfig;
 
 use super::HELLO_TIMEOUT;
 
@@ -22,16 +28,39 @@ const PREFIXES: [(&[u8], Protocol); 4] = [
     (b"HEAD", Protocol::Http),
 ];
 
-/// The protocols on brickd's port.
+/// How a connection starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Protocol {
-    Data,
-    Grpc,
-    Http,
+pub(super) enum Opening {
+    Plaintext(Protocol),
+    Tls(Protocol),
+}
+
+/// Reads the Hello of a data connection, after the handshake with `tls` if that is given.
+pub(super) fn receive_hello(
+    connection: TcpStream,
+    tls: Option<Arc<ServerConfig>>,
+) -> Result<(Socket, Hello), FrameError> {
+    let (began, mut socket) = (Instant::now(), Socket::from(connection));
+    let frame = match tls {
+        None => frame::receive(&mut socket)?,
+        Some(config) => {
+            let is_late = || began.elapsed() >= HELLO_TIMEOUT;
+            socket.set_read_timeout(Some(HELLO_TIMEOUT / 10))?;
+            socket = socket.accept_tls(config, &is_late)?;
+            let frame =
+                frame::receive(&mut socket.reader_until(&is_late).take(OPENING_BYTES_MAX as u64))?;
+            socket.set_read_timeout(None)?;
+            frame
+        }
+    };
+    match frame.kind {
+        Kind::Hello => Ok((socket, frame.decode()?)),
+        other => Err(FrameError::Kind(other as u8)),
+    }
 }
 
 /// Returns the protocol of `connection` once its opening can be read without blocking.
-pub(super) fn wait(connection: &TcpStream) -> Result<Protocol, FrameError> {
+pub(super) fn wait(connection: &TcpStream) -> Result<Opening, FrameError> {
     let deadline = Instant::now() + HELLO_TIMEOUT;
     // Only the first peek can block.
     connection.set_read_timeout(Some(HELLO_TIMEOUT))?;
@@ -53,7 +82,15 @@ pub(super) fn wait(connection: &TcpStream) -> Result<Protocol, FrameError> {
 }
 
 /// Returns the protocol if `received` starts with a complete opening, and `None` if it may yet.
-fn classify(received: &[u8]) -> Result<Option<Protocol>, FrameError> {
+fn classify(received: &[u8]) -> Result<Option<Opening>, FrameError> {
+    if received.first() == Some(&HANDSHAKE_RECORD) {
+        return match Protocol::of_client_hello(received)? {
+            None if received.len() >= OPENING_BYTES_MAX => {
+                Err(FrameError::OpeningTooLarge(OPENING_BYTES_MAX))
+            }
+            protocol => Ok(protocol.map(Opening::Tls)),
+        };
+    }
     let matches = |prefix: &[u8]| received.starts_with(prefix) || prefix.starts_with(received);
     let Some((prefix, protocol)) = PREFIXES.into_iter().find(|it| matches(it.0)) else {
         let byte = |at| received.get(at).copied().unwrap_or(0);
@@ -76,7 +113,7 @@ fn classify(received: &[u8]) -> Result<Option<Protocol>, FrameError> {
     if needed > OPENING_BYTES_MAX {
         return Err(FrameError::OpeningTooLarge(OPENING_BYTES_MAX));
     }
-    Ok((needed <= received.len()).then_some(protocol))
+    Ok((needed <= received.len()).then_some(Opening::Plaintext(protocol)))
 }
 
 #[cfg(test)]
@@ -108,7 +145,7 @@ mod tests {
         ] {
             let sent = [opening, b"next"].concat();
             for length in 1..=sent.len() {
-                let expected = (length >= opening.len()).then_some(protocol);
+                let expected = (length >= opening.len()).then_some(Opening::Plaintext(protocol));
                 assert_eq!(classify(&sent[..length]).unwrap(), expected);
             }
         }

@@ -4,14 +4,20 @@
 //! The relay only forwards bytes, starting with the client's own Hello. The session, its slots and
 //! all guarantees remain between the client and the brick, as on a direct connection. The relay
 //! ends when either side closes.
+//!
+//! The relay never lends its key. A client that has come with TLS starts a second session, which ends at
+//! the brick's host.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 
+use mortar_net::tls::Protocol;
+use mortar_net::{Dialer, Socket};
 use mortar_proto::data::Hello;
 use mortar_proto::frame::{self, FrameError, Kind};
 use tracing::{debug, info};
 
+use super::opening::{self, Opening};
 use crate::link::{self, ConnectTarget};
 
 /// Size of the copy buffer in each direction.
@@ -19,18 +25,38 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Stack size of the thread that forwards from the brick to the client.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Connects to a brick's host on behalf of a client that cannot reach it directly, and forwards the
-/// client's Hello handshake. Returns the connection and the brick's Hello reply.
+/// Connects to a brick's host on behalf of a client that cannot reach it directly. Returns the
+/// connection and the reply to `hello`.
 ///
 /// # Errors
 /// Returns a message if this host cannot connect to the brick's host either.
-pub fn open(hello: &Hello, target: &ConnectTarget) -> Result<(TcpStream, Hello), String> {
-    let onward = Hello {
-        relayed: true,
-        ..hello.clone()
+pub fn open(
+    client: &Socket,
+    hello: &Hello,
+    mut target: ConnectTarget,
+) -> Result<(Socket, Hello), String> {
+    target.dialer = Dialer::default();
+    let opened = match client.remote_key() {
+        Some(_) => link::connect(&target)
+            .map(|it| {
+                (
+                    it,
+                    Hello {
+                        tunnel: true,
+                        ..Hello::new(hello.role())
+                    },
+                )
+            })
+            .map_err(FrameError::Io),
+        None => link::open(
+            &target,
+            &Hello {
+                relayed: true,
+                ..hello.clone()
+            },
+        ),
     };
-    link::open(target, &onward)
-        .map_err(|error| format!("cannot relay the connection to {}: {error}", target.host))
+    opened.map_err(|error| format!("cannot relay the connection to {}: {error}", target.host))
 }
 
 /// Sends the brick's Hello reply to the relayed client, then forwards bytes in both directions
@@ -38,22 +64,24 @@ pub fn open(hello: &Hello, target: &ConnectTarget) -> Result<(TcpStream, Hello),
 ///
 /// # Errors
 /// Fails if the reply cannot be sent or the forwarding cannot be started.
-pub fn serve(
-    mut client: TcpStream,
-    (mut brick, reply): (TcpStream, Hello),
-) -> Result<(), FrameError> {
+pub fn serve(mut client: Socket, (mut brick, reply): (Socket, Hello)) -> Result<(), FrameError> {
     frame::send(&mut client, Kind::Hello, &reply, &[])?;
     if !reply.refusal.is_empty() {
         return Ok(());
     }
-    let client_address = client.peer_addr().map(|address| address.to_string());
-    let brick_address = brick.peer_addr().map(|address| address.to_string());
+    let mut client = client.without_tls();
+    // No other protocol may appear to come from this host's address.
+    if reply.tunnel && opening::wait(client.tcp())? != Opening::Tls(Protocol::Data) {
+        return Ok(());
+    }
+    let client_address = client.tcp().peer_addr().map(|address| address.to_string());
+    let brick_address = brick.tcp().peer_addr().map(|address| address.to_string());
     info!(
         client = client_address.unwrap_or_default(),
         brick = brick_address.unwrap_or_default(),
         "relaying a client connection to a brick that the client cannot reach directly"
     );
-    let (mut from_brick, mut to_client) = (brick.try_clone()?, client.try_clone()?);
+    let (mut from_brick, mut to_client) = (brick.clone(), client.clone());
     let back = std::thread::Builder::new()
         .name("relay".to_owned())
         .stack_size(STACK_BYTES)
@@ -66,7 +94,7 @@ pub fn serve(
 }
 
 /// Copies bytes from `from` to `to` until EOF or an error, then shuts down both sockets.
-fn forward(from: &mut TcpStream, to: &mut TcpStream) {
+fn forward(from: &mut Socket, to: &mut Socket) {
     let mut buffer = vec![0; BUFFER_BYTES];
     let outcome: io::Result<()> = loop {
         match from.read(&mut buffer) {

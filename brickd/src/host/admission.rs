@@ -1,24 +1,27 @@
 //! Access control for data connections and for remote administration of the pool.
 //!
-//! The identity in a peer's Hello is trusted, because there are no certificates. Source addresses
-//! are checked only where an administrator has restricted them.
+//! Source addresses are checked only where an administrator has restricted them. In a secured pool,
+//! these checks follow that of the caller's key.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, TcpStream};
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use mortar_common::{BrickId, PeerId};
+use mortar_net::Socket;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::View;
 use mortar_proto::wire::LEVEL_SERVICES;
 use tracing::{info, warn};
 
 use super::BrickHost;
+use crate::auth::Principal;
 use crate::options::{HostList, MountAccess, squashes_root};
 use crate::replica::Replica;
+use crate::replica::clients::privilege::Privilege;
 
 /// Minimum interval between log lines about denials for the same caller.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -169,26 +172,33 @@ impl BrickHost {
     ///
     /// # Errors
     /// Returns the reason for the denial.
-    pub fn admit(&self, hello: &Hello, connection: &TcpStream) -> Result<(), AccessDenied> {
+    pub fn admit(
+        &self,
+        caller: &Principal,
+        hello: &Hello,
+        connection: &Socket,
+    ) -> Result<Privilege, AccessDenied> {
         let (role, who) = (hello.role(), CallerIdentity::of(hello));
         let view = self.registry.view();
         let endpoints = endpoints_of(connection)
             .map_err(|error| AccessDenied::Unrecognized(error.to_string()))?;
         let access = Access::Data(role, &hello.volume);
-        let admitted = self.may(access, who, endpoints, &view);
-        let admitted =
-            admitted.and_then(|()| self.check_root_squash_support(hello, endpoints, &view));
+        let admitted = self.privilege(caller, hello).and_then(|privilege| {
+            self.may(access, who, endpoints, &view)?;
+            self.check_root_squash_support(hello, endpoints, &view)
+                .map(|()| privilege)
+        });
         // A peer that has just joined knows no other peers yet. They will retry, so do not log.
         let knows_others = !view.peers.is_empty();
         match &admitted {
-            Ok(()) if matches!(role, Role::Link | Role::Watch) => {
+            Ok(_) if matches!(role, Role::Link | Role::Watch) => {
                 self.peer_addresses
                     .record_link_source(who.peer, endpoints.0);
             }
             Err(refusal) if knows_others && self.denial_log.should_log(role, who) => {
                 info!(address = %endpoints.0, peer = %who.peer, ?role, %refusal, "connection refused by access control");
             }
-            Ok(()) | Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
         admitted
     }
@@ -319,8 +329,11 @@ impl BrickHost {
 }
 
 /// Returns the remote and local IP addresses of `connection`.
-fn endpoints_of(connection: &TcpStream) -> io::Result<(IpAddr, IpAddr)> {
-    Ok((connection.peer_addr()?.ip(), connection.local_addr()?.ip()))
+fn endpoints_of(connection: &Socket) -> io::Result<(IpAddr, IpAddr)> {
+    Ok((
+        connection.tcp().peer_addr()?.ip(),
+        connection.tcp().local_addr()?.ip(),
+    ))
 }
 
 /// Rate limiter for logging access denials. A denied caller retries many times per second.

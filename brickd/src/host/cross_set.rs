@@ -91,7 +91,8 @@ impl BrickHost {
             name: local.host.clone(),
             port: local.port as u16,
         };
-        let view = ViewWatch::start(name, vec![own]).map_err(|error| error.to_string())?;
+        let view =
+            ViewWatch::start(name, vec![own], self.dialer()).map_err(|error| error.to_string())?;
         view.wait_first(FIRST_VIEW_TIMEOUT)?;
         let mounted = MountInfo {
             caching: mortar_client::session::Caching::Timeouts,

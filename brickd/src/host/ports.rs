@@ -2,12 +2,12 @@
 //! replicas.
 
 use std::io;
-use std::net::TcpStream;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, Gfid, PeerId, VolumeId};
+use mortar_net::Socket;
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::{
@@ -188,7 +188,7 @@ impl Ports for SetPorts {
         }
     }
 
-    fn connect(&self, to: BrickId, mut hello: Hello) -> Result<(TcpStream, Hello), FrameError> {
+    fn connect(&self, to: BrickId, mut hello: Hello) -> Result<(Socket, Hello), FrameError> {
         let unknown = || {
             io::Error::new(
                 io::ErrorKind::NotFound,
@@ -204,6 +204,7 @@ impl Ports for SetPorts {
             port: peer.port,
             from_peer: me,
             from_process: host.links().process(),
+            dialer: host.dialer(),
         };
         link::open(&target, &hello)
     }

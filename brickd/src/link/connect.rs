@@ -3,9 +3,11 @@
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mortar_common::{Incarnation, PeerId};
+use mortar_net::tls::Protocol;
+use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire;
@@ -24,6 +26,8 @@ pub struct ConnectTarget {
     pub from_peer: PeerId,
     /// Incarnation of the local brickd process.
     pub from_process: Incarnation,
+    /// The credentials to present.
+    pub dialer: Dialer,
 }
 
 impl ConnectTarget {
@@ -45,13 +49,13 @@ impl ConnectTarget {
 /// [`FrameError::Io`] with the last address's error if none works; `ConnectionRefused` means that
 /// nothing listens there. [`FrameError::Release`] if the two releases are incompatible. Also fails
 /// on a malformed reply.
-pub fn open(target: &ConnectTarget, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
+pub fn open(target: &ConnectTarget, hello: &Hello) -> Result<(Socket, Hello), FrameError> {
     let mut last = io::Error::new(
         io::ErrorKind::NotFound,
         format!("host {} does not resolve to any address", target.host),
     );
     for address in resolve(&target.host, target.port)? {
-        match open_at(address, hello) {
+        match open_at(address, &target.dialer, hello) {
             Ok((connection, reply)) => {
                 let us = match hello.role() {
                     Role::Client => "the client",
@@ -71,16 +75,35 @@ pub fn open(target: &ConnectTarget, hello: &Hello) -> Result<(TcpStream, Hello),
     Err(last.into())
 }
 
-/// Connects to `address`, sends `hello`, and returns the connection and the Hello reply. Unlike
-/// [`open`], does not check protocol compatibility.
+/// Opens a TCP connection to a peer, and sends nothing.
 ///
 /// # Errors
-/// Fails on an I/O error, a timeout or a malformed reply.
-pub fn open_at(address: SocketAddr, hello: &Hello) -> Result<(TcpStream, Hello), FrameError> {
-    let mut connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-    connection.set_nodelay(true)?;
+/// The last address's error if none works.
+pub fn connect(target: &ConnectTarget) -> io::Result<Socket> {
+    let mut connected = Err(io::ErrorKind::NotFound.into());
+    for address in resolve(&target.host, target.port)? {
+        connected = connected.or_else(|_| connect_to(address));
+    }
+    connected
+}
+
+fn connect_to(address: SocketAddr) -> io::Result<Socket> {
+    let connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+    connection.set_nodelay(true).map(|()| connection.into())
+}
+
+fn open_at(
+    address: SocketAddr,
+    dialer: &Dialer,
+    hello: &Hello,
+) -> Result<(Socket, Hello), FrameError> {
+    let connection = connect_to(address)?;
     connection.set_read_timeout(Some(CONNECT_TIMEOUT))?;
     connection.set_write_timeout(Some(CONNECT_TIMEOUT))?;
+    let began = Instant::now();
+    let mut connection = dialer.start(connection, Protocol::Data, &|| {
+        began.elapsed() >= CONNECT_TIMEOUT
+    })?;
     frame::send(&mut connection, Kind::Hello, hello, &[])?;
     let reply = frame::receive(&mut connection)?;
     let reply = reply.decode()?;

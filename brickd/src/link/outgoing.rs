@@ -1,10 +1,10 @@
 //! Sending side of a peer link: one thread sends the messages in order over one connection.
 
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use mortar_net::Socket;
 use mortar_proto::data::{LinkMessage, Role};
 use mortar_proto::frame::{self, Kind};
 use socket2::SockRef;
@@ -36,7 +36,7 @@ pub(super) fn start(target: ConnectTarget, messages: Receiver<LinkMessage>, stop
 }
 
 fn run(target: &ConnectTarget, messages: &Receiver<LinkMessage>, stop: &StopFlag) {
-    let mut connection: Option<TcpStream> = None;
+    let mut connection: Option<Socket> = None;
     let mut failed_at: Option<Instant> = None;
     while !stop.is_stopped() {
         let message = match messages.recv_timeout(STOP_POLL_INTERVAL) {
@@ -57,11 +57,11 @@ fn run(target: &ConnectTarget, messages: &Receiver<LinkMessage>, stop: &StopFlag
     }
 }
 
-fn connect(target: &ConnectTarget) -> Option<TcpStream> {
+fn connect(target: &ConnectTarget) -> Option<Socket> {
     match open(target, &target.hello(Role::Link)) {
         Ok((connection, answer)) if answer.refusal.is_empty() => {
             connection.set_write_timeout(Some(CONNECT_TIMEOUT)).ok()?;
-            let socket = SockRef::from(&connection);
+            let socket = SockRef::from(connection.tcp());
             socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX)).ok()?;
             Some(connection)
         }

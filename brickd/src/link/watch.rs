@@ -1,11 +1,11 @@
 //! Failure detector: a watch connection that can prove that a peer's brickd has died.
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mortar_common::{Incarnation, PeerId};
+use mortar_net::Socket;
 use mortar_proto::data::Role;
 use mortar_proto::frame::FrameError;
 use tracing::{debug, warn};
@@ -20,7 +20,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const PROOF_TRIES: u32 = 3;
 
 /// Sends a heartbeat byte on `connection` at a fixed interval until the watching peer disconnects.
-pub(super) fn serve(mut connection: TcpStream) -> Result<(), FrameError> {
+pub(super) fn serve(mut connection: Socket) -> Result<(), FrameError> {
     loop {
         connection.write_all(&[0])?;
         std::thread::sleep(Duration::from_millis(HEARTBEAT_MS));
@@ -104,7 +104,7 @@ impl Watcher {
         }
     }
 
-    fn open(&self) -> Result<(TcpStream, Incarnation), FrameError> {
+    fn open(&self) -> Result<(Socket, Incarnation), FrameError> {
         let (connection, reply) = open(&self.target, &self.target.hello(Role::Watch))?;
         if !reply.refusal.is_empty() {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reply.refusal).into());
@@ -112,7 +112,7 @@ impl Watcher {
         Ok((connection, Incarnation(reply.from_incarnation)))
     }
 
-    fn receive_heartbeats(&self, mut connection: TcpStream) -> WatchEnd {
+    fn receive_heartbeats(&self, mut connection: Socket) -> WatchEnd {
         let mut beats = [0; 64];
         let mut last_heartbeat = Instant::now();
         let poll = Duration::from_millis(HEARTBEAT_MS);

@@ -55,7 +55,10 @@ const OPTIONS: [(&str, Treatment); 11] = [
     ),
     (
         "client.ssl server.ssl",
-        Treatment::Fixed(Position::Off, "Mortar does not encrypt its connections"),
+        Treatment::Fixed(
+            Position::Off,
+            "TLS applies to the whole pool; run 'mortar pool secure'",
+        ),
     ),
     (
         "features.worm features.worm-file-level",

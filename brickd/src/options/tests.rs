@@ -133,7 +133,7 @@ fn options_of_glusterfs_are_never_ignored_silently() {
     assert_eq!(note("nfs.disable", "true"), "");
     for (key, text, reason) in [
         ("nfs.disable", "off", "always on"),
-        ("client.ssl", "on", "does not encrypt"),
+        ("client.ssl", "on", "pool secure"),
         ("features.worm", "on", "the mount option"),
         ("features.trash", "on", "does not exist"),
         (

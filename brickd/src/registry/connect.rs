@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use mortar_net::Dialer;
 use mortar_proto::registry::Peer;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
@@ -31,6 +32,7 @@ const PING_TIMEOUT_MS: u64 = 2000;
 #[derive(Clone)]
 pub struct Connections {
     runtime: Handle,
+    dialer: Dialer,
     channels: Arc<Mutex<VecDeque<CachedChannel>>>,
     age_max: Option<Duration>,
 }
@@ -44,9 +46,10 @@ struct CachedChannel {
 impl Connections {
     /// Creates an empty cache of gRPC channels to other peers. Connections run on `runtime`. A
     /// channel older than a minute is replaced on its next lookup, to pick up DNS changes.
-    pub fn new(runtime: Handle) -> Self {
+    pub fn new(runtime: Handle, dialer: Dialer) -> Self {
         Connections {
             runtime,
+            dialer,
             channels: Arc::default(),
             age_max: Some(Duration::from_millis(AGE_MAX_MS)),
         }
@@ -54,10 +57,10 @@ impl Connections {
 
     /// Creates an empty cache whose channels never expire by age, so that Raft heartbeats do not
     /// wait for needless reconnects.
-    pub fn without_expiry(runtime: Handle) -> Self {
+    pub fn without_expiry(runtime: Handle, dialer: Dialer) -> Self {
         Connections {
             age_max: None,
-            ..Self::new(runtime)
+            ..Self::new(runtime, dialer)
         }
     }
 
@@ -67,19 +70,18 @@ impl Connections {
     /// # Errors
     /// A message if the peer's host and port are not a valid address.
     pub fn open_uncached(&self, peer: &Peer) -> Result<Channel, String> {
-        self.open(&address(peer))
+        self.open(&self.dialer, &address(peer))
     }
 
-    fn open(&self, address: &str) -> Result<Channel, String> {
+    fn open(&self, dialer: &Dialer, address: &str) -> Result<Channel, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| format!("invalid address '{address}': {error}"))?
             .connect_timeout(Duration::from_millis(CONNECT_TIMEOUT_MS))
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_millis(PING_EVERY_MS))
             .keep_alive_timeout(Duration::from_millis(PING_TIMEOUT_MS))
             .keep_alive_while_idle(true);
         let _runtime_guard = self.runtime.enter();
-        Ok(endpoint.connect_lazy())
+        Ok(dialer.lazy_channel(&endpoint))
     }
 
     /// Drops the cached channel to `address` after an unexpected peer replied there, so that the
@@ -102,12 +104,12 @@ impl Connections {
         self.to_address(&address(peer))
     }
 
-    /// Returns the cached channel to `host` and `port`, creating it if needed.
+    /// Creates a channel to `host` and `port` that bypasses the cache and uses `dialer`.
     ///
     /// # Errors
     /// A message if the host and port are not a valid address.
-    pub fn to_host(&self, host: &str, port: u16) -> Result<Channel, String> {
-        self.to_address(&host_port(host, u32::from(port)))
+    pub fn to_host(&self, dialer: &Dialer, host: &str, port: u16) -> Result<Channel, String> {
+        self.open(dialer, &host_port(host, u32::from(port)))
     }
 
     /// Returns the cached gRPC channel to `address` (HOST:PORT), creating it if it is missing or
@@ -126,7 +128,7 @@ impl Connections {
             channels.push_back(found);
             return Ok(channel);
         }
-        let channel = self.open(address)?;
+        let channel = self.open(&self.dialer, address)?;
         if channels.len() >= CHANNELS_MAX {
             channels.pop_front();
         }

@@ -63,3 +63,9 @@ impl RegistryError {
         RegistryError::Stopped(reason.to_string())
     }
 }
+
+impl From<mortar_net::KeyError> for RegistryError {
+    fn from(error: mortar_net::KeyError) -> Self {
+        RegistryError::Refused(error.to_string())
+    }
+}

@@ -4,6 +4,7 @@
 //! (`joined_at`), each leave request carries the index of the removal, and the older one is
 //! ignored. A peer that leaves takes a new id, so Raft never sees one id with two logs.
 
+mod introduce;
 mod invite;
 mod restore;
 
@@ -29,6 +30,7 @@ use super::propose::Attempt;
 use super::state::State;
 use super::types::{Change, PoolMeta};
 use super::{Inner, Registry};
+use crate::auth::policy_of;
 
 /// Polling interval while waiting for a condition, in milliseconds.
 const POLL_MS: u64 = 20;
@@ -79,14 +81,16 @@ fn refused<T>(message: impl Into<String>) -> Result<T, RegistryError> {
 }
 
 fn put_peer(peer: Peer) -> Command {
-    put_peer_replacing(peer, 0)
+    put_peer_replacing(peer, 0, String::new())
 }
 
-/// Builds the command that adds `peer` in place of the peer with id `replaces` (0 = none).
-fn put_peer_replacing(peer: Peer, replaces: u64) -> Command {
+/// Builds the command that adds `peer` in place of the peer with id `replaces` (0 = none). An empty `key`
+/// changes no key.
+fn put_peer_replacing(peer: Peer, replaces: u64, key: String) -> Command {
     let put = PutPeer {
         peer: Some(peer),
         replaces,
+        key,
     };
     Command {
         what: Some(What::PutPeer(put)),
@@ -245,6 +249,7 @@ impl Inner {
                 renewed
             }
         };
+        self.replace_policy(request.policy).await?;
         let peer = Peer {
             id: identity.peer,
             uuid: identity.uuid,
@@ -415,6 +420,7 @@ impl Inner {
         self.check_running()?;
         self.renew_identity()?;
         self.reset_instance(None, State::default()).await?;
+        self.replace_policy(None).await?;
         tracing::info!("this peer was detached from the pool {:016x}", request.pool);
         Ok(Done::default())
     }
@@ -513,6 +519,14 @@ impl Inner {
         me: Peer,
         replaces: u64,
     ) -> Result<(), RegistryError> {
+        let key = view
+            .security
+            .as_ref()
+            .map(|_| self.authenticator.key())
+            .transpose()?;
+        let key = key
+            .map(|it| it.fingerprint().to_string())
+            .unwrap_or_default();
         let next = NewGeneration {
             generation,
             view: Some(view.clone()),
@@ -527,7 +541,7 @@ impl Inner {
                 Command {
                     what: Some(What::NewGeneration(next)),
                 },
-                put_peer_replacing(me, replaces),
+                put_peer_replacing(me, replaces, key),
             ],
         };
         self.bootstrap(meta, State::from_view(view)).await?;
@@ -543,12 +557,14 @@ impl Inner {
         meta: PoolMeta,
         state: State,
     ) -> Result<(), RegistryError> {
+        let policy = policy_of(&state.view);
         self.reset_instance(Some(meta), state).await?;
+        let replaced = self.replace_policy(policy).await;
         let result = self.finish_bootstrap().await;
         if result.is_err() {
             self.spawn_finish_bootstrap();
         }
-        result
+        result.and(replaced)
     }
 }
 

@@ -13,7 +13,7 @@ use mortar_proto::control::{
     RaftMessage, RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest,
     VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
 };
-use mortar_proto::registry::{Command, Outcome, View};
+use mortar_proto::registry::{Command, Outcome, Right, View};
 use mortar_proto::wire;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -27,6 +27,7 @@ use super::propose::{Attempt, CHANGE_ID, GENERATION_ID, NOT_ACCEPTED, PROPOSE_MS
 use super::transport::{DETACHED, MESSAGE_BYTES_MAX, ROLLBACK_CHECK_PENDING};
 use super::types::Change;
 use super::{LocalBricks, Registry};
+use crate::auth::Principal;
 
 /// Maximum number of concurrent heal reports, each of which walks the brick. Further requests
 /// queue, and cost nothing if they are cancelled while queued.
@@ -188,10 +189,16 @@ impl Pool for RegistryService {
         &self,
         request: Request<WatchViewRequest>,
     ) -> Result<Response<Self::WatchViewStream>, Status> {
+        let (caller, volume) = (Principal::of_request(&request), &request.get_ref().volume);
+        if !volume.is_empty() {
+            caller
+                .require(Right::ReadOnly, volume)
+                .map_err(Status::permission_denied)?;
+        }
         let views = self.registry.subscribe();
         let stopping = self.registry.inner.stopping.subscribe();
         let stream = super::view_stream::stream(views, request.into_inner())
-            .map(Ok)
+            .map(move |view| Ok(caller.restrict(view)))
             .take_until(stopped(stopping));
         Ok(Response::new(Box::pin(stream)))
     }
@@ -329,6 +336,9 @@ impl Pool for RegistryService {
         &self,
         request: Request<RootNamesRequest>,
     ) -> Result<Response<RootNames>, Status> {
+        Principal::of_request(&request)
+            .may_mount(&request.get_ref().volume, &self.registry.view())
+            .map_err(Status::permission_denied)?;
         let ends = request.remote_addr().zip(request.local_addr());
         let ends = ends.map(|(theirs, ours)| (theirs.ip(), ours.ip()));
         let request = request.into_inner();
@@ -338,6 +348,7 @@ impl Pool for RegistryService {
 
     async fn identify(&self, _request: Request<Empty>) -> Result<Response<Identity>, Status> {
         let inner = &self.registry.inner;
+        let key = inner.authenticator.presented_key();
         let (identity, instance) = (inner.identity(), inner.instance());
         let state = instance.applied.state();
         let pool = instance.node.as_ref().map(|node| &node.pool);
@@ -353,6 +364,7 @@ impl Pool for RegistryService {
             generation: pool.map_or(0, |pool| pool.generation),
             generation_id: pool.map_or(0, |pool| pool.generation_id),
             process: inner.process,
+            key: key.map(|it| it.to_string()).unwrap_or_default(),
             overloaded: self.bricks.refused_connections().is_recent,
             goes_on: instance
                 .node

@@ -7,15 +7,15 @@ pub mod definition;
 mod drain;
 mod replace;
 mod replicas;
+mod security;
 mod sets;
 
 use std::collections::{BTreeSet, VecDeque};
 
 use mortar_common::name::volume_name_error;
 use mortar_proto::registry::{
-    Brick, ChangeEpoch, Command, CreateVolume, Epoch, NewGeneration, Outcome, Peer, PutPeer,
-    RemovePeer, ReplicaSet, SetBrickStatus, SetVolumeStatus, View, Volume, VolumeStatus,
-    command::What,
+    Brick, ChangeEpoch, Command, CreateVolume, Epoch, NewGeneration, Outcome, PutPeer, RemovePeer,
+    ReplicaSet, SetBrickStatus, SetVolumeStatus, View, Volume, VolumeStatus, command::What,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,7 @@ use super::host_names::same_host;
 use super::levels::level_of;
 use super::types::Change;
 use replace::SetData;
+pub use security::NOT_SECURED;
 
 /// Maximum number of past epochs kept per replica set; the oldest is dropped first.
 pub const HISTORY_MAX: usize = 64;
@@ -107,6 +108,7 @@ impl State {
             Some(What::PutPeer(PutPeer {
                 peer: Some(peer),
                 replaces,
+                ..
             })) => {
                 self.members.insert(peer.id);
                 self.detached.retain(|(id, _)| *id != peer.id);
@@ -138,6 +140,7 @@ impl State {
         let Some(What::PutPeer(PutPeer {
             peer: Some(peer),
             replaces,
+            ..
         })) = &command.what
         else {
             return None;
@@ -183,12 +186,8 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         .as_ref()
         .ok_or("empty or unknown registry command: does the sending peer run a newer release?")?
     {
-        What::PutPeer(PutPeer { peer, replaces }) => put_peer(
-            view,
-            peer.as_ref()
-                .ok_or("malformed command: the peer record is missing")?,
-            *replaces,
-        ),
+        What::PutPeer(command) => put_peer(view, command),
+        What::ChangeSecurity(command) => security::change(view, command),
         What::RemovePeer(RemovePeer { id }) => remove_peer(view, *id),
         What::CreateVolume(CreateVolume { volume }) => create_volume(
             view,
@@ -264,7 +263,13 @@ fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String
     Ok(())
 }
 
-fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
+fn put_peer(view: &mut View, command: &PutPeer) -> Result<(), String> {
+    let peer = command
+        .peer
+        .as_ref()
+        .ok_or("malformed command: the peer record is missing")?;
+    let replaces = command.replaces;
+    security::check_peer(view, peer.id, command)?;
     if peer.id == 0 || peer.host.is_empty() {
         return Err("malformed command: the peer record has no id or no host".to_owned());
     }
@@ -278,6 +283,7 @@ fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
             ));
         }
         view.peers.remove(&replaces);
+        security::set_peer_key(view, replaces, None);
         let volumes = view.volumes.values_mut();
         for brick in volumes.flat_map(|volume| &mut volume.bricks) {
             if brick.peer == replaces {
@@ -291,6 +297,9 @@ fn put_peer(view: &mut View, peer: &Peer, replaces: u64) -> Result<(), String> {
         ));
     }
     view.peers.insert(peer.id, peer.clone());
+    if !command.key.is_empty() {
+        security::set_peer_key(view, peer.id, Some(&command.key));
+    }
     Ok(())
 }
 
@@ -311,6 +320,7 @@ fn remove_peer(view: &mut View, id: u64) -> Result<(), String> {
         ));
     }
     view.peers.remove(&id);
+    security::set_peer_key(view, id, None);
     Ok(())
 }
 
@@ -458,6 +468,7 @@ fn delete_volume(view: &mut View, name: &str) -> Result<(), String> {
         ));
     }
     view.volumes.remove(name);
+    security::forget_volume(view, name);
     Ok(())
 }
 

@@ -310,6 +310,7 @@ fn put(id: u64) -> Command {
     };
     Command {
         what: Some(What::PutPeer(PutPeer {
+            key: String::new(),
             peer: Some(peer),
             replaces: 0,
         })),

@@ -92,6 +92,7 @@ fn for_mount(view: &View, name: &str) -> View {
         generation: view.generation,
         level: view.level,
         peers: view.peers.clone(),
+        security: view.security.as_ref().map(|it| it.public_part()),
         volumes: view
             .volumes
             .get(name)

@@ -6,6 +6,7 @@ pub mod heartbeats;
 pub mod invalidated_dentries;
 pub mod lease_table;
 pub mod page_caches;
+pub mod privilege;
 pub mod session_state;
 pub mod state_transfer;
 pub mod usage;

@@ -1,8 +1,7 @@
 //! The interface through which a replica uses the brickd process that hosts it.
 
-use std::net::TcpStream;
-
 use mortar_common::{BrickId, StillWanted};
+use mortar_net::Socket;
 use mortar_proto::data::{EpochRef, Hello, link_message};
 use mortar_proto::frame::FrameError;
 use mortar_proto::registry::Epoch;
@@ -31,7 +30,7 @@ pub trait Ports: Send + Sync {
     ///
     /// # Errors
     /// As [`crate::link::open`].
-    fn connect(&self, to: BrickId, hello: Hello) -> Result<(TcpStream, Hello), FrameError>;
+    fn connect(&self, to: BrickId, hello: Hello) -> Result<(Socket, Hello), FrameError>;
     /// Sends a control message, such as a heartbeat, to the peer that hosts brick `to`, without
     /// blocking.
     fn send(&self, to: BrickId, message: link_message::What);

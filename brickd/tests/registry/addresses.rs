@@ -15,7 +15,7 @@ use super::{Host, kill_all, pool, slow, wait, wait_for_convergence};
 async fn a_wiped_host_is_matched_by_name_ignoring_case() {
     let first = Host::new(slow()).await;
     let second = Host::new(slow()).await;
-    let probe = |name| first.registry.invite(name, second.port());
+    let probe = |name| first.registry.invite(name, second.port(), None);
     let joined = probe("localhost").await.unwrap();
     assert!(matches!(joined, ProbeOutcome::Joined(_)), "{joined}");
     let again = probe("LocalHost").await.unwrap();
@@ -40,7 +40,10 @@ async fn a_wiped_host_is_matched_by_name_ignoring_case() {
     let fresh = Arc::new(tempfile::tempdir().unwrap());
     let second = Host::restart((fresh, address, timing)).await;
     first.registry.recover(true).await.unwrap();
-    let probed = first.registry.invite("LOCALHOST", second.port()).await;
+    let probed = first
+        .registry
+        .invite("LOCALHOST", second.port(), None)
+        .await;
     let probed = probed.unwrap();
     assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
     let hosts = vec![first, second];
@@ -61,7 +64,10 @@ async fn probing_a_moved_member_updates_its_address() {
     let (dir, address, timing) = hosts.remove(1).kill().await;
     let moved = Host::restart((dir, (MOVED, address.port()).into(), timing)).await;
     let probed = wait("a quorum of the two remaining peers", || async {
-        let probed = hosts[0].registry.invite("127.0.0.3", address.port()).await;
+        let probed = hosts[0]
+            .registry
+            .invite("127.0.0.3", address.port(), None)
+            .await;
         probed.ok()
     })
     .await;
@@ -86,6 +92,7 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     let mut known = hosts[1].registry.local();
     known.other_names = vec![ALIAS.to_owned()];
     let put = PutPeer {
+        key: String::new(),
         peer: Some(known.clone()),
         replaces: 0,
     };
@@ -101,7 +108,7 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     let stranger = stranger.await;
     let before = (stranger.id(), hosts[0].registry.view());
 
-    let probe = || hosts[0].registry.invite(ALIAS, stranger.port());
+    let probe = || hosts[0].registry.invite(ALIAS, stranger.port(), None);
     let error = probe().await.unwrap_err().to_string();
     assert!(
         error
@@ -115,7 +122,7 @@ async fn a_reassigned_alias_does_not_replace_a_live_peer() {
     // Being unreachable does not prove that the peer is gone.
     let silent = hosts.remove(1).kill().await;
     let error = wait("a quorum of the two remaining peers", || async {
-        let probed = hosts[0].registry.invite(ALIAS, stranger.port()).await;
+        let probed = hosts[0].registry.invite(ALIAS, stranger.port(), None).await;
         let error = probed.unwrap_err().to_string();
         (!error.contains("quorum is not met")).then_some(error)
     })

@@ -50,7 +50,7 @@ async fn without_quorum_the_view_is_readable_and_changes_are_rejected() {
         "bounded: {:?}",
         begin.elapsed()
     );
-    let error = alone.invite("127.0.0.1", 1).await.unwrap_err();
+    let error = alone.invite("127.0.0.1", 1, None).await.unwrap_err();
     assert!(error.to_string().contains("not connected"), "{error}");
     let stranger = Host::new(slow()).await;
     let error = hosts[0].probe(&stranger).await.unwrap_err().to_string();

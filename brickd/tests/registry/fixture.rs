@@ -140,7 +140,7 @@ impl Host {
     }
 
     pub async fn probe(&self, other: &Host) -> Result<ProbeOutcome, RegistryError> {
-        self.registry.invite("127.0.0.1", other.port()).await
+        self.registry.invite("127.0.0.1", other.port(), None).await
     }
 
     pub async fn client(&self) -> PoolClient<tonic::transport::Channel> {

@@ -112,7 +112,7 @@ async fn a_new_level_is_rejected_until_the_old_peer_is_upgraded() {
     let old = OldPeer::default();
     let server = Server::builder().add_service(PoolServer::new(old.clone()));
     let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    let joined = registry.invite("127.0.0.1", port).await.unwrap();
+    let joined = registry.invite("127.0.0.1", port, None).await.unwrap();
     assert!(matches!(joined, ProbeOutcome::Joined(_)), "{joined}");
 
     registry.require_level(0).await.unwrap();

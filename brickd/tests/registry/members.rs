@@ -39,7 +39,7 @@ async fn two_hosts_form_a_pool_and_both_vote() {
     // Probing a member by another name records an alias.
     hosts[0]
         .registry
-        .invite("localhost", hosts[1].port())
+        .invite("localhost", hosts[1].port(), None)
         .await
         .unwrap();
     assert_eq!(
@@ -99,7 +99,7 @@ async fn a_failed_probe_reports_the_cause_and_changes_nothing() {
     );
     let error = hosts[0]
         .registry
-        .invite("no-such-host.invalid", 24017)
+        .invite("no-such-host.invalid", 24017, None)
         .await
         .unwrap_err();
     assert!(
@@ -114,7 +114,7 @@ async fn a_failed_probe_reports_the_cause_and_changes_nothing() {
         .port();
     let error = hosts[0]
         .registry
-        .invite("127.0.0.1", closed)
+        .invite("127.0.0.1", closed, None)
         .await
         .unwrap_err();
     assert!(
@@ -134,7 +134,7 @@ async fn a_failed_probe_reports_the_cause_and_changes_nothing() {
     });
     let error = hosts[0]
         .registry
-        .invite("127.0.0.1", port)
+        .invite("127.0.0.1", port, None)
         .await
         .unwrap_err();
     assert!(matches!(error, RegistryError::Refused(_)), "{error:?}");

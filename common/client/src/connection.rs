@@ -1,7 +1,6 @@
 //! A blocking TCP connection from a client to a brick, with one request in flight at a time.
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
-use std::mem::MaybeUninit;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::{BrickId, Incarnation};
+use mortar_net::tls::Protocol;
+use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{Hello, PageCache, Reply, Request, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire;
@@ -102,7 +103,7 @@ pub type ShouldCancel<'a> = &'a dyn Fn() -> bool;
 /// session.
 #[derive(Debug)]
 pub struct Connection {
-    reader: BufReader<TcpStream>,
+    reader: BufReader<Socket>,
     address: String,
     /// Whether another host relays the traffic. If so, a timeout does not imply that the brick is
     /// unresponsive.
@@ -119,11 +120,12 @@ impl Connection {
     /// Returns [`ConnectionError`] if the connect or the handshake fails. No request has been sent at that
     /// point.
     pub fn open(
+        dialer: &Dialer,
         to: &BrickAddress,
         volume: &[u8],
         session: u64,
     ) -> Result<Connection, ConnectionError> {
-        Connection::open_via(to, to.brick, volume, session, &|| false)
+        Connection::open_via(dialer, to, to.brick, volume, session, &|| false)
     }
 
     /// Connects to `brick` via the host of `to` and performs the handshake. If `to` is another
@@ -134,6 +136,7 @@ impl Connection {
     /// Returns [`ConnectionError`] if the connect or the handshake fails. No request has been sent at that
     /// point.
     pub fn open_via(
+        dialer: &Dialer,
         to: &BrickAddress,
         brick: BrickId,
         volume: &[u8],
@@ -141,26 +144,40 @@ impl Connection {
         should_cancel: ShouldCancel<'_>,
     ) -> Result<Connection, ConnectionError> {
         let address = to.to_string();
-        let stream = connect(&to.host, to.port)
-            .and_then(|stream| configure_socket(&stream).map(|()| stream))
-            .map_err(|source| ConnectionError::Connect {
-                address: address.clone(),
-                source,
-            })?;
-        let reader = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-        let mut connection = Connection {
-            reader,
-            address,
-            is_relayed: to.brick != brick,
-            page_caches: Vec::new(),
+        let failed = |source| ConnectionError::Connect {
+            address: address.clone(),
+            source,
         };
-        let hello = Hello {
+        let stream = connect(&to.host, to.port)
+            .and_then(|stream| configure_socket(&stream).map(|()| stream));
+        let mut socket = Socket::from(stream.map_err(failed)?);
+        let mut hello = Hello {
             to_brick: brick.0,
             session,
             ..client_hello(volume)
         };
-        connection.handshake(&hello, brick, should_cancel)?;
-        Ok(connection)
+        // With TLS, a relay needs a second round: the first with its host, the second with the brick's.
+        loop {
+            let deadline = Instant::now() + HELLO_TIMEOUT;
+            let is_late = || Instant::now() >= deadline || should_cancel();
+            let started = dialer
+                .start(socket, Protocol::Data, &is_late)
+                .map_err(failed)?;
+            let mut connection = Connection {
+                reader: BufReader::with_capacity(READ_BUFFER_BYTES, started),
+                address: address.clone(),
+                is_relayed: to.brick != brick,
+                page_caches: Vec::new(),
+            };
+            let answer = connection.handshake(&hello, brick, &is_late)?;
+            if !answer.tunnel || hello.relayed {
+                return Ok(Connection {
+                    page_caches: answer.page_caches,
+                    ..connection
+                });
+            }
+            (socket, hello.relayed) = (connection.reader.into_inner().without_tls(), true);
+        }
     }
 
     /// Sends one request and blocks until its reply arrives. Returns the reply and its payload. A
@@ -201,7 +218,7 @@ impl Connection {
         if outcome.is_err() {
             // Close with a reset. After a plain close, the kernel would go on retransmitting the
             // request and deliver it when a network partition ends.
-            let socket = socket2::SockRef::from(self.reader.get_ref());
+            let socket = socket2::SockRef::from(self.reader.get_ref().tcp());
             let _ = socket.set_linger(Some(Duration::ZERO));
         }
         let (reply, frame) = outcome.map_err(|source| self.exchange_error(source))?;
@@ -228,11 +245,7 @@ impl Connection {
     /// Returns whether the remote end has neither closed this idle connection nor sent unexpected
     /// data. Does not block.
     pub fn is_open(&self) -> bool {
-        let mut byte = [MaybeUninit::uninit(); 1];
-        let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
-        let peeked =
-            socket2::SockRef::from(self.reader.get_ref()).recv_with_flags(&mut byte, flags);
-        peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        self.reader.get_ref().is_idle()
     }
 
     fn handshake(
@@ -240,12 +253,10 @@ impl Connection {
         hello: &Hello,
         brick: BrickId,
         should_cancel: ShouldCancel<'_>,
-    ) -> Result<(), ConnectionError> {
-        let deadline = Instant::now() + HELLO_TIMEOUT;
-        let late = || Instant::now() >= deadline || should_cancel();
+    ) -> Result<Hello, ConnectionError> {
         let mut retrying = RetryingIo {
             reader: &mut self.reader,
-            should_cancel: &late,
+            should_cancel,
         };
         let outcome = frame::send(&mut retrying, Kind::Hello, hello, &[])
             .and_then(|()| frame::receive(&mut retrying))
@@ -279,8 +290,7 @@ impl Connection {
         if answer.from_brick != 0 && answer.from_brick != brick.0 {
             return Err(self.refused("a different brick is listening at this address".to_owned()));
         }
-        self.page_caches = answer.page_caches;
-        Ok(())
+        Ok(answer)
     }
 
     fn refused(&self, reason: String) -> ConnectionError {
@@ -367,14 +377,14 @@ fn configure_socket(stream: &TcpStream) -> io::Result<()> {
 /// Retries reads and writes across the socket's short timeouts until the caller cancels, so that a
 /// timeout never splits a frame.
 struct RetryingIo<'a> {
-    reader: &'a mut BufReader<TcpStream>,
+    reader: &'a mut BufReader<Socket>,
     should_cancel: ShouldCancel<'a>,
 }
 
 impl RetryingIo<'_> {
     fn retry_io(
         &mut self,
-        mut step: impl FnMut(&mut BufReader<TcpStream>) -> io::Result<usize>,
+        mut step: impl FnMut(&mut BufReader<Socket>) -> io::Result<usize>,
     ) -> io::Result<usize> {
         loop {
             match step(self.reader) {
@@ -450,7 +460,7 @@ mod tests {
             stream.shutdown(std::net::Shutdown::Both).unwrap();
             stream
         });
-        let mut connection = Connection::open(&brick, &[7; 16], 5).unwrap();
+        let mut connection = Connection::open(&Dialer::default(), &brick, &[7; 16], 5).unwrap();
         let _open = host.join().unwrap();
         // Larger than the socket buffers, so the connection is reset in the middle of the send.
         let payload = vec![1; 64 << 20];
@@ -485,7 +495,10 @@ mod tests {
             port,
         };
         let mut connection =
-            Connection::open_via(&relay, BrickId(2), &[7; 16], 5, &|| false).unwrap();
+            Connection::open_via(&Dialer::default(), &relay, BrickId(2), &[7; 16], 5, &|| {
+                false
+            })
+            .unwrap();
         assert!(connection.is_relayed() && connection.is_open());
         let started = Instant::now();
         let lost = connection.exchange(&Request::default(), &[], &|| false);

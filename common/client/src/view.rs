@@ -4,6 +4,7 @@
 //! the next peer when the stream ends. Other threads read the cached view.
 
 mod channels;
+mod credentials;
 mod path_info;
 mod peer_addresses;
 mod rollback;
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{BrickId, values};
+use mortar_net::Dialer;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
 
@@ -152,6 +154,15 @@ struct State {
     version: u64,
     /// The last error in fetching the view.
     last_error: Option<String>,
+    /// The last reason for which a host has denied access.
+    denial: Option<String>,
+    has_asked_all: bool,
+}
+
+impl State {
+    fn is_denied(&self) -> bool {
+        self.has_asked_all && self.denial.is_some()
+    }
 }
 
 /// An alternative address for a peer whose advertised address this client cannot reach.
@@ -169,7 +180,7 @@ impl ViewWatch {
     ///
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
-    pub fn start(name: &str, bootstrap: Vec<Host>) -> std::io::Result<ViewWatch> {
+    pub fn start(name: &str, bootstrap: Vec<Host>, dialer: Dialer) -> std::io::Result<ViewWatch> {
         let state = State {
             hosts: bootstrap.clone(),
             ..Default::default()
@@ -179,7 +190,7 @@ impl ViewWatch {
             state: Mutex::new(state),
             changed: Condvar::new(),
             root_squash: AtomicBool::new(false),
-            channels: Arc::default(),
+            channels: Arc::new(Channels::new(dialer)),
         });
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -214,7 +225,7 @@ impl ViewWatch {
     /// returns the volume's state in it.
     ///
     /// # Errors
-    /// Returns a message if no host sends a view within `timeout`.
+    /// Returns a message if no host sends a view within `timeout`, or if access is denied.
     pub fn wait_first(&self, timeout: Duration) -> Result<Volume, String> {
         let deadline = Instant::now() + timeout;
         let mut state = self.shared.lock();
@@ -223,10 +234,11 @@ impl ViewWatch {
                 return Ok(volume.clone());
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            if left.is_zero() || state.is_denied() {
                 return Err(state
-                    .last_error
+                    .denial
                     .clone()
+                    .or(state.last_error.clone())
                     .unwrap_or_else(|| "no peer of the pool is responding".to_owned()));
             }
             state = wait(&self.shared.changed, state, left);

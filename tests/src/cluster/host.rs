@@ -104,6 +104,7 @@ impl Host {
         // SAFETY: between fork and exec the closure only makes system calls and does not allocate.
         unsafe { command.pre_exec(enter) }
             .env("MORTAR_DATA_DIR", self.data_dir())
+            .env("MORTAR_KEY_DIR", self.key_dir().path())
             .env("MORTAR_SOCKET", self.socket());
         command
     }

@@ -157,6 +157,9 @@ impl Cluster {
                 "peer probe: success"
             );
         }
+        if crate::runner::Variant::Secured.is_active() {
+            self.secure();
+        }
         let replica = if replica > 1 {
             format!("replica {replica}")
         } else {
@@ -378,7 +381,7 @@ impl Host {
         let to = format!("http://{}:{PORT}", self.address);
         self.in_network(|| {
             block_on_rpc(async {
-                let mut pool = PoolClient::new(connect(to).await?);
+                let mut pool = PoolClient::new(self.dialer().channel(&endpoint(to)?).await?);
                 let views = pool.watch_view(WatchViewRequest::default()).await;
                 let first = views
                     .map_err(|status| status.to_string())?
@@ -400,7 +403,7 @@ impl Host {
         let to = format!("http://{}:{PORT}", self.address);
         let page = self.in_network(|| {
             block_on_rpc(async {
-                let mut pool = PoolClient::new(connect(to).await?);
+                let mut pool = PoolClient::new(self.dialer().channel(&endpoint(to)?).await?);
                 let page = pool.local_check(request).await;
                 page.map_err(|status| status.to_string())
             })
@@ -414,7 +417,9 @@ impl Host {
         let to = format!("http://{}:{PORT}", other.address);
         self.in_network(|| {
             block_on_rpc(async {
-                let outcome = PoolClient::new(connect(to).await?).propose(command).await;
+                let outcome = PoolClient::new(self.dialer().channel(&endpoint(to)?).await?)
+                    .propose(command)
+                    .await;
                 let outcome = outcome.map(tonic::Response::into_inner);
                 outcome.map_err(|status| status.message().to_owned())
             })
@@ -429,7 +434,7 @@ impl Host {
         let to = format!("http://{}:{PORT}", other.address);
         let reply = self.in_network(|| {
             block_on_rpc(async {
-                let reply = PoolClient::new(connect(to).await?)
+                let reply = PoolClient::new(self.dialer().channel(&endpoint(to)?).await?)
                     .prepare_brick(request)
                     .await;
                 reply.map_err(|status| status.to_string())
@@ -450,7 +455,7 @@ impl Host {
         };
         let names = self.in_network(|| {
             block_on_rpc(async {
-                let mut pool = PoolClient::new(connect(to).await?);
+                let mut pool = PoolClient::new(self.dialer().channel(&endpoint(to)?).await?);
                 let names = pool.get_root_names(request).await;
                 names.map_err(|status| status.to_string())
             })
@@ -505,7 +510,13 @@ impl Host {
     ) -> Result<Reply, String> {
         let to = format!("unix://{}", self.socket().display());
         block_on_rpc(async {
-            let reply = call(AdminClient::new(connect(to).await?)).await;
+            let reply = call(AdminClient::new(
+                endpoint(to)?
+                    .connect()
+                    .await
+                    .map_err(|it| format!("{it:?}"))?,
+            ))
+            .await;
             reply
                 .map(tonic::Response::into_inner)
                 .map_err(|status| status.to_string())
@@ -551,13 +562,9 @@ fn set_in_sync(set: &ReplicaSet, states: &[BrickState]) -> Result<(), String> {
     }
 }
 
-async fn connect(to: String) -> Result<Channel, String> {
+fn endpoint(to: String) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(to).map_err(|error| error.to_string())?;
-    let endpoint = endpoint.connect_timeout(RPC_TIMEOUT).timeout(RPC_TIMEOUT);
-    endpoint
-        .connect()
-        .await
-        .map_err(|error| format!("{error:?}"))
+    Ok(endpoint.connect_timeout(RPC_TIMEOUT).timeout(RPC_TIMEOUT))
 }
 
 /// Runs an RPC with a timeout on the calling thread, so that its sockets are in that thread's

@@ -34,6 +34,30 @@ static MESSAGES: LazyLock<HashMap<String, &DescriptorProto>> = LazyLock::new(|| 
     all
 });
 
+/// Returns the tags and names of the fields of the message type with the full name `name`.
+pub fn message_fields(name: &str) -> Vec<(u32, &'static str)> {
+    MESSAGES[name]
+        .field
+        .iter()
+        .map(|it| (it.number() as u32, it.name()))
+        .collect()
+}
+
+/// Returns the values of the enum with the short name `name`.
+pub fn enum_values(name: &str) -> Vec<i32> {
+    let found = SCHEMA
+        .file
+        .iter()
+        .flat_map(|it| &it.enum_type)
+        .find(|it| it.name() == name);
+    found
+        .expect("an enum")
+        .value
+        .iter()
+        .map(|it| it.number())
+        .collect()
+}
+
 /// A source of random messages.
 pub struct Generator {
     /// The seeded source of all choices.

@@ -14,6 +14,8 @@ pub enum Variant {
     Xfs,
     /// The volume has `performance.write-behind on`.
     WriteBehind,
+    /// The pool requires TLS.
+    Secured,
 }
 
 impl Variant {
@@ -31,6 +33,7 @@ impl Variant {
             Variant::Sqlite => "with_sqlite",
             Variant::Xfs => "on_xfs",
             Variant::WriteBehind => "with_write_behind",
+            Variant::Secured => "with_tls",
         }
     }
 
@@ -41,6 +44,7 @@ impl Variant {
             Variant::Fuser => &[("MORTAR_TEST_FUSER", "1")],
             Variant::Sqlite => &[("MORTAR_TEST_SQLITE", "1")],
             Variant::WriteBehind => &[("MORTAR_TEST_WRITE_BEHIND", "1")],
+            Variant::Secured => &[("MORTAR_TEST_TLS", "1")],
             Variant::Xfs => &[("MORTAR_TEST_XFS", "1")],
         }
     }
@@ -48,7 +52,7 @@ impl Variant {
     /// Returns the third-party programs that the variant needs.
     pub(super) fn programs(self) -> &'static [&'static str] {
         match self {
-            Variant::Rebalance | Variant::Fuser | Variant::WriteBehind => &[],
+            Variant::Rebalance | Variant::Fuser | Variant::WriteBehind | Variant::Secured => &[],
             Variant::Sqlite => &["sqlite3"],
             Variant::Xfs => &["mkfs.xfs"],
         }

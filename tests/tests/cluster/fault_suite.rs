@@ -78,7 +78,7 @@ fn cluster_of(round: u64) -> (u64, usize) {
     }
 }
 
-#[test(also(Rebalance, Sqlite), long)]
+#[test(also(Rebalance, Secured, Sqlite), long)]
 fn guarantees_hold_under_host_faults() {
     let seed = scale::seed("MORTAR_FAULT_SEED");
     let extent = RoundSelection::from_environment(ROUNDS);

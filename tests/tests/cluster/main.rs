@@ -23,6 +23,7 @@ mod heal;
 mod mount;
 mod packaging;
 mod posix;
+mod security;
 mod two_peers;
 
 fn main() -> std::process::ExitCode {

@@ -45,6 +45,7 @@ pub struct GrantedClaim {
 pub struct PoolClient {
     /// Peer addresses, starting with those given on the command line.
     addresses: Vec<BrickdAddress>,
+    key_dir: std::path::PathBuf,
     /// Index of the peer that replied last.
     current: usize,
     client: Option<ClaimsClient<Channel>>,
@@ -66,6 +67,7 @@ impl PoolClient {
         };
         PoolClient {
             addresses: places,
+            key_dir: global.key_dir.clone(),
             current: 0,
             client: None,
             pending_claim: None,
@@ -160,7 +162,7 @@ impl PoolClient {
             Some(client) => client,
             none => {
                 let channel = address
-                    .connect(CONNECT_TIMEOUT.min(self.timeout))
+                    .connect(&self.key_dir, CONNECT_TIMEOUT.min(self.timeout))
                     .await
                     .map_err(|why| lost(&why))?;
                 none.insert(ClaimsClient::new(channel))

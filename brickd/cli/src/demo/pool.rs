@@ -204,6 +204,8 @@ impl Pool {
             .arg("mount")
             .arg(format!("{}:/v01", self.hosts().join(",")))
             .arg(self.mount_point())
+            // This host may belong to a secured pool.
+            .env(mortar_net::KeyDir::VARIABLE, self.dir.join("peer1/tls"))
             .args(["-o", &format!("foreground,log-file={}", log.display())])
             .stdin(Stdio::null())
             .stdout(Stdio::null())

@@ -388,7 +388,11 @@ impl Registry for FakeRegistry {
         Box::pin(std::future::ready(RegistryStatusReply::default()))
     }
 
-    fn invite(&self, host: String) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>> {
+    fn invite(
+        &self,
+        host: String,
+        _: Option<mortar_net::Token>,
+    ) -> BoxFuture<'_, Result<ProbeOutcome, Refusal>> {
         Box::pin(async move {
             match host.as_str() {
                 "new" => Ok(ProbeOutcome::Joined),

@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use mortar_common::PeerId;
 use mortar_common::ids::random_id;
+use mortar_net::Token;
 use mortar_proto::control::pool_client::PoolClient;
-use mortar_proto::control::{
-    BrickIds, Empty, Identity as Greeting, JoinReply, JoinRequest, LeaveRequest,
-};
+use mortar_proto::control::{BrickIds, Identity as Greeting, JoinReply, JoinRequest, LeaveRequest};
 use mortar_proto::registry::{Command, Outcome, Peer, RemovePeer, VolumeStatus, command::What};
 use mortar_proto::wire::{self, VersionSupport};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
+use super::introduce::PROBE_MS;
 use super::{POLL_MS, put_peer, put_peer_replacing, refused};
+use crate::auth::UNKNOWN_KEY;
 use crate::registry::error::RegistryError;
 use crate::registry::generations::GenerationStatus;
 use crate::registry::host_names::{has_host_name, names, same_host};
@@ -24,8 +25,6 @@ use crate::registry::node::Node;
 use crate::registry::types::{Change, PoolMeta};
 use crate::registry::{Inner, Registry};
 
-/// Timeout for a probed peer's reply, in milliseconds.
-const PROBE_MS: u64 = 3000;
 /// Timeout for a join request, in milliseconds. The joining peer persists its new membership first.
 const JOIN_MS: u64 = 10_000;
 /// Maximum wait for a new peer to enter the Raft membership, in milliseconds. The peer is in the
@@ -76,14 +75,19 @@ impl fmt::Display for ProbeOutcome {
 impl Registry {
     /// Implements `peer probe`: asks the host to join, adds it to the pool, and waits a bounded
     /// time for it to enter the Raft membership. Creates a pool first if this peer is in none. For
-    /// an existing member, only records `host` as one of its names.
+    /// an existing member, only records `host` as one of its names, and the key of `token`.
     ///
     /// # Errors
     /// [`RegistryError::Refused`] with the message to print if nothing was changed; otherwise as
     /// [`Registry::propose`].
-    pub async fn invite(&self, host: &str, port: u16) -> Result<ProbeOutcome, RegistryError> {
+    pub async fn invite(
+        &self,
+        host: &str,
+        port: u16,
+        token: Option<Token>,
+    ) -> Result<ProbeOutcome, RegistryError> {
         let host = host.to_owned();
-        self.run(move |inner| async move { inner.invite(&host, port).await })
+        self.run(move |inner| async move { inner.invite(&host, port, token).await })
             .await
     }
 
@@ -100,63 +104,15 @@ impl Registry {
 }
 
 impl Inner {
-    async fn identify_host(
-        &self,
-        host: &str,
-        port: u16,
-    ) -> Result<(Channel, Greeting), RegistryError> {
-        let limit = Duration::from_millis(PROBE_MS);
-        let resolved = tokio::time::timeout(limit, tokio::net::lookup_host((host, port))).await;
-        let resolved = resolved.is_ok_and(|found| found.is_ok_and(|found| found.count() > 0));
-        if !resolved {
-            return refused(format!(
-                "Probe returned with Name or service not known: '{host}' cannot be resolved to an \
-                 address; check the name, DNS and /etc/hosts"
-            ));
-        }
-        let channel = self
-            .connections
-            .to_host(host, port)
-            .map_err(RegistryError::Refused)?;
-        let mut client = PoolClient::new(channel.clone());
-        let answer = tokio::time::timeout(limit, client.identify(Empty {})).await;
-        match answer {
-            Ok(Ok(greeting)) => {
-                let mut greeting = greeting.into_inner();
-                if greeting.generation == 0 && greeting.pool != 0 {
-                    // Older releases report the generation only in the status reply.
-                    let status = tokio::time::timeout(limit, client.status(Empty {})).await;
-                    if let Ok(Ok(status)) = status {
-                        greeting.generation = status.get_ref().generation;
-                    }
-                }
-                Ok((channel, greeting))
-            }
-            Ok(Err(status)) => refused(format!(
-                "Probe returned with Transport endpoint is not connected: no brickd answers on \
-                 {host} port {port} ({}); start it there, or open the port",
-                status.message()
-            )),
-            Err(_elapsed) => refused(format!(
-                "Probe returned with Connection timed out: no reply from {host} port {port} in \
-                 {PROBE_MS} ms; check the host and its firewall"
-            )),
-        }
-    }
-
     async fn invite(
         self: &Arc<Self>,
         host: &str,
         port: u16,
+        token: Option<Token>,
     ) -> Result<ProbeOutcome, RegistryError> {
-        let (channel, greeting) = match self.identify_host(host, port).await {
-            Ok(greeted) => greeted,
-            // An offline member is still a member.
-            Err(_) if self.has_member(host, port) => {
-                let host = host.to_owned();
-                return Ok(ProbeOutcome::AlreadyMember { host, port });
-            }
-            Err(error) => return Err(error),
+        let Some((channel, greeting)) = self.introduce(host, port, token).await? else {
+            let host = host.to_owned();
+            return Ok(ProbeOutcome::AlreadyMember { host, port });
         };
         let us = (self.local().host, VersionSupport::ours());
         if let Err(message) = wire::negotiate((&us.0, &us.1), (host, &greeting.version_support())) {
@@ -198,6 +154,10 @@ impl Inner {
             .contains(&greeting.peer)
         {
             self.add_name(&greeting, host, port).await?;
+            if let Some(peer) = token.and_then(|_| self.peer(greeting.peer)) {
+                self.submit_command(put_peer_replacing(peer, 0, greeting.key))
+                    .await?;
+            }
             return Ok(ProbeOutcome::AlreadyMember {
                 host: host.to_owned(),
                 port,
@@ -240,8 +200,12 @@ impl Inner {
         };
         match old {
             None => {
-                self.admit(&node.pool, put_peer(peer.clone()), peer.clone())
-                    .await?;
+                self.admit(
+                    &node.pool,
+                    put_peer_replacing(peer.clone(), 0, greeting.key),
+                    peer.clone(),
+                )
+                .await?;
                 Ok(match note.is_empty() {
                     true => ProbeOutcome::Joined(peer),
                     false => ProbeOutcome::JoinedWithNotice(peer, note),
@@ -253,14 +217,14 @@ impl Inner {
                     other_names: old.other_names,
                     ..peer
                 };
-                let put = put_peer_replacing(peer.clone(), old.id);
+                let put = put_peer_replacing(peer.clone(), old.id, greeting.key);
                 self.admit(&node.pool, put, peer.clone()).await?;
                 Ok(ProbeOutcome::Reinstalled(peer))
             }
         }
     }
 
-    fn has_member(&self, host: &str, port: u16) -> bool {
+    pub(super) fn has_member(&self, host: &str, port: u16) -> bool {
         let instance = self.instance();
         let state = instance.applied.state();
         let mut members = state
@@ -430,6 +394,7 @@ impl Inner {
             bricks: Some(bricks),
             stopped,
             asks_only: false,
+            policy: self.policy_for_invitee(),
         }
     }
 
@@ -570,6 +535,10 @@ async fn send_join_request(
     let host = request.you.as_ref().map(|you| you.host.clone());
     match tokio::time::timeout(limit, PoolClient::new(channel).join(request)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) if status.message() == UNKNOWN_KEY => refused(format!(
+            "{} does not know this peer's key: run 'mortar token' there, and probe with --token",
+            host.unwrap_or_default()
+        )),
         Ok(Err(status)) => refused(format!(
             "Probe returned with {}: probe again",
             status.message()

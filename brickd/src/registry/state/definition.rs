@@ -21,6 +21,7 @@ pub fn of(view: &View, volume: &Volume) -> View {
         level: view.level,
         admin_allow: view.admin_allow.clone(),
         claims: Vec::new(),
+        security: view.security.clone(),
     }
 }
 

@@ -7,6 +7,7 @@ use mortar_proto::registry::{
 };
 
 use super::*;
+use mortar_proto::registry::Peer;
 
 mod replace_brick;
 mod replicas;
@@ -28,6 +29,7 @@ fn peer(id: u64, host: &str) -> Peer {
 
 fn put(id: u64, host: &str) -> Command {
     command(What::PutPeer(PutPeer {
+        key: String::new(),
         peer: Some(peer(id, host)),
         replaces: 0,
     }))

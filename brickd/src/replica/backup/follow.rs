@@ -9,12 +9,13 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufReader, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mortar_common::{BrickId, Incarnation, Signal, cpu_latency};
+use mortar_net::Socket;
 use mortar_proto::data::{Ack, AckKind, Hello, Ordered, Role as HelloRole, change::Step};
 use mortar_proto::frame::{self, FrameError, Kind};
 use tracing::{debug, info};
@@ -50,7 +51,7 @@ struct State {
     unapplied: BTreeSet<u64>,
     received_max: u64,
     /// The socket of the newest stream, on which acks are sent.
-    ack_socket: Option<TcpStream>,
+    ack_socket: Option<Socket>,
     /// Encoded acks that the primary is not waiting for; they are sent with the next flush.
     outbox: Vec<u8>,
     streams_opened: u64,
@@ -108,7 +109,7 @@ impl Replica {
     /// primary's `hello`, then applies and acknowledges changes until the stream ends.
     pub fn follow(
         self: &Arc<Self>,
-        mut connection: TcpStream,
+        mut connection: Socket,
         hello: &Hello,
     ) -> Result<(), FrameError> {
         let from = BrickId(hello.from_brick);
@@ -161,8 +162,8 @@ impl Replica {
     /// Makes `connection` the current replication stream from the primary. Shuts down the previous
     /// stream and discards its unsent acks. Returns the new stream's sequence number, which lets a
     /// reader detect that it was replaced.
-    fn adopt_stream(&self, connection: &TcpStream) -> Result<u64, FrameError> {
-        let answers = connection.try_clone()?;
+    fn adopt_stream(&self, connection: &Socket) -> Result<u64, FrameError> {
+        let answers = connection.clone();
         let mut state = self.follower.lock();
         if let Some(old) = state.ack_socket.replace(answers) {
             let _ = old.shutdown(Shutdown::Both);
@@ -174,7 +175,7 @@ impl Replica {
 
     fn read_stream(
         self: &Arc<Self>,
-        connection: &mut TcpStream,
+        connection: &mut Socket,
         from: BrickId,
         stream: u64,
     ) -> Result<(), FrameError> {

@@ -2,18 +2,19 @@
 //! heal.
 
 use std::collections::HashMap;
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mortar_common::Signal;
+use mortar_net::Socket;
 
 use crate::replica::Replica;
 
 impl Replica {
     /// Closes the client connections for which the predicate `should_close` returns `true`.
-    pub fn disconnect_clients(&self, should_close: impl Fn(&TcpStream) -> bool) {
+    pub fn disconnect_clients(&self, should_close: impl Fn(&Socket) -> bool) {
         self.connections.close_matching(should_close);
     }
 }
@@ -32,28 +33,27 @@ pub struct Connections {
 #[derive(Default)]
 struct Open {
     last: u64,
-    sockets: HashMap<u64, Arc<TcpStream>>,
+    sockets: HashMap<u64, Socket>,
 }
 
 /// A guard for a registered connection; dropping it unregisters the connection.
 pub struct ConnectionGuard<'a> {
     connections: &'a Connections,
     number: u64,
-    socket: Arc<TcpStream>,
+    socket: Socket,
 }
 
 impl Connections {
     /// Registers `socket` as an open connection until the returned guard is dropped. During
     /// shutdown, the socket's read side is closed immediately.
-    pub fn register(&self, socket: TcpStream) -> ConnectionGuard<'_> {
-        let socket = Arc::new(socket);
+    pub fn register(&self, socket: Socket) -> ConnectionGuard<'_> {
         let mut open = self.lock();
         open.last += 1;
         let number = open.last;
         if self.is_shutting_down() {
             shutdown_read(&socket);
         }
-        open.sockets.insert(number, Arc::clone(&socket));
+        open.sockets.insert(number, socket.clone());
         ConnectionGuard {
             connections: self,
             number,
@@ -68,9 +68,7 @@ impl Connections {
         self.shut.store(true, Ordering::SeqCst);
         wake();
         let open = self.lock();
-        open.sockets
-            .values()
-            .for_each(|socket| shutdown_read(socket));
+        open.sockets.values().for_each(shutdown_read);
         let is_busy = |open: &mut Open| !open.sockets.is_empty();
         drop(self.ended.wait_timeout_while(open, limit, is_busy));
     }
@@ -81,8 +79,8 @@ impl Connections {
     }
 
     /// Closes the connections for which the predicate `should_close` returns `true`.
-    pub fn close_matching(&self, should_close: impl Fn(&TcpStream) -> bool) {
-        let sockets: Vec<Arc<TcpStream>> = self.lock().sockets.values().cloned().collect();
+    pub fn close_matching(&self, should_close: impl Fn(&Socket) -> bool) {
+        let sockets: Vec<Socket> = self.lock().sockets.values().cloned().collect();
         for socket in sockets.iter().filter(|socket| should_close(socket)) {
             // The client may already have closed the socket.
             let _ = socket.shutdown(Shutdown::Both);
@@ -104,7 +102,7 @@ impl Connections {
 
 impl ConnectionGuard<'_> {
     /// Returns the connection's socket.
-    pub fn socket(&self) -> &TcpStream {
+    pub fn socket(&self) -> &Socket {
         &self.socket
     }
 }
@@ -117,7 +115,7 @@ impl Drop for ConnectionGuard<'_> {
 }
 
 /// Shuts down the read side of `socket`: a reader gets the data already received, then end of file.
-fn shutdown_read(socket: &TcpStream) {
+fn shutdown_read(socket: &Socket) {
     // The client may already have closed the socket.
     let _ = socket.shutdown(Shutdown::Read);
 }
@@ -131,14 +129,14 @@ mod tests {
     #[test]
     fn received_request_gets_its_reply_before_shutdown_completes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, _) = listener.accept().unwrap();
         client.write_all(b"?").unwrap();
         let connections = Connections::default();
         let received = std::sync::Barrier::new(2);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let served = connections.register(socket);
+                let served = connections.register(socket.into());
                 served.socket().read_exact(&mut [0; 1]).unwrap();
                 received.wait();
                 while !connections.is_shutting_down() {
@@ -159,10 +157,10 @@ mod tests {
     #[test]
     fn close_all_wakes_a_blocked_reader() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, _) = listener.accept().unwrap();
         let connections = Connections::default();
-        let served = connections.register(socket);
+        let served = connections.register(socket.into());
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| served.socket().read(&mut [0; 1]).unwrap());
             connections.close_all();

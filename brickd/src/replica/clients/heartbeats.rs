@@ -4,6 +4,7 @@
 use std::sync::{Arc, Weak};
 
 use mortar_common::SessionId;
+use mortar_net::Fingerprint;
 use mortar_proto::control::{SessionHeartbeat, SessionReport, Standing};
 use mortar_proto::data::{EpochRef, Hello};
 
@@ -15,6 +16,8 @@ use crate::replica::{Replica, Summons};
 pub struct HeartbeatContext<'a> {
     /// The client's first message.
     pub hello: &'a Hello,
+    /// The client's key, if it has connected with TLS.
+    pub key: Option<Fingerprint>,
     /// When the heartbeat arrived.
     pub now_ms: u64,
     /// When the host replied to the previous heartbeat, or 0. The client built this one later.
@@ -42,7 +45,7 @@ impl CoveredSession {
     }
 
     /// Handles the session's part of a heartbeat. Also returns the pool's voting mode. Returns `None`
-    /// if the replica has stopped.
+    /// if the replica has stopped, or the session is another client's.
     pub fn renew(
         &mut self,
         beat: &SessionHeartbeat,
@@ -50,6 +53,12 @@ impl CoveredSession {
     ) -> Option<(SessionReport, VotingMode)> {
         let replica = self.replica.upgrade().filter(|it| !it.is_stopped())?;
         let (session, now_ms) = (SessionId(beat.session), context.now_ms);
+        if context
+            .key
+            .is_some_and(|key| !replica.lock_session_state().claim(session, key))
+        {
+            return None;
+        }
         let core = replica.lock_core();
         let (epoch, votes, in_sync) = (core.epoch_ref(), core.votes(), core.epoch().in_sync.len());
         let standing = match core.role() {

@@ -8,6 +8,7 @@
 
 mod locks;
 mod opens;
+mod owners;
 mod pointers;
 mod reply_cache;
 mod sessions;

@@ -8,11 +8,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
-use std::net::TcpStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mortar_common::{BrickId, Signal};
+use mortar_net::Socket;
 use mortar_proto::frame::FrameError;
 use rustix::event::{PollFd, PollFlags};
 
@@ -27,14 +27,14 @@ const IDLE_BEFORE_TAKEOVER: Duration = Duration::from_millis(5);
 const READ_TICK: Duration = Duration::from_millis(50);
 
 /// The buffered socket from which acks are read. Its reads block without a timeout.
-pub struct AckSocket(BufReader<TcpStream>);
+pub struct AckSocket(BufReader<Socket>);
 
 impl AckSocket {
     /// Wraps a connection whose handshake has completed.
     ///
     /// # Errors
     /// Fails if the receive timeout cannot be set.
-    pub fn new(connection: TcpStream) -> io::Result<Self> {
+    pub fn new(connection: Socket) -> io::Result<Self> {
         connection.set_read_timeout(Some(READ_TICK))?;
         let reader = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
         Ok(AckSocket(reader))
@@ -59,7 +59,10 @@ impl Read for AckSocket {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while !self.wait_readable()? {
             // An idle stream must not wake its thread at every tick.
-            match rustix::event::poll(&mut [PollFd::new(self.0.get_ref(), PollFlags::IN)], None) {
+            match rustix::event::poll(
+                &mut [PollFd::new(self.0.get_ref().tcp(), PollFlags::IN)],
+                None,
+            ) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -219,13 +222,13 @@ mod tests {
     use super::*;
     use crate::replica::primary::pending::{Pending, WaitOutcome};
 
-    fn answers() -> (AckReader, TcpStream) {
+    fn answers() -> (AckReader, Socket) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let far = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let near = AckSocket::new(listener.accept().unwrap().0).unwrap();
+        let far = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let near = AckSocket::new(listener.accept().unwrap().0.into()).unwrap();
         (
             AckReader::new(BrickId(2), near, UnackedChanges::default()),
-            far,
+            far.into(),
         )
     }
 

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::TcpStream;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mortar_common::BrickId;
+use mortar_net::Socket;
 use mortar_proto::data::{EpochRef, Hello, Ordered, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::registry::Epoch;
@@ -195,7 +195,7 @@ impl Replica {
     ///
     /// Refuses unless this replica is a backup in the epoch that `hello` names, which guarantees
     /// that it accepts no more changes from the old primary.
-    pub fn serve_tail(&self, mut to: TcpStream, hello: &Hello) -> Result<(), FrameError> {
+    pub fn serve_tail(&self, mut to: Socket, hello: &Hello) -> Result<(), FrameError> {
         let refusal = {
             let core = self.lock_core();
             let known = Some(core.epoch_ref()) == hello.epoch;

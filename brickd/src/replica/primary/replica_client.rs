@@ -1,11 +1,11 @@
 //! The client with which a primary queries another replica of its set during heals and scrubs.
 
-use std::net::TcpStream;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::BrickId;
+use mortar_net::Socket;
 use mortar_proto::data::{self, Hello, Op, Reply, Request, Role as HelloRole};
 use mortar_proto::frame::{self, Kind};
 
@@ -19,7 +19,7 @@ pub const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct ReplicaClient {
     replica: Weak<Replica>,
     brick: BrickId,
-    connection: Mutex<Option<TcpStream>>,
+    connection: Mutex<Option<Socket>>,
 }
 
 impl ReplicaClient {
@@ -72,7 +72,7 @@ impl ReplicaClient {
     }
 }
 
-fn connect_to(replica: &Replica, remote: BrickId) -> Result<TcpStream, TargetLost> {
+fn connect_to(replica: &Replica, remote: BrickId) -> Result<Socket, TargetLost> {
     let hello = Hello {
         volume: replica.volume_bytes(),
         to_brick: remote.0,
@@ -94,7 +94,7 @@ fn connect_to(replica: &Replica, remote: BrickId) -> Result<TcpStream, TargetLos
 }
 
 fn exchange(
-    connection: &mut TcpStream,
+    connection: &mut Socket,
     ops: Vec<Op>,
     meanwhile: &mut dyn FnMut(),
 ) -> Result<(Reply, Bytes), TargetLost> {

@@ -1,11 +1,11 @@
 //! The primary's handling of the other replicas: opens replication streams, processes acks,
 //! transfers the session state, and logs what an evicted replica may have missed.
 
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::{BrickId, Incarnation};
+use mortar_net::Socket;
 use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError};
 use tracing::{debug, error, info, warn};
@@ -136,7 +136,7 @@ impl Replica {
         }
         self.heal_tracker.learn_page_cache(&answer);
         connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
-        let reading_end = AckSocket::new(connection.try_clone()?)?;
+        let reading_end = AckSocket::new(connection.clone())?;
         let ends = (connection, reading_end);
         let Some((acks, commands)) = self.attach_stream(to, serial, ends, &answer) else {
             return Ok(());
@@ -174,7 +174,7 @@ impl Replica {
         &self,
         to: BrickId,
         serial: StreamSerial,
-        (connection, reading_end): (TcpStream, AckSocket),
+        (connection, reading_end): (Socket, AckSocket),
         answer: &Hello,
     ) -> Option<(Arc<AckReader>, Vec<crate::replica::core::Command>)> {
         let mut streams = self.streams.lock();

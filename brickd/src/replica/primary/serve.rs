@@ -13,12 +13,13 @@ mod read;
 mod reply_size;
 
 use std::io::BufReader;
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::{Gfid, SessionId, cpu_latency};
+use mortar_net::Socket;
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
@@ -29,6 +30,7 @@ use tracing::debug;
 
 use super::plan::{self, Context, OtherSets};
 use super::prefetch::PrefetchPredictor;
+use crate::replica::clients::privilege::Privilege;
 use crate::replica::clients::session_state::{SessionAccess, SessionStatus};
 use crate::replica::core::NotServing;
 use crate::replica::keys::Keys;
@@ -55,7 +57,7 @@ const SHUTTING_DOWN: &str = "the brick is shutting down";
 ///
 /// Input already received is discarded, and the kernel resets the connection if more arrives. The
 /// notice is sent first, so the client can read it even if its own sends fail.
-fn send_shutdown_notice(mut connection: &TcpStream) -> Result<(), FrameError> {
+fn send_shutdown_notice(mut connection: &Socket) -> Result<(), FrameError> {
     let mut notice = Reply {
         reason: SHUTTING_DOWN.to_owned(),
         untouched: true,
@@ -80,6 +82,13 @@ fn keep_alive_of(request: &Request) -> Option<&KeepAlive> {
         ] => Some(alive),
         _ => None,
     }
+}
+
+fn opens_session(request: &Request) -> bool {
+    matches!(
+        request.ops.first().and_then(|op| op.op.as_ref()),
+        Some(OpKind::SessionOpen(_))
+    )
 }
 
 /// The layer above a replica. It receives the requests of clients, and runs them with
@@ -115,8 +124,9 @@ impl Replica {
     /// or refuses it. Otherwise a client could get no reply and not know whether its request ran.
     pub fn serve(
         self: &Arc<Self>,
-        connection: TcpStream,
+        connection: Socket,
         hello: &Hello,
+        privilege: Privilege,
         handler: &dyn RequestHandler,
     ) -> Result<(), FrameError> {
         let served = self.connections.register(connection);
@@ -168,13 +178,31 @@ impl Replica {
             let sent_bytes = frame.payload.len() as u64;
             cpu_latency::count_request();
             output.clear();
+            let claim = || {
+                connection.remote_key().is_none_or(|key| {
+                    self.lock_session_state()
+                        .claim(SessionId(request.session), key)
+                })
+            };
+            if !claim() {
+                let mut reply = self.reply_header(&request, handler.layout_version());
+                reply.set_status(ReplyStatus::ReplyFenced);
+                reply.untouched = true;
+                frame::send(&mut connection, Kind::Reply, &reply, &[])?;
+                continue;
+            }
             let stamp = self.receive_lease(&request);
-            let results = if from_peer {
+            let results = if let Err(denied) = privilege.check(&request) {
+                Ok(vec![plan::error_reply(denied)])
+            } else if from_peer {
                 self.handle_peer_request(&request, &mut output)
             } else {
                 handler.handle(&request, frame.payload, &mut output)
             };
             self.streams.flush();
+            if opens_session(&request) {
+                claim();
+            }
             let mut reply = self.reply_header(&request, handler.layout_version());
             match results {
                 Ok(results) => {
@@ -390,14 +418,10 @@ impl Replica {
             self.lock_core().note_client_request(now_ms());
         }
         self.wait_until_readable()?;
-        let opens = matches!(
-            request.ops.first().and_then(|op| op.op.as_ref()),
-            Some(OpKind::SessionOpen(_))
-        );
         let mut sessions = self.lock_session_state();
         match sessions.session_status(session) {
             SessionStatus::Known => sessions.record_activity(session, now_ms()),
-            SessionStatus::Unknown if opens => {}
+            SessionStatus::Unknown if opens_session(request) => {}
             SessionStatus::Unknown => {
                 let status = ReplyStatus::ReplyUnknownSession;
                 return Err(NotServed::new(status, "no such session"));
@@ -501,13 +525,18 @@ mod tests {
     /// and the reply, if any.
     fn ask(node: &TestReplica) -> (Hello, Option<Reply>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (there, _) = listener.accept().unwrap();
         let request = Request::default();
         frame::send(&mut client, Kind::Request, &request, &[]).unwrap();
         let replica = Arc::clone(&node.replica);
         let server = std::thread::spawn(move || {
-            replica.serve(there, &Hello::new(HelloRole::Client), &NoClients)
+            replica.serve(
+                there.into(),
+                &Hello::new(HelloRole::Client),
+                Privilege::Peer,
+                &NoClients,
+            )
         });
         let greeting = frame::receive(&mut client).unwrap().decode().unwrap();
         let reply = frame::receive(&mut client).map(|frame| frame.decode().unwrap());
@@ -520,10 +549,10 @@ mod tests {
     fn shutdown_notice_reaches_a_client_that_is_still_sending() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         for _ in 0..2000 {
-            let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (there, _) = listener.accept().unwrap();
             there.shutdown(Shutdown::Read).unwrap();
-            let server = std::thread::spawn(move || send_shutdown_notice(&there).unwrap());
+            let server = std::thread::spawn(move || send_shutdown_notice(&there.into()).unwrap());
             // The send fails if the connection has already been reset.
             let _ = frame::send(
                 &mut client,

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::{Gfid, SessionId};
+use mortar_net::Fingerprint;
 use mortar_proto::data::{FreeStep, SessionEndStep, change::Step};
 use tracing::{debug, info};
 
 use super::order::{ChangeError, Origin};
 use crate::brick::BrickError;
+use crate::replica::clients::lease_table::LEASE_WAIT_MS;
 use crate::replica::clients::session_state::Reclaim;
 use crate::replica::core::{Role, WaitFor};
 use crate::replica::keys::keys_of;
@@ -65,10 +67,7 @@ impl Replica {
             .idle_sessions(now, SESSION_TIMEOUT.as_millis() as u64);
         for session in timed_out {
             info!(%session, "expiring a client session: no keepalive within the session timeout");
-            let step = Step::SessionEnd(SessionEndStep { session: session.0 });
-            if let Err(reason) = self.run_internal_step(&step) {
-                debug!(?reason, "session expiry postponed");
-            }
+            self.end_session(session);
         }
         let primary_for_ms = now.saturating_sub(self.primary_since_ms.load(Ordering::Relaxed));
         if primary_for_ms < RECLAIM_TIME.as_millis() as u64 {
@@ -85,6 +84,35 @@ impl Replica {
                 debug!(?reason, "cannot free an unlinked file now; will retry");
                 return;
             }
+        }
+    }
+
+    /// Ends the sessions of the keys for which `is_revoked` holds. Their connections must be closed. The
+    /// sessions outlive their leases, so that a change still waits until their caches have expired.
+    pub fn revoke_sessions(self: &Arc<Self>, is_revoked: impl Fn(Fingerprint) -> bool) {
+        let mut revoked = self.lock_session_state().owners();
+        revoked.retain(|(_, key)| is_revoked(*key));
+        revoked
+            .iter()
+            .for_each(|it| self.lock_session_state().revoke(it.0));
+        if revoked.is_empty() || self.role().0 != Role::Primary {
+            return;
+        }
+        self.in_background(|replica| {
+            std::thread::sleep(Duration::from_millis(LEASE_WAIT_MS));
+            for (session, key) in revoked {
+                info!(%session, %key, "ending a client session: its key has lost access to the volume");
+                replica.end_session(session); replica.callbacks.remove(session);
+            }
+            replica.streams.flush();
+        });
+    }
+
+    /// If this fails, the session expires later.
+    fn end_session(self: &Arc<Self>, session: SessionId) {
+        let step = Step::SessionEnd(SessionEndStep { session: session.0 });
+        if let Err(reason) = self.run_internal_step(&step) {
+            debug!(?reason, "session expiry postponed");
         }
     }
 

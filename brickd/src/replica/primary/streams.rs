@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use bytes::Bytes;
 use foldhash::HashMap;
 use mortar_common::{BrickId, Incarnation};
+use mortar_net::Socket;
 use mortar_proto::data::{Change, CopySynced, Ordered, PageCache};
 use mortar_proto::frame::{self, Kind};
 use tracing::debug;
@@ -47,7 +48,7 @@ pub struct Streams {
     serials: AtomicU64,
     /// Clones of the sockets, so that a stream with a blocked writer can be shut down without the
     /// order lock.
-    shutters: Mutex<HashMap<BrickId, (StreamSerial, TcpStream)>>,
+    shutters: Mutex<HashMap<BrickId, (StreamSerial, Socket)>>,
     /// Set when some stream has buffered data that has not been flushed.
     unflushed: AtomicBool,
 }
@@ -72,7 +73,7 @@ pub struct OutgoingStream {
     pub joined: bool,
     /// Whether the replica has the session state, and so also receives memory-only changes.
     pub has_session_state: bool,
-    writer: Option<BufWriter<TcpStream>>,
+    writer: Option<BufWriter<Socket>>,
     /// Changes that the replica has not acknowledged as applied.
     pub unacked: UnackedChanges,
     /// The read side of the connection, or `None` while disconnected.
@@ -194,7 +195,7 @@ impl Streams {
         }
     }
 
-    fn shutters(&self) -> MutexGuard<'_, HashMap<BrickId, (StreamSerial, TcpStream)>> {
+    fn shutters(&self) -> MutexGuard<'_, HashMap<BrickId, (StreamSerial, Socket)>> {
         self.shutters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -222,12 +223,11 @@ impl Streams {
         &self,
         to: BrickId,
         stream: &mut OutgoingStream,
-        connection: TcpStream,
+        connection: Socket,
         tail: Vec<Arc<OrderedChange>>,
     ) {
-        if let Ok(shutter) = connection.try_clone() {
-            self.shutters().insert(to, (stream.serial, shutter));
-        }
+        self.shutters()
+            .insert(to, (stream.serial, connection.clone()));
         stream.writer = Some(BufWriter::with_capacity(WRITE_BUFFER_BYTES, connection));
         for numbered in tail {
             lock_unacked(&stream.unacked).insert(numbered.change.number, numbered);
@@ -330,10 +330,10 @@ mod tests {
     const BACKUP: BrickId = BrickId(2);
     const INCARNATION: Incarnation = Incarnation(7);
 
-    fn connection() -> (TcpStream, TcpStream) {
+    fn connection() -> (Socket, Socket) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        (near, listener.accept().unwrap().0)
+        let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        (near.into(), listener.accept().unwrap().0.into())
     }
 
     /// If a stream is closed and reopened while its thread sleeps, exactly one thread must serve
@@ -367,8 +367,8 @@ mod tests {
         streams.disconnect_if_current(BACKUP, first);
         streams.close_if_current(BACKUP, first);
         assert!(streams.lock().get(&BACKUP).unwrap().writer.is_some());
-        far.set_nonblocking(true).unwrap();
-        let open = far.peek(&mut [0]).unwrap_err();
+        far.tcp().set_nonblocking(true).unwrap();
+        let open = far.tcp().peek(&mut [0]).unwrap_err();
         assert_eq!(open.kind(), std::io::ErrorKind::WouldBlock);
         streams.close_if_current(BACKUP, second);
         assert!(!streams.is_current(BACKUP, second));

@@ -25,13 +25,20 @@ impl Session {
     ) -> Result<Connection, ConnectionError> {
         let mut problem = None;
         if !self.route.is_relayed(to.brick) {
-            match Connection::open(to, &set.volume, session) {
+            match Connection::open(self.view.dialer(), to, &set.volume, session) {
                 Err(lost) if lost.is_unreachable() && !should_cancel() => problem = Some(lost),
                 outcome => return outcome,
             }
         }
         for through in set.bricks.iter().filter(|one| one.brick != to.brick) {
-            match Connection::open_via(through, to.brick, &set.volume, session, should_cancel) {
+            match Connection::open_via(
+                self.view.dialer(),
+                through,
+                to.brick,
+                &set.volume,
+                session,
+                should_cancel,
+            ) {
                 Ok(connection) => {
                     if self.route.start_relaying(to.brick) {
                         tracing::info!("{to} is unreachable; relaying requests through {through}");
@@ -60,7 +67,7 @@ impl Session {
         if !self.route.is_direct_retry_due(to.brick) {
             return None;
         }
-        let connection = Connection::open(to, volume, session).ok()?;
+        let connection = Connection::open(self.view.dialer(), to, volume, session).ok()?;
         tracing::info!("{to} is directly reachable again");
         self.route.stop_relaying(to.brick);
         self.drop_idle(to);

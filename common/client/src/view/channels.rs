@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use mortar_net::Dialer;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{Host, ViewWatch};
@@ -22,17 +23,25 @@ const STAGGER_MAX_MS: u64 = 3_000;
 /// The open connections. Each closes when its last user drops it.
 #[derive(Debug, Default)]
 pub struct Channels {
+    pub(super) dialer: Dialer,
     open: Mutex<HashMap<Host, Weak<Channel>>>,
     is_dormant: AtomicBool,
 }
 
 impl Channels {
+    pub(super) fn new(dialer: Dialer) -> Self {
+        Channels {
+            dialer,
+            ..Channels::default()
+        }
+    }
+
     /// Returns the connection to `host`, and opens it if there is none. The error is a message.
     pub async fn get(&self, host: &Host) -> Result<Arc<Channel>, String> {
         let existing = self.lock().get(host).and_then(Weak::upgrade);
         match existing {
             Some(channel) => Ok(channel),
-            None => Ok(self.share(host.clone(), &Arc::new(connect(host).await?))),
+            None => Ok(self.share(host.clone(), &Arc::new(connect(&self.dialer, host).await?))),
         }
     }
 
@@ -75,26 +84,18 @@ impl ViewWatch {
     }
 }
 
-pub(super) async fn connect(host: &Host) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{host}"))
+pub(super) fn endpoint(host: &Host) -> Result<Endpoint, String> {
+    Ok(Endpoint::from_shared(format!("http://{host}"))
         .map_err(|_| format!("'{host}' is not a valid host name"))?
         .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(PING_AFTER)
         .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true);
-    match tokio::time::timeout(CONNECT_TIMEOUT * 2, endpoint.connect()).await {
-        Ok(Ok(channel)) => Ok(channel),
-        Ok(Err(error)) => Err(format!("cannot reach {host}: {}", root_cause(&error))),
-        Err(_) => Err(format!("cannot reach {host}: connection timed out")),
-    }
+        .keep_alive_while_idle(true))
 }
 
-/// Returns the message of the root cause of `error`. tonic's own message is only "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
+pub(super) async fn connect(dialer: &Dialer, host: &Host) -> Result<Channel, String> {
+    match tokio::time::timeout(CONNECT_TIMEOUT * 2, dialer.channel(&endpoint(host)?)).await {
+        Ok(connected) => connected.map_err(|why| format!("cannot reach {host}: {why}")),
+        Err(_) => Err(format!("cannot reach {host}: connection timed out")),
     }
-    innermost.to_string()
 }

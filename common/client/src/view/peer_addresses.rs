@@ -34,7 +34,7 @@ pub(super) async fn discover_overrides(shared: &Shared, bootstrap: &[Host]) {
 
 async fn probe_bootstrap_host(shared: &Shared, host: &Host) {
     loop {
-        match peer_of(host).await {
+        match peer_of(shared, host).await {
             Some(peer) => {
                 if let Some(advertised) = shared.advertised(peer)
                     && advertised != *host
@@ -53,8 +53,8 @@ async fn probe_bootstrap_host(shared: &Shared, host: &Host) {
     }
 }
 
-async fn peer_of(host: &Host) -> Option<u64> {
-    let mut pool = connect(host).await.ok()?;
+async fn peer_of(shared: &Shared, host: &Host) -> Option<u64> {
+    let mut pool = connect(shared, host).await.ok()?;
     let identity = tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await;
     Some(identity.ok()?.ok()?.into_inner().peer)
 }

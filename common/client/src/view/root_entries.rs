@@ -6,7 +6,7 @@ use std::time::Duration;
 use mortar_proto::control::{RootNames, RootNamesRequest};
 
 use super::watch::connect;
-use super::{Host, ViewWatch, Volume};
+use super::{Host, Shared, ViewWatch, Volume};
 
 /// Timeout for each peer's reply.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,15 +29,17 @@ impl ViewWatch {
                 tracing::error!("cannot query the peers for the root directory listing: {error}")
             })
             .ok()?;
-        let queries = hosts.iter().map(|host| query_host(host, volume.clone()));
+        let queries = hosts
+            .iter()
+            .map(|host| query_host(&self.shared, host, volume.clone()));
         let replies = runtime.block_on(async { futures::future::join_all(queries).await });
         newest(replies.into_iter().flatten())
     }
 }
 
-async fn query_host(host: &Host, volume: Vec<u8>) -> Option<RootNames> {
+async fn query_host(shared: &Shared, host: &Host, volume: Vec<u8>) -> Option<RootNames> {
     let answer = async {
-        let mut pool = connect(host).await.ok()?;
+        let mut pool = connect(shared, host).await.ok()?;
         let names = pool.get_root_names(RootNamesRequest { volume }).await;
         names
             .inspect_err(|status| {

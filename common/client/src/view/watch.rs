@@ -8,7 +8,7 @@ use mortar_proto::registry::View;
 use mortar_proto::wire::{self, VersionSupport};
 use tonic::transport::Channel;
 
-use super::{Host, Shared, advertised, channels, effective_address, rollback};
+use super::{Host, Shared, advertised, channels, credentials, effective_address, rollback};
 
 /// A peer that does not respond for this long is skipped.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -47,6 +47,8 @@ pub(super) async fn watch_forever(shared: &Shared, bootstrap: &[Host]) {
             }
         }
         absent = OnAbsent::Accept;
+        shared.lock().has_asked_all = true;
+        shared.changed.notify_all();
         if received {
             backoff = BACKOFF_INITIAL;
         }
@@ -70,6 +72,9 @@ fn candidates(shared: &Shared, bootstrap: &[Host]) -> Vec<Host> {
 /// Applies the cluster configuration updates streamed by `host` until the stream ends. Fails if the
 /// host is unreachable, runs an incompatible release, sends no update or belongs to another pool.
 async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<(), String> {
+    let dialer = &shared.channels.dialer;
+    credentials::refresh(dialer, host).await?;
+    let is_plaintext = dialer.is_plaintext();
     let channel = shared.channels.get(host).await?;
     let mut pool = pool_client(Channel::clone(&channel));
     let identity = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.identify(Empty {})).await {
@@ -91,6 +96,9 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
     let mut views = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.watch_view(request)).await {
         Ok(Ok(views)) => views.into_inner(),
         Ok(Err(status)) => {
+            if status.code() == tonic::Code::PermissionDenied {
+                shared.lock().denial = Some(format!("{host} denied access: {}", status.message()));
+            }
             return Err(format!(
                 "cannot get the cluster configuration from {host}: {}",
                 status.message()
@@ -105,9 +113,18 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
     let mut received = false;
     let mut latest = View::default();
     loop {
+        let next = async {
+            tokio::select! {
+                message = views.message() => message,
+                () = rollback::follow(shared, &mut pool, &latest), if received => views.message().await,
+            }
+        };
         let message = tokio::select! {
-            message = views.message() => message,
-            () = rollback::follow(shared, &mut pool, &latest), if received => views.message().await,
+            message = next => message,
+            () = credentials::wait_for_key(dialer, host), if is_plaintext && latest.security.is_some() => {
+                tracing::info!("switching to TLS");
+                return Ok(());
+            }
         };
         match message {
             Ok(Some(view))
@@ -122,6 +139,15 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
                     .apply_view(&view)
                     .map_err(|problem| format!("{host}: {problem}"))?;
                 received = true;
+                let is_newest = shared.lock().newest == (view.generation, view.index);
+                if let Some(security) = view
+                    .security
+                    .as_ref()
+                    .filter(|_| is_newest && !is_plaintext)
+                    && let Err(error) = dialer.follow(security)
+                {
+                    tracing::warn!("cannot store the pool's new CA: {error}");
+                }
                 // Heartbeats use the peer's own address, which may differ from a bootstrap address.
                 if let Some(peer) = view.peers.get(&identity.peer) {
                     let address =
@@ -154,8 +180,10 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
 }
 
 /// Connects to `host` for a single call.
-pub(super) async fn connect(host: &Host) -> Result<PoolClient<Channel>, String> {
-    Ok(pool_client(channels::connect(host).await?))
+pub(super) async fn connect(shared: &Shared, host: &Host) -> Result<PoolClient<Channel>, String> {
+    Ok(pool_client(
+        channels::connect(&shared.channels.dialer, host).await?,
+    ))
 }
 
 fn pool_client(channel: Channel) -> PoolClient<Channel> {

@@ -172,7 +172,10 @@ impl<'a> Pool<'a> {
             self.registry_backup.display()
         ));
         for peer in &PEERS[1..] {
-            self.mortar(&format!("peer probe {peer}"));
+            let token = crate::runner::Variant::Secured
+                .is_active()
+                .then(|| format!("--token {}", self.cluster.host(peer).token()));
+            self.mortar(&format!("peer probe {peer} {}", token.unwrap_or_default()));
         }
         self.cluster.wait_in_sync(VOLUME);
     }

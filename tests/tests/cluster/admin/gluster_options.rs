@@ -138,7 +138,7 @@ fn tuning_options_are_stored_with_a_note_and_missing_features_are_refused() {
     let refusal = mortar("volume set v01 nfs.disable off").refused();
     assert!(refusal.contains("NFS server"), "{refusal}");
     let refusal = mortar("volume set v01 client.ssl on").refused();
-    assert!(refusal.contains("does not encrypt"), "{refusal}");
+    assert!(refusal.contains("pool secure"), "{refusal}");
     assert_eq!(cluster.volume(VOLUME).options, options);
 
     mortar("volume reset v01 performance.cache-size").ok();

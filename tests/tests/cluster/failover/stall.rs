@@ -146,7 +146,7 @@ fn two_hosts_the_backups_link_is_cut() {
     on_two_hosts(Victim::Backup, Fault::Cut, "backup's link cut");
 }
 
-#[test(timed)]
+#[test(also(Secured), timed)]
 fn three_peers_the_primary_is_killed() {
     on_three_peers(Victim::Primary, Fault::Kill, "primary killed");
 }

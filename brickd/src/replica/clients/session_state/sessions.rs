@@ -6,6 +6,7 @@ use foldhash::HashSet;
 use mortar_common::SessionId;
 use mortar_proto::data::SessionOpen;
 
+use super::owners::Owner;
 use super::reply_cache::ReplyCache;
 
 /// Maximum number of concurrent sessions per replica set.
@@ -34,6 +35,7 @@ pub(super) struct Session {
     /// Time of the last activity on this replica's clock; `None` if none has been recorded here.
     pub(super) last_activity_ms: Option<u64>,
     pub(super) reply_cache: ReplyCache,
+    pub(super) owner: Owner,
 }
 
 #[derive(Debug, Default)]

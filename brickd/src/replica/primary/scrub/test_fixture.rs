@@ -1,7 +1,7 @@
 //! Test fixture: an in-process primary on a real brick, and other replicas that it can query.
 
 use std::collections::HashMap;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
 use mortar_common::{BrickId, Gfid, Incarnation, VolumeId};
+use mortar_net::Socket;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
     self, Change, CreateStep, EpochRef, Hello, Request, Role as HelloRole, SetAttrStep, Time,
@@ -20,6 +21,7 @@ use mortar_proto::registry::{Epoch, Limits};
 use super::Scrubber;
 use crate::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
 use crate::heal::scrub::Scrub;
+use crate::replica::clients::privilege::Privilege;
 use crate::replica::core::{ProposalOutcome, RegistryView, Role, Siblings, Timing, VotingMode};
 use crate::replica::{NotServed, Ports, Replica, ReplicaSettings, RequestHandler};
 use mortar_common::StillWanted;
@@ -58,7 +60,7 @@ impl Ports for FakePorts {
     fn read_registry(&self) -> Option<RegistryView> {
         Some(self.view())
     }
-    fn connect(&self, to: BrickId, hello: Hello) -> Result<(TcpStream, Hello), FrameError> {
+    fn connect(&self, to: BrickId, hello: Hello) -> Result<(Socket, Hello), FrameError> {
         let other = self.others.lock().unwrap().get(&to).cloned();
         let other = other.ok_or(FrameError::Closed)?;
         assert_eq!(
@@ -67,12 +69,14 @@ impl Ports for FakePorts {
             "the fixture supports only peer queries"
         );
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let mut here = TcpStream::connect(listener.local_addr()?)?;
+        let mut here = std::net::TcpStream::connect(listener.local_addr()?)?;
         let (there, _) = listener.accept()?;
         // The thread exits when the connection closes.
-        std::thread::spawn(move || drop(other.serve(there, &hello, &NoClients)));
+        std::thread::spawn(move || {
+            drop(other.serve(there.into(), &hello, Privilege::Peer, &NoClients))
+        });
         let greeting = frame::receive(&mut here)?.decode()?;
-        Ok((here, greeting))
+        Ok((here.into(), greeting))
     }
     fn send(&self, _: BrickId, _: link_message::What) {}
     fn last_in_sync(&self, _: BrickId, _: u64) -> Option<EpochRef> {

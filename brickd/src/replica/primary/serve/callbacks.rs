@@ -170,6 +170,12 @@ impl CallbackChannels {
         wakeup.iter().for_each(|it| it.notify_all());
     }
 
+    /// Ends the waits for the client of `session`, which cannot reply any more.
+    pub fn remove(&self, session: SessionId) {
+        self.lock().remove(&session);
+        self.changed.notify_all();
+    }
+
     /// Makes every long poll check whether it should keep waiting.
     pub fn wake_all(&self) {
         self.lock().values().for_each(|it| it.wakeup.notify_all());

@@ -1,19 +1,22 @@
-//! Random messages in every role. No brickd may panic, exit or exceed its memory limit.
+//! Random messages in every role. No process may panic, exit or exceed its memory limit.
 
 use std::fs;
 use std::io::Write;
 use std::net::Shutdown;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use mortar_common::Gfid;
 use mortar_common::placement::name_slot;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Hello, LinkMessage, Op, Ordered, ReplyStatus, Request, Role};
+use mortar_proto::data::{Hello, LinkMessage, Op, Ordered, Reply, ReplyStatus, Request, Role};
 use mortar_proto::frame::{self, Kind};
+use prost::Message;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tests::acl::acl;
-use tests::cluster::{Cluster, PORT, VOLUME};
+use tests::cluster::{Cluster, PORT, Process, VOLUME, program, wait_until};
+use tests::counted::CountedVolume;
 use tests::fuzz::grpc::Method;
 use tests::fuzz::{self, Generator};
 use tests::raw_client::{RawClient, backup_of, client_hello, primary_of};
@@ -21,6 +24,7 @@ use tonic::transport::Endpoint;
 
 const REQUESTS: usize = 8_000;
 const CONNECTIONS: usize = 600;
+const REPLIES: usize = 2_000;
 const CALLS: usize = 600;
 /// Each brick has its own disk, because requests can fill it.
 const DISK_MIB: u32 = 1024;
@@ -255,5 +259,73 @@ fn calls_of_every_grpc_method() {
             .unwrap();
         host.in_network(|| runtime.block_on(calls));
         CALLS
+    });
+}
+
+/// Merges random fields into one part of `reply`.
+fn damage(reply: &mut Reply, generator: &mut Generator) {
+    let objects = reply.results.iter().flat_map(|it| &it.objects);
+    generator.gfids.extend(objects.flat_map(|it| it.gfid));
+    let part = generator.random.random_range(0..40);
+    let mut random = |name| bytes::Bytes::from(generator.encoded(name));
+    let merged = match (part, reply.results.last_mut()) {
+        (0, _) => reply.merge(random(".mortar.data.Reply")),
+        (1, _) => reply
+            .lease
+            .get_or_insert_default()
+            .merge(random(".mortar.data.LeaseReply")),
+        (2, Some(result)) => result.merge(random(".mortar.data.Result")),
+        (3 | 4, Some(result)) => result
+            .merge(random(".mortar.data.Result"))
+            .map(|()| result.errno = 0),
+        (5..8, Some(result)) => result
+            .objects
+            .iter_mut()
+            .try_for_each(|it| it.merge(random(".mortar.data.Object"))),
+        _ => Ok(()),
+    };
+    merged.unwrap();
+}
+
+#[test(busy)]
+fn replies_to_a_mount() {
+    const WORK: &str = "set +e; for i in $(seq 1000); do d=$M/$$-$i; mkdir $d; echo x >$d/a; echo y >>$d/a; \
+        ln -s a $d/s; ln $d/a $d/b; mv $d/b $d/c; flock -n $d/a head -c9 $d/s; ls -l $d; stat -f $d; rm -r $d; done";
+    fuzz::repeat(&[], |mut generator| {
+        let volume = CountedVolume::new(generator.random.random_range(1..=2));
+        let (host, (replied, replies)) = (volume.client(), mpsc::channel());
+        let (point, log) = (host.dir.join("fuzzed"), host.dir.join("fuzzed.log"));
+        let watched = point.join("sub");
+        fs::create_dir(&point)
+            .and(fs::create_dir(volume.mount.join("sub")))
+            .unwrap();
+        let (start, started) = mpsc::channel::<()>();
+        volume.counter.rewrite_replies(move |reply| {
+            if started.try_recv() == Err(mpsc::TryRecvError::Disconnected)
+                && replied.send(()).is_ok()
+            {
+                damage(reply, &mut generator);
+            }
+        });
+        let mut command = host.command(program("mount-mortar"));
+        command
+            .args(["-F", "-o", "io-timeout=1", "gfs01:/v01"])
+            .arg(&point);
+        let mut client = Process::start(command, &log);
+        fuzz::cap_memory_of(client.pid());
+        wait_until(SOON, "the mount", || watched.exists());
+        drop(start);
+        let mut script = host.script(&host.dir, WORK);
+        script.env("M", &watched);
+        let _work = Process::start(script, &host.dir.join("work.log"));
+        // A reply may legitimately make the mount wait, or the kernel give up on an inode.
+        let count = (0..REPLIES)
+            .map_while(|_| replies.recv_timeout(10 * PATIENCE).ok())
+            .count();
+        let is_running = client.is_running();
+        client.kill();
+        let log = String::from_utf8_lossy(&fs::read(log).unwrap()).into_owned();
+        assert!(is_running && !log.contains("panicked"), "{log}");
+        count
     });
 }

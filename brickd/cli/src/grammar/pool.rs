@@ -1,0 +1,89 @@
+//! The subcommands that manage the hosts of a pool: its peers and its clients.
+
+use clap::Subcommand;
+
+const RIGHTS_HELP: &str = "RIGHT is read-only, read-write, admin or none. VOLUME may be 'all', and \
+    all=admin also administers the pool. Example: v01=read-write all=read-only";
+
+/// Subcommands of `mortar peer`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum PeerCommand {
+    /// Add a host to the pool
+    Probe {
+        /// Host name or address, with :PORT if brickd does not listen on the default port
+        #[arg(value_name = "HOST[:PORT]")]
+        peer: String,
+        /// In a secured pool: the output of 'mortar token' on that host
+        #[arg(long)]
+        token: Option<String>,
+    },
+    /// Remove a host from the pool
+    Detach {
+        /// Host name or address
+        #[arg(value_name = "HOST")]
+        peer: String,
+        /// 'force': detach the host even if it is unreachable
+        #[arg(value_name = "force")]
+        words: Vec<String>,
+    },
+    /// Show the other peers and whether they are connected
+    Status,
+}
+
+/// Subcommands of `mortar pool`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum PoolCommand {
+    /// List all peers, including this one
+    List,
+    /// Set which hosts may administer the pool over the network; without arguments, show the
+    /// setting
+    #[command(override_usage = "mortar pool admin-allow [all | peers | <HOST>...]")]
+    AdminAllow {
+        /// 'all', 'peers', or the addresses (10.0.0.7), networks (10.0.0.0/24) and host names to
+        /// allow in addition to the peers
+        #[arg(value_name = "HOST")]
+        hosts: Vec<String>,
+    },
+    /// Switch the running pool to mutual TLS; repeat the command until it succeeds
+    Secure {
+        /// Require TLS even if that shuts out connected clients
+        #[arg(long)]
+        force: bool,
+    },
+    /// Replace the CA of a secured pool, after a peer or a backup has left your control
+    RotateCa,
+    /// Print a new token for the status page and the metrics of a secured pool; the old one ends
+    WebToken,
+}
+
+/// Subcommands of `mortar client`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum ClientCommand {
+    /// Register a host's key
+    #[command(after_help = RIGHTS_HELP)]
+    Add {
+        /// A name for the client, such as its host name
+        name: String,
+        /// The output of 'mortar token' on that host
+        token: String,
+        /// The client's rights
+        #[arg(value_name = "VOLUME=RIGHT", required = true)]
+        rights: Vec<String>,
+    },
+    /// Replace all rights of a client
+    #[command(after_help = RIGHTS_HELP)]
+    Set {
+        /// The client's name
+        name: String,
+        /// The client's new rights
+        #[arg(value_name = "VOLUME=RIGHT", required = true)]
+        rights: Vec<String>,
+    },
+    /// List the clients and their rights
+    List,
+    /// Remove a client and end its sessions
+    Remove {
+        /// The client's name
+        name: String,
+    },
+}

@@ -1,0 +1,159 @@
+//! Who a caller is, and what follows from that. Pure.
+
+use std::sync::Arc;
+
+use mortar_net::Fingerprint;
+use mortar_proto::registry::{Client, Right, Security, View};
+use mortar_proto::security::ALL_VOLUMES;
+
+use crate::options::READ_ONLY;
+
+/// The denial of a caller whose key is not registered.
+pub const UNKNOWN_KEY: &str = "this host's key is not registered in the pool: run 'mortar token' here, and 'mortar client add' on a peer";
+const NO_KEY: &str = "this pool requires TLS: run 'mortar token' on this host, with Mortar 0.3 or later, and 'mortar client add' on a peer";
+
+/// The identity of a caller.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Principal {
+    /// It has no registered key, and the pool requires none. Only its address is checked.
+    Unchecked,
+    /// A peer, or a program on a peer that can read its key.
+    Peer,
+    /// A registered client.
+    Client(Arc<Client>),
+    /// A detached peer, which may not know that yet.
+    FormerPeer,
+    /// Its key is not registered.
+    Unknown,
+    /// It has presented no key.
+    Anonymous,
+}
+
+impl Principal {
+    /// Identifies the holder of `key`.
+    pub fn of(key: Option<Fingerprint>, security: Option<&Security>) -> Self {
+        let Some(security) = security else {
+            return Principal::Unchecked;
+        };
+        match key.map(|it| it.to_string()) {
+            Some(key) if security.is_peer(&key) => Principal::Peer,
+            Some(key) if let Some(client) = security.clients.get(&key) => {
+                Principal::Client(Arc::new(client.clone()))
+            }
+            _ if !security.required => Principal::Unchecked,
+            Some(key) if security.former_peer_keys.contains(&key) => Principal::FormerPeer,
+            Some(_) => Principal::Unknown,
+            None => Principal::Anonymous,
+        }
+    }
+
+    /// Returns the caller of `request`. The TCP port attaches it; the admin socket is only for root.
+    pub fn of_request<T>(request: &tonic::Request<T>) -> Self {
+        request
+            .extensions()
+            .get()
+            .cloned()
+            .unwrap_or(Principal::Unchecked)
+    }
+
+    /// Returns whether the caller may act as a peer.
+    pub fn is_trusted(&self) -> bool {
+        matches!(self, Principal::Unchecked | Principal::Peer)
+    }
+
+    /// Returns whether the caller has proved that it is a peer or a client.
+    pub fn is_registered(&self) -> bool {
+        matches!(self, Principal::Peer | Principal::Client(_))
+    }
+
+    /// Returns the caller's right on the volume with this name.
+    pub fn right_on(&self, volume: &str) -> Right {
+        match self {
+            Principal::Unchecked | Principal::Peer => Right::Admin,
+            Principal::Client(client) => client.right_on(volume),
+            Principal::FormerPeer | Principal::Unknown | Principal::Anonymous => Right::None,
+        }
+    }
+
+    /// Returns the highest right that the caller has on any volume.
+    pub fn highest_right(&self) -> Right {
+        let all = self.right_on(ALL_VOLUMES);
+        let Principal::Client(client) = self else {
+            return all;
+        };
+        client
+            .rights
+            .keys()
+            .map(|it| client.right_on(it))
+            .fold(all, Right::max)
+    }
+
+    /// Checks that the caller has at least `right` on `volume`. The error is the denial.
+    pub fn require(&self, right: Right, volume: &str) -> Result<(), String> {
+        let volume = if volume.is_empty() {
+            ALL_VOLUMES
+        } else {
+            volume
+        };
+        match self.right_on(volume) >= right {
+            true => Ok(()),
+            false => Err(self.denial(&format!("the right {volume}={}", right.name()))),
+        }
+    }
+
+    /// Checks that the caller may mount the volume with the given id. The error is the denial.
+    pub fn may_mount(&self, id: &[u8], view: &View) -> Result<Right, String> {
+        let name = view
+            .volumes
+            .values()
+            .find(|it| it.id == id)
+            .map_or(ALL_VOLUMES, |it| &it.name);
+        self.require(Right::ReadOnly, name)
+            .map(|()| self.right_on(name))
+    }
+
+    /// Explains to the caller that it lacks what is `needed`.
+    pub fn denial(&self, needed: &str) -> String {
+        match self {
+            Principal::Client(client) => format!(
+                "client {} lacks {needed}: see 'mortar client list' and 'mortar client set' on a peer",
+                client.name
+            ),
+            Principal::Unchecked | Principal::Peer => {
+                format!("this command needs {needed}: run it on a peer, without --host")
+            }
+            Principal::FormerPeer | Principal::Unknown => UNKNOWN_KEY.to_owned(),
+            Principal::Anonymous => NO_KEY.to_owned(),
+        }
+    }
+
+    /// Returns the part of `view` that the caller may see. A volume appears read-only if it is for the
+    /// caller, so that a mount refuses writes before they reach its page cache.
+    pub fn restrict(&self, mut view: View) -> View {
+        if self.right_on(ALL_VOLUMES) == Right::Admin {
+            return view;
+        }
+        view.volumes.retain(|name, volume| {
+            if self.right_on(name) == Right::ReadOnly {
+                volume
+                    .options
+                    .insert(READ_ONLY.key.to_owned(), "on".to_owned());
+            }
+            self.right_on(name) != Right::None
+        });
+        View {
+            security: view.security.map(|it| it.public_part()),
+            admin_allow: Vec::new(),
+            ..view
+        }
+    }
+
+    /// Returns whether a connection that was admitted as `self` must end now that its caller is `next`.
+    pub fn is_ended_by(&self, next: &Principal) -> bool {
+        match self {
+            Principal::Unchecked | Principal::Peer => !next.is_trusted(),
+            Principal::Client(_) => self != next,
+            Principal::FormerPeer | Principal::Unknown | Principal::Anonymous => false,
+        }
+    }
+}

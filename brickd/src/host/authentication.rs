@@ -1,0 +1,95 @@
+//! Connects this host's bricks and listener to its [`Authenticator`].
+
+use std::io;
+use std::sync::Arc;
+
+use mortar_net::Dialer;
+use mortar_net::authority::Day;
+use mortar_net::tls::ServerConfigs;
+use mortar_proto::data::{Hello, Role};
+use mortar_proto::registry::Right;
+
+use super::{AccessDenied, BrickHost};
+use crate::auth::{Authenticator, Principal, Registration};
+use crate::replica::clients::privilege::Privilege;
+
+impl BrickHost {
+    /// Returns this host's keys and policy.
+    pub fn authenticator(&self) -> &Arc<Authenticator> {
+        self.registry.authenticator()
+    }
+
+    pub(super) fn dialer(&self) -> Dialer {
+        self.authenticator().dialer().clone()
+    }
+
+    /// Returns the TLS configurations for a new incoming connection.
+    ///
+    /// # Errors
+    /// If this host has no usable key.
+    pub fn server_configs(&self) -> io::Result<Arc<ServerConfigs>> {
+        let me = self.registry.local();
+        let names = [vec![me.host], me.other_names].concat();
+        let configs = self.authenticator().server_configs(names, Day::today());
+        configs
+            .map_err(io::Error::other)?
+            .ok_or_else(|| io::Error::other("this host has no TLS key"))
+    }
+
+    /// Identifies the caller of a gRPC method. A peer that was offline does not know a leader that joined
+    /// in the meantime, so it looks for an unknown key in the views of the peers that it knows.
+    pub fn identify(&self, caller: &Registration) -> Principal {
+        let is_new_peer = || {
+            self.registry.newer_view().is_some_and(|it| {
+                Principal::of(caller.transport.key(), it.security.as_ref()) == Principal::Peer
+            })
+        };
+        match caller.principal() {
+            Principal::Unknown | Principal::FormerPeer if is_new_peer() => Principal::Peer,
+            known => known,
+        }
+    }
+
+    /// Returns what `caller` may do in the role and on the volume that `hello` names.
+    ///
+    /// # Errors
+    /// Returns the reason for the denial.
+    pub fn privilege(&self, caller: &Principal, hello: &Hello) -> Result<Privilege, AccessDenied> {
+        if caller.is_trusted() {
+            return Ok(Privilege::Peer);
+        }
+        if hello.role() != Role::Client {
+            return Err(AccessDenied::Unrecognized(
+                "this pool is secured, and the caller has no peer's key".to_owned(),
+            ));
+        }
+        let view = self.registry.view();
+        // The rights are by name, and a host that has just started may not know the volume's name yet.
+        if caller.is_registered() && !view.volumes.values().any(|it| it.id == hello.volume) {
+            return Err(AccessDenied::Unrecognized(
+                "this host does not know the volume".to_owned(),
+            ));
+        }
+        let right = caller
+            .may_mount(&hello.volume, &view)
+            .map_err(AccessDenied::NotAllowed)?;
+        Ok(if right >= Right::ReadWrite {
+            Privilege::Write
+        } else {
+            Privilege::Read
+        })
+    }
+
+    /// After each change of the policy, ends the sessions of the keys that have lost their volume.
+    pub(super) async fn end_revoked_sessions(self: Arc<Self>) {
+        let mut changes = self.authenticator().subscribe();
+        while changes.changed().await.is_ok() {
+            for replica in self.running_replicas() {
+                let volume = &replica.setting().volume_name;
+                replica.revoke_sessions(|key| {
+                    self.authenticator().principal(Some(key)).right_on(volume) == Right::None
+                });
+            }
+        }
+    }
+}

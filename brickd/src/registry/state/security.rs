@@ -1,0 +1,179 @@
+//! The commands that change the identities of a secured pool.
+
+use std::collections::HashMap;
+
+use mortar_net::authority::AUTHORITIES_MAX;
+use mortar_proto::registry::change_security::What;
+use mortar_proto::registry::{
+    AddClient, BeginSecurity, ChangeSecurity, PutPeer, Right, Security, View,
+};
+use mortar_proto::security::ALL_VOLUMES;
+
+use super::PEERS_MAX;
+
+/// Maximum number of clients, and of used tokens that are remembered.
+const CLIENTS_MAX: usize = 8192;
+const NAME_BYTES_MAX: usize = 253;
+const MALFORMED: &str = "malformed command: a field is missing";
+
+/// The refusal of a command that needs a secured pool.
+pub const NOT_SECURED: &str = "this pool is not secured: run 'mortar pool secure' first";
+
+pub(super) fn change(view: &mut View, command: &ChangeSecurity) -> Result<(), String> {
+    let what = command.what.as_ref().ok_or(MALFORMED)?;
+    let mut security = match (&view.security, what) {
+        (Some(security), _) => security.clone(),
+        (None, What::Begin(command)) => begin(view, command)?,
+        (None, _) => return Err(NOT_SECURED.to_owned()),
+    };
+    match what {
+        // Of two concurrent commands, the first wins.
+        What::Begin(_) => {}
+        What::Require(_) => security.required = true,
+        What::Rotate(command) => {
+            if security
+                .authorities
+                .last()
+                .is_some_and(|it| it.key != command.expect_key)
+            {
+                return Err("another command has just replaced the CA".to_owned());
+            }
+            push_bounded(
+                &mut security.authorities,
+                command.next.clone().ok_or(MALFORMED)?,
+                AUTHORITIES_MAX,
+            );
+        }
+        What::AddClient(command) => add_client(view, &mut security, command)?,
+        What::SetRights(command) => {
+            check_rights(view, &command.rights)?;
+            let client = security
+                .clients
+                .values_mut()
+                .find(|it| it.name == command.name);
+            client.ok_or_else(|| no_such_client(&command.name))?.rights = command.rights.clone();
+        }
+        What::RemoveClient(name) => {
+            let removed = security.clients.extract_if(|_, it| it.name == *name).next();
+            push_bounded(
+                &mut security.used_tokens,
+                removed.ok_or_else(|| no_such_client(name))?.1.token,
+                CLIENTS_MAX,
+            );
+        }
+        What::WebToken(digest) => security.web_token.clone_from(digest),
+    }
+    security.version = security.version.saturating_add(1);
+    view.security = Some(security);
+    Ok(())
+}
+
+fn begin(view: &View, command: &BeginSecurity) -> Result<Security, String> {
+    let keys = &command.peer_keys;
+    if keys.len() != view.peers.len() || !keys.keys().all(|it| view.peers.contains_key(it)) {
+        return Err("the peers have just changed: run the command again".to_owned());
+    }
+    Ok(Security {
+        authorities: vec![command.authority.clone().ok_or(MALFORMED)?],
+        peer_keys: keys.clone(),
+        ..Security::default()
+    })
+}
+
+fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Result<(), String> {
+    let client = command.client.as_ref().ok_or(MALFORMED)?;
+    let name = &client.name;
+    let is_valid = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len())
+        || name.starts_with('-')
+        || !name.chars().all(is_valid)
+    {
+        return Err(format!(
+            "a client's name must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+        ));
+    }
+    check_rights(view, &client.rights)?;
+    if security.is_peer(&command.key) {
+        return Err("the token is from a peer, which has every right already".to_owned());
+    }
+    if security.used_tokens.contains(&client.token) {
+        return Err("the token was used for a client that has been removed: run 'mortar token' on the host again".to_owned());
+    }
+    match security.clients.get(&command.key) {
+        Some(old) if old.name != *name => Err(format!(
+            "the token is from client {}: remove that client first",
+            old.name
+        )),
+        None if security.clients.values().any(|it| it.name == *name) => Err(format!(
+            "client {name} exists with another key: remove it first, or choose another name"
+        )),
+        None if security.clients.len() >= CLIENTS_MAX => Err(format!(
+            "the pool has reached the limit of {CLIENTS_MAX} clients"
+        )),
+        Some(_) | None => {
+            let old = security.clients.insert(command.key.clone(), client.clone());
+            if let Some(old) = old.filter(|it| it.token != client.token) {
+                push_bounded(&mut security.used_tokens, old.token, CLIENTS_MAX);
+            }
+            Ok(())
+        }
+    }
+}
+
+fn check_rights(view: &View, rights: &HashMap<String, i32>) -> Result<(), String> {
+    if rights.len() > 1 && rights.get(ALL_VOLUMES) == Some(&Right::Admin.into()) {
+        return Err("all=admin includes every other right: give it alone".to_owned());
+    }
+    let missing = rights
+        .keys()
+        .filter(|it| *it != ALL_VOLUMES && !view.volumes.contains_key(*it));
+    missing
+        .min()
+        .map_or(Ok(()), |name| Err(format!("Volume {name} does not exist")))
+}
+
+fn no_such_client(name: &str) -> String {
+    format!("there is no client {name}: see 'mortar client list'")
+}
+
+/// Refuses a peer that would have no key in a secured pool.
+pub(super) fn check_peer(view: &View, id: u64, command: &PutPeer) -> Result<(), String> {
+    match view
+        .security
+        .as_ref()
+        .is_some_and(|it| command.key.is_empty() && !it.peer_keys.contains_key(&id))
+    {
+        true => Err("the pool has just been secured: probe again, with --token".to_owned()),
+        false => Ok(()),
+    }
+}
+
+/// Replaces the key of the peer `id`, or removes it.
+pub(super) fn set_peer_key(view: &mut View, id: u64, key: Option<&str>) {
+    let Some(security) = &mut view.security else {
+        return;
+    };
+    let old = match key {
+        Some(key) => security.peer_keys.insert(id, key.to_owned()),
+        None => security.peer_keys.remove(&id),
+    };
+    if let Some(old) = old.filter(|it| !security.is_peer(it)) {
+        push_bounded(&mut security.former_peer_keys, old, PEERS_MAX);
+    }
+}
+
+/// A later volume with the same name must not inherit the rights.
+pub(super) fn forget_volume(view: &mut View, name: &str) {
+    for client in view
+        .security
+        .iter_mut()
+        .flat_map(|it| it.clients.values_mut())
+    {
+        client.rights.remove(name);
+    }
+}
+
+fn push_bounded<T>(list: &mut Vec<T>, item: T, max: usize) {
+    list.push(item);
+    list.drain(..list.len().saturating_sub(max));
+}

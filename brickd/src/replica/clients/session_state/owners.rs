@@ -1,0 +1,47 @@
+//! Binds each session to the first key that uses it, so that no other client can act in it.
+//!
+//! The binding is not replicated, because a session may predate its client's key. Backups learn it
+//! from the client's heartbeats.
+
+use mortar_common::SessionId;
+use mortar_net::Fingerprint;
+
+use super::SessionTable;
+
+/// Who may use a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum Owner {
+    #[default]
+    Unknown,
+    Key(Fingerprint),
+    /// Nobody: the key has lost its rights, and the session is about to end.
+    Revoked,
+}
+
+impl SessionTable {
+    /// Returns whether the holder of `key` may use `session`, and binds an unbound session to it.
+    pub fn claim(&mut self, session: SessionId, key: Fingerprint) -> bool {
+        self.sessions.get_mut(session).is_none_or(|it| {
+            if it.owner == Owner::Unknown {
+                it.owner = Owner::Key(key);
+            }
+            it.owner == Owner::Key(key)
+        })
+    }
+
+    /// Returns the bound sessions.
+    pub fn owners(&self) -> Vec<(SessionId, Fingerprint)> {
+        let bound = self.sessions.iter().filter_map(|(id, it)| match it.owner {
+            Owner::Key(key) => Some((id, key)),
+            Owner::Unknown | Owner::Revoked => None,
+        });
+        bound.collect()
+    }
+
+    /// Makes every later claim of `session` fail.
+    pub fn revoke(&mut self, session: SessionId) {
+        if let Some(session) = self.sessions.get_mut(session) {
+            session.owner = Owner::Revoked;
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Connects gRPC channels through a [`Dialer`].
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::transport::{Channel, Endpoint, Uri};
+use tower::{BoxError, ServiceExt, service_fn};
+
+use super::Dialer;
+use crate::tls::{self, Protocol};
+
+/// A non-blocking connection, in plaintext or over TLS.
+pub trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for T {}
+
+impl Dialer {
+    /// Returns a channel that connects on first use. It needs a tokio runtime context.
+    pub fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
+        let (dialer, tcp) = (self.clone(), tcp_connector(endpoint));
+        endpoint.connect_with_connector_lazy(service_fn(move |uri| {
+            dialer.clone().dial(tcp.clone(), uri)
+        }))
+    }
+
+    /// Returns a connected channel. The error is a message.
+    pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, String> {
+        let (dialer, tcp) = (self.clone(), tcp_connector(endpoint));
+        let connector = service_fn(move |uri| dialer.clone().dial(tcp.clone(), uri));
+        endpoint
+            .connect_with_connector(connector)
+            .await
+            .map_err(|it| root_cause(&it))
+    }
+
+    async fn dial(
+        self,
+        tcp: HttpConnector,
+        uri: Uri,
+    ) -> Result<TokioIo<Box<dyn AsyncSocket>>, BoxError> {
+        let tcp = tcp.oneshot(uri).await?.into_inner();
+        Ok(TokioIo::new(match self.config(Protocol::Grpc)? {
+            Some(config) => {
+                let connected = TlsConnector::from(config)
+                    .connect(tls::server_name(), tcp)
+                    .await;
+                Box::new(connected.map_err(|it| self.explain(it))?)
+            }
+            None => Box::new(Plaintext { tcp, dialer: self }),
+        }))
+    }
+}
+
+/// It divides the timeout among a host's addresses.
+fn tcp_connector(endpoint: &Endpoint) -> HttpConnector {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(endpoint.get_connect_timeout());
+    connector
+}
+
+/// Returns the message of the innermost source of `error`. tonic's own is only "transport error".
+pub fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}
+
+/// A plaintext connection that sends nothing once its dialer is secured.
+struct Plaintext {
+    tcp: TcpStream,
+    dialer: Dialer,
+}
+
+impl AsyncRead for Plaintext {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.dialer.is_plaintext() {
+            true => Pin::new(&mut self.tcp).poll_read(context, buffer),
+            false => superseded(),
+        }
+    }
+}
+
+impl AsyncWrite for Plaintext {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.dialer.is_plaintext() {
+            true => Pin::new(&mut self.tcp).poll_write(context, bytes),
+            false => superseded(),
+        }
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(context)
+    }
+}
+
+fn superseded<T>() -> Poll<io::Result<T>> {
+    Poll::Ready(Err(io::Error::new(
+        io::ErrorKind::ConnectionAborted,
+        "switching to TLS",
+    )))
+}

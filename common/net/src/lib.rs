@@ -1,0 +1,23 @@
+//! Connections between hosts, in plaintext or over mutual TLS 1.3.
+//!
+//! A server proves that it belongs to the pool with a certificate of the pool's CA. A caller proves
+//! only that it holds a key: its rights are registry entries under the key's [`Fingerprint`]. Neither
+//! side checks host names or validity periods, so DNS and clocks decide nothing.
+
+pub mod authority;
+mod dialer;
+mod key;
+mod key_dir;
+mod socket;
+#[cfg(test)]
+mod tests;
+pub mod tls;
+mod token;
+mod verify;
+
+pub use dialer::{AsyncSocket, Dialer, root_cause};
+pub use key::{Fingerprint, Key, KeyError};
+pub use key_dir::KeyDir;
+pub use socket::Socket;
+pub use token::{Secret, Token};
+pub use verify::Trust;

@@ -1,0 +1,109 @@
+//! One-time tokens, which an administrator carries from a new host to the pool.
+//!
+//! The fingerprint in a token authenticates the host to the pool, and the secret the pool to the host.
+
+use std::fmt;
+use std::str::FromStr;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use mortar_proto::registry::Authority;
+use ring::hmac;
+
+use crate::{Fingerprint, KeyError};
+
+const PREFIX: &str = "mortar1.";
+const SECRET_BYTES: usize = 16;
+/// A mistyped token would otherwise register a key that nobody holds.
+const CHECKSUM_BYTES: usize = 3;
+
+/// A random value. Its text form is hexadecimal. Compare secrets by [`Secret::digest`].
+#[derive(Clone, Copy)]
+pub struct Secret([u8; SECRET_BYTES]);
+
+impl Secret {
+    /// Generates a secret.
+    pub fn generate() -> Result<Self, KeyError> {
+        let mut bytes = [0; SECRET_BYTES];
+        crate::tls::PROVIDER
+            .secure_random
+            .fill(&mut bytes)
+            .map_err(rustls::Error::from)?;
+        Ok(Secret(bytes))
+    }
+
+    /// Returns a value that identifies the secret and does not reveal it.
+    pub fn digest(&self) -> Fingerprint {
+        Fingerprint::of(&self.0)
+    }
+
+    /// Returns the proof that a holder of the secret trusts `authority`.
+    pub fn vouch_for(&self, authority: &Authority) -> String {
+        hex::encode(hmac::sign(
+            &self.mac_key(),
+            authority.certificate.as_bytes(),
+        ))
+    }
+
+    pub(crate) fn has_vouched_for(&self, authority: &Authority, voucher: &str) -> bool {
+        hex::decode(voucher).is_ok_and(|tag| {
+            hmac::verify(&self.mac_key(), authority.certificate.as_bytes(), &tag).is_ok()
+        })
+    }
+
+    fn mac_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, &self.0)
+    }
+}
+
+impl fmt::Display for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex::encode(self.0))
+    }
+}
+
+impl FromStr for Secret {
+    type Err = hex::FromHexError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        hex::FromHex::from_hex(text.trim()).map(Secret)
+    }
+}
+
+/// What `mortar token` prints.
+#[derive(Clone, Copy)]
+pub struct Token {
+    /// The new host's key.
+    pub key: Fingerprint,
+    /// The host deletes it when it has joined.
+    pub secret: Secret,
+}
+
+impl Token {
+    fn decode(text: &str) -> Option<Self> {
+        let bytes = BASE64_URL_SAFE_NO_PAD
+            .decode(text.strip_prefix(PREFIX)?)
+            .ok()?;
+        let (key, rest) = bytes.split_first_chunk()?;
+        let token = Token {
+            key: Fingerprint(*key),
+            secret: Secret(*rest.first_chunk()?),
+        };
+        (token.to_string() == text).then_some(token)
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut bytes = [&self.key.0[..], &self.secret.0].concat();
+        bytes.extend(&Fingerprint::of(&bytes).0[..CHECKSUM_BYTES]);
+        write!(f, "{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+    }
+}
+
+impl FromStr for Token {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Token::decode(text.trim()).ok_or("the token is not valid: copy the whole line that 'mortar token' prints on the new host")
+    }
+}

@@ -1,0 +1,49 @@
+//! Queries of a secured pool's settings.
+
+use crate::registry::{Client, Right, Security};
+
+/// Stands for every volume in [`Client::rights`]. No volume has this name.
+pub const ALL_VOLUMES: &str = "all";
+
+impl Security {
+    /// Returns the part that authenticates the peers, which clients and joining peers get.
+    pub fn public_part(&self) -> Security {
+        Security {
+            version: self.version,
+            required: self.required,
+            authorities: self.authorities.clone(),
+            peer_keys: self.peer_keys.clone(),
+            ..Security::default()
+        }
+    }
+
+    /// Returns whether `key` is the fingerprint of a peer's key.
+    pub fn is_peer(&self, key: &str) -> bool {
+        self.peer_keys.values().any(|it| it == key)
+    }
+}
+
+impl Client {
+    /// Returns the client's right on `volume`. An entry for the volume overrides that for all.
+    pub fn right_on(&self, volume: &str) -> Right {
+        let right = self.rights.get(volume).or(self.rights.get(ALL_VOLUMES));
+        right
+            .and_then(|it| Right::try_from(*it).ok())
+            .unwrap_or(Right::None)
+    }
+}
+
+impl Right {
+    /// All rights, lowest first.
+    pub const ALL: [Right; 4] = [Right::None, Right::ReadOnly, Right::ReadWrite, Right::Admin];
+
+    /// Returns the name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Right::None => "none",
+            Right::ReadOnly => "read-only",
+            Right::ReadWrite => "read-write",
+            Right::Admin => "admin",
+        }
+    }
+}

@@ -3,6 +3,24 @@
 use crate::data::{self, Object, result};
 
 impl data::Result {
+    /// Returns whether all file sizes and offsets fit in an `off_t`, so that adding a length to one
+    /// cannot overflow.
+    pub fn has_valid_offsets(&self) -> bool {
+        let (offset, listed) = match &self.ok {
+            Some(result::Ok::Offset(offset)) => (*offset, &[][..]),
+            Some(result::Ok::Readdir(page)) => (0, &page.entries[..]),
+            _ => (0, &[][..]),
+        };
+        let objects = self
+            .objects
+            .iter()
+            .chain(listed.iter().flat_map(|it| &it.object));
+        objects
+            .map(|it| it.size)
+            .chain([offset])
+            .all(|it| i64::try_from(it).is_ok())
+    }
+
     /// Iterates mutably over all objects (inode attribute records) in this operation result,
     /// including those of readdir entries.
     pub fn objects_mut(&mut self) -> impl Iterator<Item = &mut Object> {

@@ -227,6 +227,10 @@ impl Connection {
         if frame.kind != Kind::Reply || !matches_request {
             return Err(self.refused("the brick's reply does not match the request".to_owned()));
         }
+        if !reply.results.iter().all(|it| it.has_valid_offsets()) {
+            let invalid = io::Error::other("the reply has an impossible file size");
+            return Err(self.exchange_error(invalid.into()));
+        }
         Ok((reply, frame.payload))
     }
 

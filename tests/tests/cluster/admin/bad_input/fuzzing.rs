@@ -3,13 +3,16 @@
 use std::fs;
 use std::io::Write;
 use std::net::Shutdown;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use mortar_common::Gfid;
 use mortar_common::placement::name_slot;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Hello, LinkMessage, Op, Ordered, Reply, ReplyStatus, Request, Role};
+use mortar_proto::data::{
+    Hello, LinkMessage, Object, Op, Ordered, Reply, ReplyStatus, Request, Role,
+};
 use mortar_proto::frame::{self, Kind};
 use prost::Message;
 use rand::RngExt;
@@ -265,11 +268,17 @@ fn calls_of_every_grpc_method() {
 /// Merges random fields into one part of `reply`.
 fn damage(reply: &mut Reply, generator: &mut Generator) {
     let objects = reply.results.iter().flat_map(|it| &it.objects);
+    // Damage to the top directories or to the epoch usually ends the round, so it is rare.
+    let is_rare = generator.random.random_ratio(1, 50);
+    let is_top = |it: &Object| it.gfid == Some(Gfid::ROOT) || it.mode & libc::S_ISVTX != 0;
+    if objects.clone().any(is_top) && !is_rare {
+        return;
+    }
     generator.gfids.extend(objects.flat_map(|it| it.gfid));
-    let part = generator.random.random_range(0..40);
+    let part = generator.random.random_range(0..24);
     let mut random = |name| bytes::Bytes::from(generator.encoded(name));
     let merged = match (part, reply.results.last_mut()) {
-        (0, _) => reply.merge(random(".mortar.data.Reply")),
+        (0, _) if is_rare => reply.merge(random(".mortar.data.Reply")),
         (1, _) => reply
             .lease
             .get_or_insert_default()
@@ -299,6 +308,9 @@ fn replies_to_a_mount() {
         fs::create_dir(&point)
             .and(fs::create_dir(volume.mount.join("sub")))
             .unwrap();
+        fs::set_permissions(volume.mount.join("sub"), PermissionsExt::from_mode(0o1777)).unwrap();
+        volume.mount.kill_client();
+        generator.gfids = vec![Gfid::new(name_slot(Gfid::ROOT, b""), 1, 1)];
         let (start, started) = mpsc::channel::<()>();
         volume.counter.rewrite_replies(move |reply| {
             if started.try_recv() == Err(mpsc::TryRecvError::Disconnected)
@@ -315,12 +327,14 @@ fn replies_to_a_mount() {
         fuzz::cap_memory_of(client.pid());
         wait_until(SOON, "the mount", || watched.exists());
         drop(start);
-        let mut script = host.script(&host.dir, WORK);
-        script.env("M", &watched);
-        let _work = Process::start(script, &host.dir.join("work.log"));
+        let _workers = [(); 4].map(|()| {
+            let mut script = host.script(&host.dir, WORK);
+            script.env("M", &watched);
+            Process::start(script, &host.dir.join("work.log"))
+        });
         // A reply may legitimately make the mount wait, or the kernel give up on an inode.
         let count = (0..REPLIES)
-            .map_while(|_| replies.recv_timeout(10 * PATIENCE).ok())
+            .map_while(|_| replies.recv_timeout(40 * PATIENCE).ok())
             .count();
         let is_running = client.is_running();
         client.kill();

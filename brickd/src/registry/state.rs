@@ -166,7 +166,7 @@ impl State {
 pub fn apply(view: &mut View, command: &Command) -> Outcome {
     match apply_command(view, command) {
         Ok(()) => {
-            view.index += 1;
+            view.index = view.index.saturating_add(1);
             view.level = view.level.max(level_of(command));
             Outcome {
                 refusal: String::new(),

@@ -53,7 +53,7 @@ impl Inner {
             level: local.level,
             ..old.clone()
         };
-        let (next, replaces) = ((view.pool, view.generation + 1), old.id);
+        let (next, replaces) = ((view.pool, view.generation.saturating_add(1)), old.id);
         definition::mark_restored(&mut view, random_id());
         self.bootstrap_generation(next, view, me, replaces).await
     }

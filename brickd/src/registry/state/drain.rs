@@ -21,7 +21,7 @@ pub(super) fn set_old_clients(view: &mut View, command: &SetOldClients) -> Resul
     let may_change = command.are_admitted || volume.status() == VolumeStatus::VolumeCreated;
     if may_change && volume.has_no_old_clients == command.are_admitted {
         volume.has_no_old_clients = !command.are_admitted;
-        volume.layout_version += 1;
+        volume.layout_version = volume.layout_version.saturating_add(1);
     }
     Ok(())
 }
@@ -30,7 +30,7 @@ fn allow(volume: &mut Volume) {
     if !volume.moves_directories {
         volume.moves_directories = true;
         volume.exact_layouts = volume.former_layouts.len() as u32 + 1;
-        volume.layout_version += 1;
+        volume.layout_version = volume.layout_version.saturating_add(1);
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn drain_set(view: &mut View, command: &DrainSet) -> Result<(), Strin
         allow(volume);
     }
     volume.sets[at].drain = command.drain;
-    volume.layout_version += 1;
+    volume.layout_version = volume.layout_version.saturating_add(1);
     Ok(())
 }
 
@@ -76,7 +76,7 @@ pub(super) fn retire_set(view: &mut View, command: &DrainSet) -> Result<(), Stri
         .bricks
         .retain(|brick| !retired.bricks.contains(&brick.id));
     volume.retired_sets.push(retired.index);
-    volume.layout_version += 1;
+    volume.layout_version = volume.layout_version.saturating_add(1);
     Ok(())
 }
 
@@ -85,7 +85,7 @@ pub(super) fn move_root(view: &mut View, command: &MoveRoot) -> Result<(), Strin
     position(volume, command.to)?;
     if volume.root_set == command.from {
         volume.root_set = command.to;
-        volume.layout_version += 1;
+        volume.layout_version = volume.layout_version.saturating_add(1);
     }
     Ok(())
 }

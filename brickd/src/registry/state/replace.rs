@@ -85,7 +85,7 @@ pub(super) fn replace_brick(
     }
     if data == SetData::Lost {
         set.given_up = true;
-        volume.layout_version += 1;
+        volume.layout_version = volume.layout_version.saturating_add(1);
     }
     if set.replaced == old {
         set.replaced = new.id;

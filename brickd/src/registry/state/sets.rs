@@ -61,7 +61,7 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
         until_us: command.from_us,
         ranges: std::mem::replace(&mut volume.layout, command.layout.clone()),
     });
-    volume.layout_version += 1;
+    volume.layout_version = volume.layout_version.saturating_add(1);
     volume.layout_fenced = false;
     check_sets(&volume)?;
     volume.limits = common_limits(volume.limits, command.limits);
@@ -72,7 +72,7 @@ pub(super) fn add_sets(view: &mut View, command: &AddSets) -> Result<(), String>
 pub(super) fn fence_layout(view: &mut View, command: &FenceLayout) -> Result<(), String> {
     let volume = volume_mut(view, &command.volume)?;
     check_version(volume, command.expect_layout_version)?;
-    volume.layout_version += 1;
+    volume.layout_version = volume.layout_version.saturating_add(1);
     volume.layout_fenced = command.fenced;
     Ok(())
 }
@@ -94,7 +94,7 @@ pub(super) fn add_misplaced(view: &mut View, command: &AddMisplaced) -> Result<(
         ));
     }
     volume.misplaced.extend(&command.objects);
-    volume.layout_version += 1;
+    volume.layout_version = volume.layout_version.saturating_add(1);
     Ok(())
 }
 
@@ -152,7 +152,7 @@ pub(super) fn set_rebalance(view: &mut View, command: &SetRebalance) -> Result<(
         .rebalance
         .ok_or("malformed command: the rebalance state is missing")?;
     if volume.rebalance.is_none() {
-        volume.layout_version += 1;
+        volume.layout_version = volume.layout_version.saturating_add(1);
     }
     volume.rebalance = Some(rebalance);
     Ok(())

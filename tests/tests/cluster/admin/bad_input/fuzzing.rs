@@ -234,7 +234,7 @@ fn frames_of_every_role() {
 
 #[test(busy)]
 fn calls_of_every_grpc_method() {
-    fuzz::run(&[6, 105], pool::<1>, |cluster, generator| {
+    fuzz::run(&[6, 105, 1246], pool::<1>, |cluster, generator| {
         learn_pool(cluster, generator);
         let (host, methods) = (cluster.host("gfs01"), Method::all());
         let words = "v01 v01 v01 v01 gfs02 gfs02: gfs02:99999 [:: auth.allow storage.reserve \

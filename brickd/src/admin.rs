@@ -44,7 +44,7 @@ use std::time::Duration;
 use mortar_common::PeerId;
 use mortar_net::{Dialer, Token};
 use mortar_proto::control::admin_server::AdminServer;
-use mortar_proto::control::{Examined, RegistryStatusReply};
+use mortar_proto::control::{Examined, Finding, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View, Volume};
 use tokio::sync::Semaphore;
 use tonic::transport::Channel;
@@ -148,6 +148,8 @@ pub trait Registry: Send + Sync + 'static {
     /// Returns the host name and the error of each peer whose Raft node has stopped after a fatal
     /// error.
     fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>>;
+    /// Returns the faults of the peers' keys in a secured pool.
+    fn key_faults(&self) -> BoxFuture<'_, Vec<Finding>>;
     /// Adds the brickd at `host` (HOST or HOST:PORT) to the pool.
     fn invite(
         &self,

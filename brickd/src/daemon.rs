@@ -251,7 +251,10 @@ fn serve_control(
     let (raft, pool) = registry::services(registry, Arc::clone(&local));
     let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
     let service = admin::AdminService::new(
-        Arc::new(admin_adapters::AdminRegistry(registry.clone())),
+        Arc::new(admin_adapters::AdminRegistry(
+            registry.clone(),
+            security.clone(),
+        )),
         Arc::new(admin_adapters::AdminPeers(registry.clone())),
         local,
     );

@@ -1,5 +1,6 @@
 //! The gRPC service `Security`: secures the pool, and manages its clients and its CA.
 
+mod diagnosis;
 mod follower;
 mod peers;
 mod secure;
@@ -126,9 +127,9 @@ impl SecurityService {
         let next = self.new_authority().await?;
         let clients = match next.endorsement.is_empty() {
             true => {
-                "no reachable peer had the old CA's key, so each client without a mount needs a new token"
+                "no reachable peer had the old CA's key, so add each client again with a new token"
             }
-            false => "clients follow with their next mount",
+            false => "clients follow by themselves; give browsers and Prometheus the new ca.pem",
         };
         let note = self
             .change(What::Rotate(RotateAuthority {

@@ -33,6 +33,12 @@ impl AdminService {
                 who_may: access_summary::describe_access(&view, view.volumes.values()),
             };
         }
+        // The other checks would take such a peer for dead, and advise giving up its data.
+        let findings = self.registry.key_faults().await;
+        if !findings.is_empty() {
+            let who_may = access_summary::describe_access(&view, view.volumes.values());
+            return DoctorReply { findings, who_may };
+        }
         let examined = self.diagnose_peers(view.peers.values());
         let (hosts, overview, failed_peers) =
             tokio::join!(examined, self.pool_overview(), self.registry.failed_peers());

@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use mortar_common::PeerId;
 use mortar_net::{Dialer, Token};
-use mortar_proto::control::{Examined, RegistryStatusReply};
+use mortar_proto::control::{Examined, Finding, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use tonic::transport::Channel;
 
 use crate::admin::{self, BoxFuture, Peers, ProbeOutcome, ProposeError, Refusal};
 use crate::registry::{self, GenerationStatus, Registry, RegistryError};
+use crate::security::SecurityService;
 
 /// Implements the admin service's registry interface on the local registry.
-pub(super) struct AdminRegistry(pub(super) Registry);
+pub(super) struct AdminRegistry(pub(super) Registry, pub(super) SecurityService);
 
 impl AdminRegistry {
     fn propose_error(&self, error: &RegistryError) -> ProposeError {
@@ -63,6 +64,10 @@ impl admin::Registry for AdminRegistry {
 
     fn test_connectivity(&self) -> BoxFuture<'_, Examined> {
         Box::pin(self.0.examine())
+    }
+
+    fn key_faults(&self) -> BoxFuture<'_, Vec<Finding>> {
+        Box::pin(self.1.key_faults())
     }
 
     fn failed_peers(&self) -> BoxFuture<'_, Vec<(String, String)>> {
@@ -118,11 +123,11 @@ impl admin::Registry for AdminRegistry {
     fn recover(&self) -> BoxFuture<'_, Result<String, Refusal>> {
         Box::pin(async move {
             self.0.recover(true).await.map_err(Refusal::new)?;
-            Ok(
+            let warning = self.0.view().security.as_ref().map_or("", |_| ". Check 'mortar client list': removals and rotations that this peer has missed are undone");
+            Ok(format!(
                 "registry recovered with this peer as its only voter; probe the other peers \
-                 again ('mortar peer probe HOST') so that they rejoin"
-                    .to_owned(),
-            )
+                 again ('mortar peer probe HOST') so that they rejoin{warning}"
+            ))
         })
     }
 }

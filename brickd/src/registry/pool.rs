@@ -263,7 +263,7 @@ impl Inner {
     /// unknown to that pool, and volumes that run here but are stopped in that pool. `me` is this
     /// host's name.
     fn join_notice(&self, request: &JoinRequest, me: &str) -> String {
-        let mut notes = Vec::new();
+        let mut notes = Vec::from_iter(self.security_notice(request, me));
         let left = self.bricks_unknown_to_inviter(request);
         if !left.is_empty() {
             notes.push(format!(
@@ -501,7 +501,11 @@ impl Inner {
             GenerationStatus::Current | GenerationStatus::Unknown => 0,
         };
         let known = [after, reported, node.pool.generation, view.generation];
-        let generation = known.into_iter().max().unwrap_or_default() + 1;
+        let generation = known
+            .into_iter()
+            .max()
+            .unwrap_or_default()
+            .saturating_add(1);
         self.bootstrap_generation((node.pool.pool, generation), view, self.local(), 0)
             .await
     }

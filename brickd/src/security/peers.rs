@@ -85,7 +85,11 @@ impl SecurityService {
         }
     }
 
-    async fn report_of(&self, peer: &Peer, version: Option<u64>) -> Result<SecurityReport, String> {
+    pub(super) async fn report_of(
+        &self,
+        peer: &Peer,
+        version: Option<u64>,
+    ) -> Result<SecurityReport, String> {
         let report = match peer.id == self.registry.id().0 {
             true => self.local_report().await.map_err(|it| it.0)?,
             false => {

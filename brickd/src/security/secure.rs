@@ -106,7 +106,14 @@ fn keyless_clients(reports: &[SecurityReport], view: &View) -> BTreeSet<String> 
                 .volumes
                 .values()
                 .find(|it| it.id == client.volume)
-                .map(|it| format!("{} (volume {})", client.address, it.name)),
+                .map(|it| {
+                    let release = if client.process == 0 {
+                        "; upgrade Mortar and mount again"
+                    } else {
+                        ""
+                    };
+                    format!("{} (volume {}{release})", client.address, it.name)
+                }),
         })
         .collect()
 }

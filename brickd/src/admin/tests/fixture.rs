@@ -388,6 +388,10 @@ impl Registry for FakeRegistry {
         Box::pin(std::future::ready(RegistryStatusReply::default()))
     }
 
+    fn key_faults(&self) -> BoxFuture<'_, Vec<mortar_proto::control::Finding>> {
+        Box::pin(async { Vec::new() })
+    }
+
     fn invite(
         &self,
         host: String,

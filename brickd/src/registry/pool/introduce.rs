@@ -6,12 +6,12 @@ use std::time::Duration;
 use mortar_net::{Dialer, Token, Trust};
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::security_client::SecurityClient;
-use mortar_proto::control::{Empty, Identity as Greeting, Introduction};
+use mortar_proto::control::{Empty, Identity as Greeting, Introduction, JoinRequest};
 use mortar_proto::registry::Policy;
 use tonic::transport::Channel;
 
 use super::refused;
-use crate::auth::policy_of;
+use crate::auth::{policy_of, security_of};
 use crate::registry::Inner;
 use crate::registry::error::RegistryError;
 
@@ -40,13 +40,15 @@ impl Inner {
             }
         };
         let needs_token = || {
-            let cause = token.map_or(
-                "this pool is secured, and does not know the key of",
-                |_| "the token is not from the key directory of brickd on",
-            );
-            refused(format!(
-                "{cause} {host}: run 'mortar token' there, and probe with --token"
-            ))
+            refused(match token {
+                None => format!(
+                    "this pool is secured, and does not know the key of {host}: run 'mortar token' there, and probe with --token"
+                ),
+                Some(_) => format!(
+                    "brickd on {host} has not presented the token's key: check 'mortar token --key-dir' there, and \
+                     restart brickd if its keys were removed while it ran"
+                ),
+            })
         };
         let (channel, mut greeting) = match self.identify_with(&dialer, host, port).await {
             Ok(greeted) => greeted,
@@ -90,6 +92,13 @@ impl Inner {
             Ok(reply) => reply.map(drop).map_err(|it| it.message().to_owned()),
             Err(_elapsed) => Err(format!("no reply in {PROBE_MS} ms; probe again")),
         }
+    }
+
+    /// Warns if this host, named `me`, has security settings that the inviter's recovery has lost.
+    pub(super) fn security_notice(&self, request: &JoinRequest, me: &str) -> Option<String> {
+        let ours = security_of(&self.authenticator.policy())?.version;
+        (ours > request.policy.as_ref()?.security.as_ref()?.version).then(|| format!("{me} had newer security settings, which are undone: check 'mortar client list', and \
+                 repeat any recent 'pool rotate-ca' or 'pool web-token'"))
     }
 
     /// Returns what a new peer must enforce until it has received the log.

@@ -155,8 +155,12 @@ impl Inner {
         {
             self.add_name(&greeting, host, port).await?;
             if let Some(peer) = token.and_then(|_| self.peer(greeting.peer)) {
-                self.submit_command(put_peer_replacing(peer, 0, greeting.key))
+                self.submit_command(put_peer_replacing(peer.clone(), 0, greeting.key))
                     .await?;
+                return Ok(ProbeOutcome::JoinedWithNotice(
+                    peer,
+                    format!("The key of {host} is registered"),
+                ));
             }
             return Ok(ProbeOutcome::AlreadyMember {
                 host: host.to_owned(),

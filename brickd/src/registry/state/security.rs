@@ -153,6 +153,10 @@ pub(super) fn set_peer_key(view: &mut View, id: u64, key: Option<&str>) {
     let Some(security) = &mut view.security else {
         return;
     };
+    // The entry would have no effect, and would outlast a detach.
+    if let Some(client) = key.and_then(|it| security.clients.remove(it)) {
+        push_bounded(&mut security.used_tokens, client.token, CLIENTS_MAX);
+    }
     let old = match key {
         Some(key) => security.peer_keys.insert(id, key.to_owned()),
         None => security.peer_keys.remove(&id),

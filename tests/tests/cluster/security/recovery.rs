@@ -25,11 +25,15 @@ fn peer_joins_once_with_its_token_and_the_ca_is_replaced_after_it_leaves() {
     first.mortar("pool secure").ok();
     cluster.add_client("client", "v01=read-write");
     fs::write(client.mount(SOURCE, "").join("file"), "x").unwrap();
+    cluster.add_client("gfs04", "v01=read-write");
     let (old_ca, token) = (client.key_dir().trust().unwrap(), new.token());
     new.start_brickd();
     let probe = |token: &str| first.mortar(&format!("peer probe gfs04 --token {token}"));
     assert_contains(first.mortar("peer probe gfs04").refused(), "--token");
-    assert_contains(probe(&client.token()).refused(), "the token is not from");
+    assert_contains(
+        probe(&client.token()).refused(),
+        "not presented the token's key",
+    );
     offline.kill_brickd();
     probe(&token).ok();
     offline.start_brickd();
@@ -45,6 +49,7 @@ fn peer_joins_once_with_its_token_and_the_ca_is_replaced_after_it_leaves() {
         "only its own key is left"
     );
     assert_contains(probe(&token).refused(), "token was used");
+    assert!(!first.mortar("client list").ok().contains("gfs04"));
     first.mortar("pool rotate-ca").ok();
     assert_eq!(
         fs::read(client.mount(SOURCE, "").join("file")).unwrap(),
@@ -111,6 +116,31 @@ fn peers_rejoin_after_a_recovery_and_after_losing_their_keys() {
     peers[1].start_brickd();
     fs::write(mount.join("file"), "x").unwrap();
     assert_contains(peers[0].mortar("peer probe gfs02").refused(), "--token");
+    for peer in peers {
+        assert_contains(peer.mortar("doctor").refused(), "gfs02 has lost its key");
+    }
     probe(&peers[0], &peers[1]);
     cluster.assert_healed_and_equal();
+}
+
+#[test]
+fn recovery_that_undoes_a_removal_says_so() {
+    let cluster = secured(&["client"]);
+    let peers = &cluster.hosts()[..3];
+    peers[2].kill_brickd();
+    assert_contains(
+        peers[0].mortar("client remove client").ok(),
+        "not yet in effect on gfs03",
+    );
+    peers[..2].iter().for_each(Host::kill_brickd);
+    peers[2].start_brickd();
+    assert_contains(
+        peers[2].mortar("registry recover --force").ok(),
+        "client list",
+    );
+    peers[0].start_brickd();
+    assert_contains(
+        peers[2].mortar("peer probe gfs01").ok(),
+        "newer security settings",
+    );
 }

@@ -143,3 +143,23 @@ fn token_with_any_typo_is_refused() {
         }
     }
 }
+
+#[test]
+fn slow_name_resolution_does_not_count_against_the_connect_timeout() {
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let uri = format!("http://localhost:{}", listener.local_addr().unwrap().port());
+    let endpoint = tonic::transport::Endpoint::from_shared(uri)
+        .unwrap()
+        .connect_timeout(TIMEOUT);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
+    // The resolver queues behind this.
+    runtime.spawn_blocking(|| std::thread::sleep(2 * TIMEOUT));
+    runtime
+        .block_on(Dialer::default().channel(&endpoint))
+        .unwrap();
+}

@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -15,6 +16,11 @@ use tower::{BoxError, ServiceExt, service_fn};
 use super::Dialer;
 use crate::tls::{self, Protocol};
 
+/// Bounds a whole attempt. The endpoint's own timeout applies only to the TCP connect, because
+/// resolving a name takes seconds while a DNS server is down.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(60);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A non-blocking connection, in plaintext or over TLS.
 pub trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -24,9 +30,12 @@ impl Dialer {
     /// Returns a channel that connects on first use. It needs a tokio runtime context.
     pub fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
         let (dialer, tcp) = (self.clone(), tcp_connector(endpoint));
-        endpoint.connect_with_connector_lazy(service_fn(move |uri| {
-            dialer.clone().dial(tcp.clone(), uri)
-        }))
+        endpoint
+            .clone()
+            .connect_timeout(DIAL_TIMEOUT)
+            .connect_with_connector_lazy(service_fn(move |uri| {
+                dialer.clone().dial(tcp.clone(), uri)
+            }))
     }
 
     /// Returns a connected channel. The error is a message.
@@ -34,6 +43,8 @@ impl Dialer {
         let (dialer, tcp) = (self.clone(), tcp_connector(endpoint));
         let connector = service_fn(move |uri| dialer.clone().dial(tcp.clone(), uri));
         endpoint
+            .clone()
+            .connect_timeout(DIAL_TIMEOUT)
             .connect_with_connector(connector)
             .await
             .map_err(|it| root_cause(&it))
@@ -47,9 +58,8 @@ impl Dialer {
         let tcp = tcp.oneshot(uri).await?.into_inner();
         Ok(TokioIo::new(match self.config(Protocol::Grpc)? {
             Some(config) => {
-                let connected = TlsConnector::from(config)
-                    .connect(tls::server_name(), tcp)
-                    .await;
+                let connected = TlsConnector::from(config).connect(tls::server_name(), tcp);
+                let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, connected).await?;
                 Box::new(connected.map_err(|it| self.explain(it))?)
             }
             None => Box::new(Plaintext { tcp, dialer: self }),

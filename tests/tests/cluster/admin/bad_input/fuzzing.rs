@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::Shutdown;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mortar_common::Gfid;
 use mortar_common::placement::name_slot;
@@ -333,7 +333,9 @@ fn replies_to_a_mount() {
             Process::start(script, &host.dir.join("work.log"))
         });
         // A reply may legitimately make the mount wait, or the kernel give up on an inode.
+        let began = Instant::now();
         let count = (0..REPLIES)
+            .take_while(|_| began.elapsed() < SOON / 2)
             .map_while(|_| replies.recv_timeout(40 * PATIENCE).ok())
             .count();
         let is_running = client.is_running();

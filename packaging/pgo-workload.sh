@@ -22,6 +22,7 @@ tar cf "$TMPDIR/tree.tar" -C "$(dirname "$0")/.." brickd common fuse-client prot
 for sets in 1 2; do
     # The demo includes a failover and a heal. Its last two lines stop the pool.
     "$program" demo --keep --sets $sets --dir "$pool" >"$TMPDIR/demo"
+    ((sets == 1)) || MORTAR_KEY_DIR=$pool/peer1/tls mortar pool secure
     for write_behind in off on; do
         mortar volume set v01 performance.write-behind $write_behind
         tree=$pool/mnt/$write_behind

@@ -3,7 +3,7 @@
 //! A small request passes through six threads in three processes, and each runs on a CPU that has
 //! just gone idle. If a wakeup costs 20 µs or more, wakeups dominate the latency: in a guest with
 //! two CPUs, an unlink on two replicas took 430 µs, and 157 µs with the CPUs kept awake.
-//! Busy-polling threads do not help there, because they take the CPU that the other threads need.
+//! Busy polling in all of them does not help, because it takes the CPU that the other threads need.
 //!
 //! While requests arrive, the process therefore holds a PM QoS request by keeping
 //! `/dev/cpu_dma_latency` open (<https://docs.kernel.org/power/pm_qos_interface.html>). This costs
@@ -54,11 +54,21 @@ impl FromStr for CpuLatency {
 }
 
 static PROCESS_QOS: QosRequest = QosRequest::new(DEVICE);
+static IS_ANY_LATENCY: AtomicBool = AtomicBool::new(false);
+
+/// Returns the value that [`set_policy`] has set.
+pub fn policy() -> CpuLatency {
+    match IS_ANY_LATENCY.load(Ordering::Relaxed) {
+        true => CpuLatency::Any,
+        false => CpuLatency::Low,
+    }
+}
 
 /// Sets whether this process may limit CPU wakeup latency while it is busy. The default is
 /// [`CpuLatency::Low`], which allows it.
 pub fn set_policy(latency: CpuLatency) {
     let is_disabled = latency == CpuLatency::Any;
+    IS_ANY_LATENCY.store(is_disabled, Ordering::Relaxed);
     PROCESS_QOS
         .is_disabled
         .store(is_disabled, Ordering::Relaxed);

@@ -4,6 +4,7 @@
 //! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidGenerator`]
 //! and [`cpu_latency`].
 
+pub mod busy_poll;
 pub mod cancellation;
 pub mod cpu_latency;
 pub mod directory_move;

@@ -41,7 +41,7 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   use-readdirp=no               list directories without attributes (no READDIRPLUS)
   fuse-loop=own|fuser           FUSE request loop: built-in, or the fuser library [own]
   cpu-latency=low|any           low: keep this host's CPUs out of deep idle states while
-                                the mount is busy, which uses more power [low]
+                                the mount is busy, and poll briefly; uses more power [low]
   root-squash                   map root on this host to the user nobody (65534)
   worm                          create files, but overwrite, rename and remove nothing
   enable-ino32                  report 32-bit inode numbers, which are not unique

@@ -7,7 +7,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::net::{RecvFlags, recv};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::{Connection, ServerConfig, ServerConnection};
 
 use crate::Fingerprint;
@@ -77,12 +77,13 @@ impl Socket {
 
     /// Returns whether there is neither input nor an EOF to read. Does not block.
     pub fn is_idle(&self) -> bool {
-        let peeked = recv(
-            &*self.tcp,
-            &mut [0; 1],
-            RecvFlags::PEEK | RecvFlags::DONTWAIT,
-        );
-        peeked.is_err_and(|it| it.kind() == ErrorKind::WouldBlock)
+        // Unlike a peek, a poll does not contend for the socket's lock.
+        rustix::io::retry_on_intr(|| {
+            poll(
+                &mut [PollFd::new(&*self.tcp, PollFlags::IN)],
+                Some(&Timespec::default()),
+            )
+        }) == Ok(0)
             && !self.tls.as_ref().is_some_and(|it| it.has_input())
     }
 

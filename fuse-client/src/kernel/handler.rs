@@ -200,7 +200,7 @@ impl Handler {
         };
         let reply = Reply::Opened { handle, pages };
         let note = match first {
-            InvalidateOnOpen::Nothing => return response.complete(reply),
+            InvalidateOnOpen::Nothing => return response.complete_and_return(reply),
             InvalidateOnOpen::Attributes => Invalidation::Attributes {
                 node,
                 then: Box::new(move || response.complete(reply)),
@@ -230,7 +230,7 @@ impl Handler {
                     .invalidations()
                     .push(Invalidation::Range { node, range, then });
             }
-            outcome => response.complete(or_error(outcome, |it| Reply::Written(it.len))),
+            outcome => response.complete_and_return(or_error(outcome, |it| Reply::Written(it.len))),
         }
     }
 
@@ -460,7 +460,7 @@ impl Handler {
                                 response.complete(reply)
                             })
                     }
-                    None => response.complete(reply),
+                    None => response.complete_and_return(reply),
                 }
             }
         }

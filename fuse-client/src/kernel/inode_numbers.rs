@@ -36,6 +36,10 @@ impl<A: Responder> Responder for InodeFilter<A> {
         self
     }
 
+    fn announce_return(&self) {
+        self.inner.announce_return();
+    }
+
     fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
         self.inner.interrupt_flag()
     }

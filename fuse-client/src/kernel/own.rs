@@ -7,14 +7,14 @@
 //! No request can stop the loop. A malformed request gets EIO and an unknown opcode ENOSYS. A panic
 //! in the handler is logged at ERROR level, and the request gets EIO from its dropped responder.
 
+mod append_order;
 mod decode;
 mod device;
 mod encode;
 mod init;
 mod interrupts;
 mod notifier;
-mod order;
-mod readers;
+mod reader_role;
 mod responder;
 #[cfg(test)]
 mod tests;
@@ -24,6 +24,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use mortar_common::FsError;
+use mortar_common::busy_poll::BusyPoll;
 
 use super::THREADS;
 use super::buffered_writes::BufferedWrites;
@@ -33,13 +34,13 @@ use super::request::{Operation, Request};
 use crate::cache::NodeId;
 use crate::fs::invalidations::KernelCache;
 use crate::options::ListingAttributes;
+use append_order::{AppendChunk, AppendOrder};
 use decode::{Body, DecodeError, Message};
 use device::{Channel, Received};
 use interrupts::Interrupts;
 use notifier::Notifier;
 pub use notifier::recall_notifier;
-use order::{AppendChunk, RequestOrder};
-use readers::{Readers, WorkerAction};
+use reader_role::ReaderRole;
 use responder::PendingReply;
 
 /// The built-in FUSE loop, initialized and ready to run.
@@ -54,8 +55,8 @@ pub struct OwnLoop<S> {
 struct Shared<S> {
     handler: S,
     interrupts: Arc<Interrupts>,
-    order: Arc<RequestOrder>,
-    readers: Readers,
+    appends: Arc<AppendOrder>,
+    reader_role: Arc<ReaderRole>,
     page_writes: BufferedWrites,
 }
 
@@ -71,18 +72,18 @@ impl<S: RequestHandler> OwnLoop<S> {
         handler: S,
         listing: ListingAttributes,
     ) -> io::Result<OwnLoop<S>> {
+        let reader_role = Arc::new(ReaderRole::new(device.try_clone()?)?);
         let first = Arc::new(Channel::new(device));
         let can_map_direct_files = handshake(&first, listing)? & init::DIRECT_IO_ALLOW_MMAP != 0;
         let shared = Arc::new(Shared {
             handler,
             interrupts: Arc::default(),
-            order: Arc::new(RequestOrder::new(THREADS, order::is_asleep)),
-            readers: Readers::default(),
+            appends: Arc::default(),
+            reader_role: reader_role.clone(),
             page_writes: BufferedWrites::default(),
         });
-        let order = shared.order.clone();
         let releases = shared.handler.pending_releases();
-        releases.set_queue_barrier(move || order.wait_for_queued());
+        releases.set_queue_barrier(move || reader_role.wait_for_queued());
         Ok(OwnLoop {
             can_map_direct_files,
             first,
@@ -118,9 +119,16 @@ impl<S: RequestHandler> OwnLoop<S> {
                         self.first.clone()
                     }),
             };
+            channel.set_nonblocking()?;
             let shared = self.shared.clone();
             let thread = std::thread::Builder::new().name(format!("fuse-{number}"));
-            threads.push(thread.spawn(move || shared.read_and_serve(number, &channel))?);
+            threads.push(thread.spawn(move || {
+                shared.read_and_serve(&channel).inspect_err(|error| {
+                    tracing::error!(
+                        "cannot read from /dev/fuse; this worker thread exits: {error}"
+                    );
+                })
+            })?);
         }
         let mut outcome = Ok(());
         for thread in threads {
@@ -134,55 +142,40 @@ impl<S: RequestHandler> OwnLoop<S> {
 }
 
 impl<S: RequestHandler> Shared<S> {
-    fn read_and_serve(&self, thread: usize, channel: &Arc<Channel>) -> io::Result<()> {
-        let mut buffer = device::receive_buffer();
-        while self.readers.acquire_slot() == WorkerAction::Read {
-            self.serve_in_slot(&mut buffer, thread, channel)
-                .inspect_err(|error| {
-                    self.readers.release_slot();
-                    tracing::error!(
-                        "cannot read from /dev/fuse; this worker thread exits: {error}"
-                    );
-                })?;
+    fn read_and_serve(&self, channel: &Arc<Channel>) -> io::Result<()> {
+        let (mut buffer, mut busy_poll) = (device::receive_buffer(), BusyPoll::default());
+        let mut reader = self.reader_role.acquire()?;
+        while let Some(len) = reader.receive(channel, &mut buffer, &mut busy_poll)? {
+            let message = match decode::decode(&buffer[..len]) {
+                Ok(message) => message,
+                Err(error) => {
+                    self.reject_malformed(&buffer[..len], error, channel);
+                    continue;
+                }
+            };
+            // Later requests may wait on these guards.
+            let in_flight = (
+                is_release(&message).then(|| self.handler.pending_releases().begin()),
+                request_of(&message).and_then(|request| self.page_writes.begin(request)),
+            );
+            if let Some(chunk) = append_chunk_of(&message) {
+                self.appends.register(message.unique, chunk);
+            }
+            reader.mark_registered();
+            if self.may_block(&message) {
+                let serving = reader.resign();
+                self.handle_message(message, channel, Some(&self.reader_role));
+                drop((in_flight, serving));
+                reader = self.reader_role.acquire()?;
+            } else {
+                self.handle_message(message, channel, None);
+            }
         }
         Ok(())
     }
 
-    /// Serves messages until one may block, and releases the reader slot before it serves that one.
-    ///
-    /// A FORGET or RELEASE arrives together with the application's next request. If both released
-    /// their slots, every close and unlink would wake a third thread.
-    fn serve_in_slot(
-        &self,
-        buffer: &mut [u8],
-        thread: usize,
-        channel: &Arc<Channel>,
-    ) -> io::Result<()> {
-        loop {
-            self.order.begin_read(thread);
-            let bytes = match channel.receive(buffer)? {
-                Received::Message(len) => &buffer[..len.min(buffer.len())],
-                Received::Retry => {
-                    self.order.end_read(thread, None);
-                    continue;
-                }
-                Received::Unmounted => {
-                    self.readers.shut_down();
-                    return Ok(());
-                }
-            };
-            let decoded = decode::decode(bytes);
-            let may_block = decoded.as_ref().map_or(true, |it| self.may_block(it));
-            if may_block {
-                self.readers.release_slot();
-            }
-            self.handle_message(bytes, decoded, thread, channel);
-            if may_block {
-                return Ok(());
-            }
-        }
-    }
-
+    /// A FORGET or RELEASE arrives together with the application's next request. If the reader resigned
+    /// for it, every close and unlink would wake a follower.
     fn may_block(&self, message: &Message<'_>) -> bool {
         match &message.body {
             Body::Forget(..) | Body::BatchForget(_) => false,
@@ -193,36 +186,17 @@ impl<S: RequestHandler> Shared<S> {
 
     fn handle_message(
         &self,
-        bytes: &[u8],
-        decoded: Result<Message<'_>, DecodeError>,
-        thread: usize,
+        message: Message<'_>,
         channel: &Arc<Channel>,
+        resigned: Option<&Arc<ReaderRole>>,
     ) {
-        let chunk = decoded.as_ref().ok().and_then(append_chunk_of);
-        let unique = decode::unique_of(bytes);
-        // These guards are held until the request completes: other requests may wait on them.
-        let _close = decoded
-            .as_ref()
-            .is_ok_and(is_release)
-            .then(|| self.handler.pending_releases().begin());
-        let _page_write = decoded
-            .as_ref()
-            .ok()
-            .and_then(request_of)
-            .and_then(|request| self.page_writes.begin(request));
-        self.order
-            .end_read(thread, unique.map(|unique| (unique, chunk)));
-        let message = match decoded {
-            Ok(message) => message,
-            Err(error) => return self.reject_malformed(bytes, error, channel),
-        };
         if let Err(error) = self.wait_for_page_writes(&message) {
             let response = PendingReply::new(message.unique, channel, &self.interrupts);
             return response.complete(Reply::Error(error));
         }
         let mut turn = None;
-        if let Some(chunk) = chunk {
-            match self.order.acquire(message.unique, chunk) {
+        if let Some(chunk) = append_chunk_of(&message) {
+            match self.appends.acquire(message.unique, chunk) {
                 Ok(granted) => turn = Some(granted),
                 Err(error) => {
                     let response = PendingReply::new(message.unique, channel, &self.interrupts);
@@ -233,7 +207,11 @@ impl<S: RequestHandler> Shared<S> {
         let response =
             || PendingReply::new(message.unique, channel, &self.interrupts).with_append_guard(turn);
         match message.body {
-            Body::Request(request) => serve_guarded(&self.handler, request, response()),
+            Body::Request(request) => serve_guarded(
+                &self.handler,
+                request,
+                response().with_reader_role(resigned),
+            ),
             Body::ReadDir(request, buffer) => {
                 serve_guarded(&self.handler, request, response().with_dir_buffer(buffer));
             }
@@ -255,7 +233,6 @@ impl<S: RequestHandler> Shared<S> {
     fn wait_for_page_writes(&self, message: &Message<'_>) -> Result<(), FsError> {
         match request_of(message) {
             Some(request) if matches!(request.op, Operation::Read { .. }) => {
-                self.order.wait_for_earlier(message.unique);
                 self.page_writes.wait(request)
             }
             _ => Ok(()),

@@ -56,6 +56,9 @@ pub enum Reply {
     Listing,
 }
 
+/// The kernel copies this much data faster than a thread wakes.
+const QUICK_COPY_BYTES_MAX: usize = 64 << 10;
+
 /// Sends the reply to one request to the kernel. Replies EIO if dropped without a reply.
 pub trait Responder: Send + 'static {
     /// Returns the buffer that collects the entries of a READDIR reply. For any other request, the
@@ -68,4 +71,19 @@ pub trait Responder: Send + 'static {
 
     /// Sends `reply` to the kernel, completing the request.
     fn complete(self, reply: Reply);
+
+    /// Tells the loop that the worker thread is about to return to it.
+    fn announce_return(&self) {}
+
+    /// Like [`Self::complete`], for the worker thread that has read the request. It must return to the
+    /// loop without blocking: new requests wait for it instead of waking another thread.
+    fn complete_and_return(self, reply: Reply)
+    where
+        Self: Sized,
+    {
+        if !matches!(&reply, Reply::Data(data) if data.len() > QUICK_COPY_BYTES_MAX) {
+            self.announce_return();
+        }
+        self.complete(reply);
+    }
 }

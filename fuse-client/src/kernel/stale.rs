@@ -79,6 +79,10 @@ impl<A: Responder> Responder for StaleFilter<A> {
         self.inner.dir_buffer()
     }
 
+    fn announce_return(&self) {
+        self.inner.announce_return();
+    }
+
     fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
         self.inner.interrupt_flag()
     }

@@ -11,6 +11,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mortar_common::busy_poll::BusyPoll;
 use mortar_common::{BrickId, Signal};
 use mortar_net::Socket;
 use mortar_proto::frame::FrameError;
@@ -27,7 +28,10 @@ const IDLE_BEFORE_TAKEOVER: Duration = Duration::from_millis(5);
 const READ_TICK: Duration = Duration::from_millis(50);
 
 /// The buffered socket from which acks are read. Its reads block without a timeout.
-pub struct AckSocket(BufReader<Socket>);
+pub struct AckSocket {
+    input: BufReader<Socket>,
+    busy_poll: BusyPoll,
+}
 
 impl AckSocket {
     /// Wraps a connection whose handshake has completed.
@@ -37,7 +41,10 @@ impl AckSocket {
     pub fn new(connection: Socket) -> io::Result<Self> {
         connection.set_read_timeout(Some(READ_TICK))?;
         let reader = BufReader::with_capacity(READ_BUFFER_BYTES, connection);
-        Ok(AckSocket(reader))
+        Ok(AckSocket {
+            input: reader,
+            busy_poll: BusyPoll::default(),
+        })
     }
 
     /// Returns whether an ack or EOF can be read, after waiting for up to [`READ_TICK`]. This takes
@@ -47,7 +54,11 @@ impl AckSocket {
     /// The error of the read.
     pub fn wait_readable(&mut self) -> io::Result<bool> {
         use io::ErrorKind::{Interrupted, WouldBlock};
-        match self.0.fill_buf() {
+        if self.input.buffer().is_empty() {
+            self.busy_poll
+                .spin_until(|| !self.input.get_ref().is_idle());
+        }
+        match self.input.fill_buf() {
             Ok(_) => Ok(true),
             Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => Ok(false),
             Err(error) => Err(error),
@@ -60,14 +71,14 @@ impl Read for AckSocket {
         while !self.wait_readable()? {
             // An idle stream must not wake its thread at every tick.
             match rustix::event::poll(
-                &mut [PollFd::new(self.0.get_ref().tcp(), PollFlags::IN)],
+                &mut [PollFd::new(self.input.get_ref().tcp(), PollFlags::IN)],
                 None,
             ) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        self.0.read(into)
+        self.input.read(into)
     }
 }
 

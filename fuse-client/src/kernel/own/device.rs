@@ -2,7 +2,7 @@
 //!
 //! [`Channel`] is all that the loop needs from a transport: receive one message, send one message.
 //! FUSE over io_uring saves a third of the client's system calls, but no CPU time in the client or
-//! in applications. It also loses the total order of messages that `order.rs` relies on.
+//! in applications. It also loses the total order of messages that `append_order.rs` relies on.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -29,7 +29,7 @@ pub struct Channel {
 pub enum Received {
     /// A message of this length in bytes.
     Message(usize),
-    /// A transient failure; retry the read.
+    /// No message is queued, or the failure is transient.
     Retry,
     /// The file system has been unmounted.
     Unmounted,
@@ -74,7 +74,12 @@ impl Channel {
         }
     }
 
-    /// Blocks until the kernel sends a FUSE message and reads it into the given buffer. An unmount
+    /// Makes [`Self::receive`] return at once if no message is queued.
+    pub fn set_nonblocking(&self) -> io::Result<()> {
+        Ok(rustix::io::ioctl_fionbio(&self.device, true)?)
+    }
+
+    /// Reads one FUSE message into the given buffer. An unmount
     /// and a transient failure are reported as [`Received`] variants.
     ///
     /// # Errors

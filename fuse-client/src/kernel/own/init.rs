@@ -41,7 +41,7 @@ const WANTED: [(&str, u64); 16] = [
     ("FLOCK_LOCKS", FLOCK_LOCKS),
     ("AUTO_INVAL_DATA", AUTO_INVAL_DATA),
     // Asynchronous direct reads and writes, and the chunks of a large one, arrive concurrently; see
-    // `order.rs`.
+    // `append_order.rs`.
     ("ASYNC_DIO", ASYNC_DIO),
     ("PARALLEL_DIROPS", PARALLEL_DIROPS),
     ("POSIX_ACL", POSIX_ACL),

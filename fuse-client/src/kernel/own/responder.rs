@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use mortar_common::FsError;
 
+use super::append_order::AppendGuard;
 use super::decode::DirBuffer;
 use super::device::Channel;
 use super::encode::{self, Listing};
 use super::interrupts::Interrupts;
-use super::order::AppendGuard;
+use super::reader_role::ReaderRole;
 use crate::fs::{DirSink, Interrupt};
 use crate::kernel::reply::{Reply, Responder};
 
@@ -19,6 +20,7 @@ pub struct PendingReply {
     interrupts: Arc<Interrupts>,
     listing: Listing,
     append_guard: Option<AppendGuard>,
+    reader_role: Option<Arc<ReaderRole>>,
     interruptible: bool,
     sent: bool,
 }
@@ -34,6 +36,7 @@ impl PendingReply {
             interrupts: interrupts.clone(),
             listing: Listing::none(),
             append_guard: None,
+            reader_role: None,
             interruptible: false,
             sent: false,
         }
@@ -54,6 +57,12 @@ impl PendingReply {
         let mut this = self;
         this.append_guard = guard;
         this
+    }
+
+    /// Attaches the role that the worker thread has given up for this request.
+    pub fn with_reader_role(mut self, role: Option<&Arc<ReaderRole>>) -> Self {
+        self.reader_role = role.cloned();
+        self
     }
 
     fn send(&mut self, reply: Reply) {
@@ -92,6 +101,12 @@ impl Responder for PendingReply {
     fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
         self.interruptible = true;
         Some(self.interrupts.register(self.unique))
+    }
+
+    fn announce_return(&self) {
+        if let Some(role) = &self.reader_role {
+            role.announce_acquire();
+        }
     }
 
     fn complete(mut self, reply: Reply) {

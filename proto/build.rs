@@ -25,5 +25,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Keeps logs and snapshots readable that were written before a field was added.
         .message_attribute(".mortar.registry", "#[serde(default)]")
         .compile_fds(descriptors)?;
+    tonic_prost_build::compile_fds(protox::compile(["proto/csi.proto"], ["proto"])?)?;
     Ok(())
 }

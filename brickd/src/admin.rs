@@ -23,6 +23,7 @@ pub mod overview;
 pub mod peer_rpc;
 pub mod peers;
 mod provisioning;
+mod quota;
 mod rebalance;
 mod replace;
 mod replica_count;

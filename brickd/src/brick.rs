@@ -7,6 +7,7 @@
 //! by gfid, so that a gfid resolves without a tree walk: a hard link for a file, the kernel file
 //! handle for a directory. Timestamps and change counters are kept in a write-back inode cache.
 
+mod accounting;
 mod applied;
 mod apply;
 mod background;
@@ -56,9 +57,11 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mortar_common::ProjectId;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::data::{Change, DiskSpace, Object, ReadDir, ReadDirPage, StatFs};
+use mortar_proto::data::{Usage, UsageTable};
 use mortar_proto::registry::Limits;
 use rustix::io::Errno;
 use std::os::fd::AsFd;
@@ -195,6 +198,9 @@ impl Brick {
             .map_err(|error| {
                 inner.error(error, || format!("recovering brick {}", path.display()))
             })?;
+        if swept_from_ms.is_some() {
+            inner.invalidate_usage();
+        }
         inner.start_tasks();
         let brick = Brick {
             inner,
@@ -292,6 +298,8 @@ impl Drop for Brick {
         }
         let last_applied = self.inner.last_applied.load(Ordering::Relaxed);
         let private = self.inner.private.as_fd();
+        let usage = self.inner.accounting.totals();
+        lock(&self.inner.state).record_usage(usage);
         let close = || lock(&self.inner.state).close(private, last_applied);
         let closed = self.inner.retry_with_ballast(BallastUse::Metadata, close);
         if let Err(error) = closed {
@@ -312,6 +320,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
     file.recover(disk_clock_ms());
     let [handle, heal, txn, orphan, stray] = opened.subdirs;
     Ok(Inner {
+        accounting: accounting::Accounting::new(file.usage.clone()),
         applied: applied::AppliedFile::open(opened.private.as_fd()),
         sums: checksums::ChecksumStore::default(),
         path: opened.path,
@@ -464,6 +473,14 @@ impl Store for Brick {
     fn free_space(&self, purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         let sizes = self.map_errno("statfs", self.inner.stat_fs_for(purpose))?;
         Ok(free_space_of(&sizes))
+    }
+
+    fn usage(&self) -> UsageTable {
+        self.inner.accounting.totals()
+    }
+
+    fn usage_of(&self, project: ProjectId) -> Usage {
+        self.inner.accounting.usage_of(project)
     }
 
     fn sync_all(&self) -> Result<(), BrickError> {

@@ -258,6 +258,7 @@ fn serve_control(
         Arc::new(admin_adapters::AdminPeers(registry.clone())),
         local,
     );
+    control.spawn(service.clone().run_quota_jobs(registry.subscribe()));
     let admin = service.server();
     control.spawn(service.clone().finish_replacements());
     let claims = ClaimsService::server(registry);

@@ -15,6 +15,7 @@ mod link_count;
 mod placement_hints;
 mod ports;
 mod quarantine;
+mod quota_usage;
 mod read_only;
 mod rebalance;
 mod serve;
@@ -62,6 +63,7 @@ pub struct Distributor {
     aliases: AliasSchedule,
     quarantine: Quarantine,
     rebalancer: Rebalancer,
+    usage_polls: quota_usage::UsagePolls,
     is_read_only: AtomicBool,
     /// The origin of the clock that [`core`] reads.
     started: Instant,
@@ -85,6 +87,7 @@ impl Distributor {
             aliases: AliasSchedule::default(),
             quarantine: Quarantine::default(),
             rebalancer: Rebalancer::default(),
+            usage_polls: Default::default(),
             is_read_only: AtomicBool::new(false),
             started: Instant::now(),
             timer: Once::new(),
@@ -139,7 +142,11 @@ impl Distributor {
     fn start_timer(&self) {
         let (this, mut seen_takeover, mut due_ms) = (Weak::clone(&self.this), None, 0);
         self.replica.every(TICK, move |replica| {
-            let Some(this) = this.upgrade().filter(|this| this.is_serving()) else {
+            let Some(this) = this
+                .upgrade()
+                .inspect(|this| this.poll_quota_usage())
+                .filter(|this| this.is_serving())
+            else {
                 return;
             };
             let takeover = Some(replica.takeover_ms());

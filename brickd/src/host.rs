@@ -8,6 +8,7 @@ mod cross_set;
 mod definitions;
 mod layout_fence;
 mod link_events;
+mod local_bricks;
 mod overload;
 mod peer_addresses;
 mod ports;
@@ -24,17 +25,13 @@ mod siblings;
 mod split;
 
 use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
+
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use mortar_common::{BrickId, Incarnation, PeerId, VolumeId};
-use mortar_proto::control::{
-    BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest,
-    RootNames, RootNamesRequest, VolumeHealReply, VolumeHealRequest,
-};
+use mortar_common::{BrickId, Incarnation, PeerId};
 use mortar_proto::data::{Goodbye, Hello, Role};
 use mortar_proto::registry::{self as reg, BrickStatus, View, Volume, VolumeStatus};
 use tracing::{error, info};
@@ -50,7 +47,7 @@ use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
 use crate::distribute::Distributor;
 use crate::link::{ConnectTarget, Links};
 use crate::options::Options;
-use crate::registry::{GenerationStatus, LocalBricks, RefusedConnections, Registry};
+use crate::registry::{GenerationStatus, Registry};
 use crate::replica::core::Timing;
 use crate::replica::{Replica, ReplicaSettings};
 
@@ -464,6 +461,7 @@ impl BrickHost {
     /// memory) to `replica`. On a primary with an in-sync backup, also starts a scrub if one is
     /// due.
     fn set_options(&self, volume: &Volume, replica: &Arc<Replica>) {
+        replica.set_quotas(volume.quotas.as_ref());
         replica.set_write_behind(Options::of(volume).write_behind);
         let options = Options::of(volume);
         replica.enable_heal(options.self_heal);
@@ -523,65 +521,6 @@ impl BrickHost {
 
     fn lock_start_failures(&self) -> MutexGuard<'_, HashMap<BrickId, StartFailure>> {
         lock(&self.start_failures)
-    }
-}
-
-impl LocalBricks for BrickHost {
-    fn states(&self, volume: &str) -> Vec<BrickState> {
-        report::states(self, volume)
-    }
-
-    fn refused_connections(&self) -> RefusedConnections {
-        self.overload.report()
-    }
-
-    fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {
-        self.prepare_brick_directory(request)
-    }
-
-    fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply {
-        report::heal(self, request)
-    }
-
-    fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames {
-        let access = Access::Data(Role::Client, &request.volume);
-        if ends.is_none_or(|ends| self.admit_command(access, ends).is_err()) {
-            return RootNames::default();
-        }
-        let volume = VolumeId::from_slice(&request.volume);
-        volume.map_or_else(RootNames::default, |id| (*self.roots.listing(id)).clone())
-    }
-
-    fn check(&self, request: &CheckRequest) -> CheckPage {
-        let id = BrickId(request.brick);
-        let brick = lock(&self.bricks)
-            .get(&id)
-            .and_then(|it| it.brick.upgrade());
-        let replica = self.running_replica(id);
-        let (Some(brick), Some(replica)) = (brick, replica) else {
-            return CheckPage {
-                refusal: format!("brick {id} is not running on this host"),
-                ..CheckPage::default()
-            };
-        };
-        if request.ask() == CheckAsk::CheckExplain
-            && let Some(distributor) = self.lock_running().get(&id)
-        {
-            // The check has found something, perhaps an object without a directory entry.
-            distributor.request_quarantine_scan();
-        }
-        let page = crate::check::page(&brick, &|gfid| replica.is_open(gfid), request);
-        let page = page.unwrap_or_else(|failure| CheckPage {
-            refusal: failure.to_string(),
-            ..CheckPage::default()
-        });
-        let (ordered, complete) = replica.progress();
-        CheckPage {
-            ordered,
-            complete,
-            frees: replica.frees_soon(),
-            ..page
-        }
     }
 }
 

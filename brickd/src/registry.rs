@@ -61,6 +61,7 @@ pub use local_bricks::{LocalBricks, RefusedConnections};
 pub use node::Timing;
 pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
+pub use state::quotas_disabled;
 pub use state::{BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, definition};
 
 use crate::auth::Authenticator;

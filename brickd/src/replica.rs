@@ -130,6 +130,7 @@ pub struct Replica {
     /// The volume's limits, which a replacement brick may lower. Never locked together with another
     /// lock.
     limits: Mutex<Limits>,
+    quota_enforcer: primary::quota::QuotaEnforcer,
     usage: Usage,
     write_tracker: WriteTracker,
     stop: Arc<StopFlag>,
@@ -190,6 +191,7 @@ impl Replica {
             recorded_sync: AtomicU64::new(stored.synced),
             space: SpaceTracker::default(),
             limits: Mutex::new(limits),
+            quota_enforcer: Default::default(),
             usage: Usage::default(),
             write_tracker: WriteTracker::default(),
             stop: Arc::new(StopFlag::default()),

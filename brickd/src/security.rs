@@ -146,6 +146,7 @@ impl SecurityService {
         let SetRights { name, rights } = request.client.unwrap_or_default();
         let voucher = secret.vouch_for(&self.current_authority().await?);
         let client = Client {
+            projects: Default::default(),
             name,
             rights,
             token: secret.digest().to_string(),

@@ -4,6 +4,7 @@
 mod latencies;
 mod metrics;
 mod pool;
+mod quotas;
 pub mod token;
 
 use std::sync::Arc;
@@ -131,7 +132,7 @@ impl MetricsSource {
     /// Raft members, used for the peer and quorum gauges.
     fn collect(&self, members: &[RegistryMember]) -> HostMetrics {
         let view = self.registry.view();
-        let mut bricks = Vec::new();
+        let (mut bricks, mut quotas) = (Vec::new(), quotas::QuotaMetrics::default());
         for volume in view.volumes.values() {
             let request = VolumeHealRequest {
                 volume: volume.name.clone(),
@@ -139,7 +140,9 @@ impl MetricsSource {
                 ..VolumeHealRequest::default()
             };
             let heals = self.local.heal(&request).bricks;
-            for state in self.local.states(&volume.name) {
+            let states = self.local.states(&volume.name);
+            quotas.add(volume, &states);
+            for state in states {
                 let heal = heals.iter().find(|heal| heal.path == state.path);
                 bricks.push(BrickMetrics {
                     volume: volume.name.clone(),
@@ -158,6 +161,7 @@ impl MetricsSource {
             name: self.registry.local().host,
             peers: view.peers.len(),
             clients_max: self.clients_max,
+            quotas,
             bricks,
         }
     }

@@ -333,6 +333,21 @@ impl fmt::Display for VolumeId {
     }
 }
 
+/// Tags the objects that count towards one quota. It is random, so that a registry that was restored
+/// from a backup does not reuse one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct ProjectId(pub u32);
+
+impl ProjectId {
+    /// The tag of an object that was never under a quota.
+    pub const NONE: ProjectId = ProjectId(0);
+
+    /// Returns a new id.
+    pub fn random() -> Self {
+        ProjectId((random_id() as u32).max(1))
+    }
+}
+
 /// Returns a random nonzero 64-bit id.
 pub fn random_id() -> u64 {
     rand::random::<u64>().max(1)

@@ -26,6 +26,6 @@ pub mod values;
 pub use cancellation::StillWanted;
 pub use cpu_latency::CpuLatency;
 pub use errors::FsError;
-pub use ids::{BrickId, Gfid, Incarnation, PeerId, PoolId, SessionId, VolumeId};
+pub use ids::{BrickId, Gfid, Incarnation, PeerId, PoolId, ProjectId, SessionId, VolumeId};
 pub use pointer::Pointer;
 pub use signal::Signal;

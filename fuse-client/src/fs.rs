@@ -148,9 +148,10 @@ impl Fs {
         let with_root = router.session_of(Gfid::ROOT);
         let root_names = distribution::root_fallback::RootFallback::default();
         let found = if with_root.is_ok_and(|session| session.is_open())
+            || router.confinement().is_some()
             || !subdir.is_empty() && router.root_entries().is_some()
         {
-            Some(metadata::lookup::resolve_mount_root(
+            Some(metadata::mount_root::resolve_mount_root(
                 &router,
                 &root_names,
                 subdir,

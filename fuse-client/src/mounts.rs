@@ -92,7 +92,7 @@ fn is_dead(point: &Path) -> bool {
 
 /// Canonicalizes a mount point without accessing it, by resolving only its parent directory.
 /// Returns `None` if that fails.
-fn canonical_mount_point(point: &Path) -> Option<PathBuf> {
+pub fn canonical_mount_point(point: &Path) -> Option<PathBuf> {
     let parent = match point.parent()? {
         parent if parent.as_os_str().is_empty() => Path::new("."),
         parent => parent,

@@ -75,3 +75,10 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.brick }} has less than 5 % free inodes"
           description: "File creation fails when the inodes run out. Each file uses one or two inodes."
+      - alert: MortarQuotaNearlyFull
+        expr: sum by (volume, path, resource) (mortar_quota_used) >= max by (volume, path, resource) (mortar_quota_soft_limit)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.path }} in volume {{ $labels.volume }} has reached its soft limit on {{ $labels.resource }}"
+          description: "Writes fail at the hard limit. Remove files, or raise it with 'mortar volume quota {{ $labels.volume }}'."

@@ -6,6 +6,7 @@
 pub mod frame;
 mod latency;
 pub mod layout;
+pub mod quota;
 mod rebalance;
 mod results;
 pub mod security;
@@ -38,7 +39,13 @@ pub mod control {
     tonic::include_proto!("mortar.control");
 }
 
-/// The encoded `FileDescriptorSet` of all messages and services.
+/// The interface to Kubernetes.
+#[allow(missing_docs)] // Documented in proto/csi.proto.
+pub mod csi {
+    tonic::include_proto!("csi.v1");
+}
+
+/// The encoded `FileDescriptorSet` of the messages and services on brickd's port.
 pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("descriptors");
 
 /// The mount point reported by sessions that one replica set opens with another.

@@ -1,5 +1,7 @@
 //! Queries of a secured pool's settings.
 
+use mortar_common::ProjectId;
+
 use crate::registry::{Client, Right, Security};
 
 /// Stands for every volume in [`Client::rights`]. No volume has this name.
@@ -24,6 +26,11 @@ impl Security {
 }
 
 impl Client {
+    /// Returns the project to which the client is confined in `volume`, or [`ProjectId::NONE`].
+    pub fn confinement(&self, volume: &str) -> ProjectId {
+        ProjectId(self.projects.get(volume).copied().unwrap_or_default())
+    }
+
     /// Returns the client's right on `volume`. An entry for the volume overrides that for all.
     pub fn right_on(&self, volume: &str) -> Right {
         let right = self.rights.get(volume).or(self.rights.get(ALL_VOLUMES));

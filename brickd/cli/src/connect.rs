@@ -158,7 +158,7 @@ impl<'a> Session<'a> {
     }
 }
 
-async fn connect_unix(path: &Path) -> Result<Channel, String> {
+pub async fn connect_unix(path: &Path) -> Result<Channel, String> {
     let path = path.to_owned();
     let connector = service_fn(move |_| {
         let path = path.clone();

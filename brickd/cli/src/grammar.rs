@@ -172,6 +172,8 @@ pub enum Command {
     /// Track the live members of a group of services
     #[command(subcommand, infer_subcommands = true)]
     Member(MemberCommand),
+    /// Run a part of the CSI driver for Kubernetes
+    Csi(super::csi::CsiArgs),
     /// Run a demo on this machine: start three peers, mount a volume, kill a brick and heal it
     Demo(super::demo::DemoArgs),
     /// Run brickd in this process
@@ -290,6 +292,21 @@ pub enum VolumeCommand {
         name: String,
         /// Option name [default: all]
         #[arg(value_name = "WORDS")]
+        words: Vec<String>,
+    },
+    /// Limit the size of directories and the number of files in them
+    #[command(
+        override_usage = "mortar volume quota <NAME> enable | disable | default-soft-limit <PERCENT>
+       mortar volume quota <NAME> limit-usage <PATH> <SIZE> [PERCENT]
+       mortar volume quota <NAME> limit-objects <PATH> <COUNT> [PERCENT]
+       mortar volume quota <NAME> {list | list-objects} [PATH]...
+       mortar volume quota <NAME> {remove | remove-objects | rescan} <PATH>"
+    )]
+    Quota {
+        /// Volume name
+        name: String,
+        /// The action and its arguments; a path starts at the volume's root
+        #[arg(value_name = "WORDS", required = true, allow_negative_numbers = true)]
         words: Vec<String>,
     },
     /// Replace a brick with a new, empty one, which is healed from the in-sync replicas

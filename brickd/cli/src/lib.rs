@@ -13,6 +13,7 @@ mod bench;
 mod check;
 mod claims;
 mod connect;
+mod csi;
 mod demo;
 mod doctor;
 mod format;
@@ -26,6 +27,7 @@ mod peer;
 mod profile;
 mod prompt;
 mod query;
+mod quota;
 mod rebalance;
 mod registry;
 mod remove_brick;
@@ -314,6 +316,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Brick(command) => brick(command, &session).await,
         Command::Registry(command) => registry::run(command, &session).await,
         Command::Client(command) => security::client(command, &session).await,
+        Command::Csi(args) => csi::run(args, global).await,
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {
             directory,

@@ -6,6 +6,7 @@ use std::fmt::Write;
 use brickd::registry::NOT_SECURED;
 use mortar_net::KeyDir;
 use mortar_proto::control::{AddClientRequest, ClientName, Empty};
+use mortar_proto::registry::View;
 use mortar_proto::registry::{Right, Security, SetRights};
 use serde_json::json;
 
@@ -71,7 +72,10 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
                 .call(service.remove_client(ClientName { name }))
                 .await?,
         ),
-        ClientCommand::List => list(&session.call(service.get_settings(Empty {})).await?),
+        ClientCommand::List => list(
+            &session.call(service.get_settings(Empty {})).await?,
+            &session.view().await?,
+        ),
     }
 }
 
@@ -97,7 +101,7 @@ fn parse_rights(words: &[String]) -> Result<HashMap<String, i32>, Failure> {
 }
 
 /// The JSON form is `{tls_required, clients: [{name, key, rights: {VOLUME: RIGHT}}]}`.
-fn list(security: &Security) -> Result<Report, Failure> {
+fn list(security: &Security, view: &View) -> Result<Report, Failure> {
     if security.authorities.is_empty() {
         return Err(Failure(format!("client list: failed: {NOT_SECURED}")));
     }
@@ -112,11 +116,21 @@ fn list(security: &Security) -> Result<Report, Failure> {
         Vec::new(),
     );
     for (key, client) in clients {
+        let scope = |volume: &String| {
+            let Some(id) = client.projects.get(volume) else {
+                return volume.clone();
+            };
+            let quota = view
+                .volumes
+                .get(volume)
+                .and_then(|it| it.quotas.as_ref()?.projects.get(id));
+            format!("{volume}{}", quota.map_or("/?", |it| &it.path))
+        };
         let rights = BTreeMap::from_iter(
             client
                 .rights
                 .keys()
-                .map(|it| (it, client.right_on(it).name())),
+                .map(|it| (scope(it), client.right_on(it).name())),
         );
         let words = Vec::from_iter(
             rights

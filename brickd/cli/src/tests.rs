@@ -309,8 +309,8 @@ fn unsupported_glusterfs_command_suggests_an_alternative() {
     for (line, part) in [
         ("volume top v open", "no command 'volume top': 'mortar top"),
         (
-            "--mode=script vol quota v enable",
-            "limited only by the size of its bricks' file systems",
+            "--mode=script vol inode-quota v enable",
+            "also enables limit-objects",
         ),
         (
             "--timeout 5 volume statedump v",

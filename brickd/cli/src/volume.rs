@@ -61,6 +61,7 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
         }
         VolumeCommand::Heal { name, words } => heal::run(name, &words, session).await,
         VolumeCommand::Profile { name, words } => profile::run(&name, &words, session).await,
+        VolumeCommand::Quota { name, words } => super::quota::run(&name, &words, session).await,
         VolumeCommand::Check { name } => check::run(name, session).await,
     }
 }
@@ -200,8 +201,7 @@ fn info_text(view: &View, volume: &Volume) -> String {
             brick_name(host, &brick.path)
         );
     }
-    let mut options: Vec<(&String, &String)> = volume.options.iter().collect();
-    options.sort();
+    let options = volume.listed_options();
     if !options.is_empty() {
         text.push_str("Options Reconfigured:\n");
     }

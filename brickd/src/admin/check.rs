@@ -127,6 +127,8 @@ impl AdminService {
         }
         if cross_set.sets() == volume.sets.len() {
             cross_set.run(&mut report).await?;
+            let states = states.values().collect();
+            report.add(self.audit_quotas(&view, &volume, states).await?);
         }
         Ok(report)
     }

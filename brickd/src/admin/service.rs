@@ -4,9 +4,10 @@ use mortar_proto::control::admin_server::Admin;
 use mortar_proto::control::{
     BrickName, DoctorReply, Done, Empty, PeerDetachRequest, PeerName, PeerStatusReply,
     PoolAdminAllowRequest, RegistryRecoverRequest, RegistryStatusReply, VolumeAddBrickRequest,
-    VolumeCreateRequest, VolumeHealReply, VolumeHealRequest, VolumeName, VolumeRebalanceRequest,
-    VolumeRemoveBrickRequest, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
-    VolumeResetRequest, VolumeSetRequest, VolumeStartRequest, VolumeStatusReply,
+    VolumeCreateRequest, VolumeHealReply, VolumeHealRequest, VolumeName, VolumeQuotaReply,
+    VolumeQuotaRequest, VolumeRebalanceRequest, VolumeRemoveBrickRequest,
+    VolumeReplaceBrickRequest, VolumeResetBrickRequest, VolumeResetRequest, VolumeSetRequest,
+    VolumeStartRequest, VolumeStatusReply,
 };
 use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
@@ -115,6 +116,23 @@ impl Admin for AdminService {
         let request = request.into_inner();
         self.run_to_completion(|admin| async move { admin.rebalance(request).await })
             .await
+    }
+
+    async fn volume_quota(
+        &self,
+        request: Request<VolumeQuotaRequest>,
+    ) -> RpcResult<VolumeQuotaReply> {
+        let (request, (send, quota)) = (request.into_inner(), tokio::sync::oneshot::channel());
+        let done = self.run_to_completion(|admin| async move {
+            // The caller may have disconnected.
+            let _ = send.send(admin.quota(request).await?);
+            Ok(String::new())
+        });
+        let done = Some(done.await?.into_inner());
+        Ok(Response::new(VolumeQuotaReply {
+            done,
+            quota: quota.await.unwrap_or_default(),
+        }))
     }
 
     async fn get_view(&self, request: Request<Empty>) -> RpcResult<View> {

@@ -43,9 +43,10 @@ impl Requirement {
             ("Claims", "Take" | "Renew" | "Release") => Requirement::AnyVolume(Right::ReadWrite),
             ("Admin", "GetView") => Requirement::AnyVolume(Right::Admin),
             // The other commands choose directories on the peers, or delete the volume.
-            ("Admin", "VolumeStart" | "VolumeStop" | "VolumeSet" | "VolumeReset") => {
-                Requirement::VolumeAdmin
-            }
+            (
+                "Admin",
+                "VolumeStart" | "VolumeStop" | "VolumeSet" | "VolumeReset" | "VolumeQuota",
+            ) => Requirement::VolumeAdmin,
             ("Admin", "VolumeStatus" | "VolumeHeal" | "VolumeCheck" | "VolumeRebalance") => {
                 Requirement::VolumeAdmin
             }

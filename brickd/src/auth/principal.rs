@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mortar_common::ProjectId;
 use mortar_net::Fingerprint;
 use mortar_proto::registry::{Client, Right, Security, View};
 use mortar_proto::security::ALL_VOLUMES;
@@ -75,6 +76,14 @@ impl Principal {
         }
     }
 
+    /// Returns the only project that the caller may use in `volume`, or [`ProjectId::NONE`].
+    pub fn confinement(&self, volume: &str) -> ProjectId {
+        let Principal::Client(client) = self else {
+            return ProjectId::NONE;
+        };
+        client.confinement(volume)
+    }
+
     /// Returns the highest right that the caller has on any volume.
     pub fn highest_right(&self) -> Right {
         let all = self.right_on(ALL_VOLUMES);
@@ -138,6 +147,12 @@ impl Principal {
                 volume
                     .options
                     .insert(READ_ONLY.key.to_owned(), "on".to_owned());
+            }
+            if let Some(quotas) = &mut volume.quotas
+                && self.right_on(name) < Right::Admin
+            {
+                quotas.confined_to = self.confinement(name).0;
+                quotas.projects.retain(|id, _| *id == quotas.confined_to);
             }
             self.right_on(name) != Right::None
         });

@@ -73,10 +73,10 @@ impl Inner {
             }
             applied => applied,
         };
-        let applied = match ballast_use_of(step) {
+        let applied = self.account_step(step, || match ballast_use_of(step) {
             None => apply(),
             Some(purpose) => self.retry_with_ballast(purpose, apply),
-        };
+        });
         applied.map_err(|error| self.error(error, || describe(change.number, step)))?;
         if !is_heal(change) && !is_batched(change) {
             self.applied.advance(change.number);
@@ -91,6 +91,7 @@ impl Inner {
             Step::Unlink(step) => self.unlink(stamp, step),
             Step::Rmdir(step) => self.rmdir(stamp, step),
             Step::Rename(step) => self.rename(stamp, step),
+            Step::Setattr(step) if step.project != 0 => self.set_project(stamp, step),
             Step::Setattr(step) => self.set_attr(stamp, step),
             Step::Write(step) => self.write(stamp, step, payload),
             Step::Fallocate(step) => self.fallocate(stamp, step),

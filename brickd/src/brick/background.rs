@@ -20,6 +20,7 @@ pub(super) struct Tasks {
     pub reclaim: Task,
     pub write_behind: Task,
     sweep: Task,
+    pub recount: Task,
 }
 
 impl Inner {
@@ -35,6 +36,7 @@ impl Inner {
         });
         start(&self.tasks.write_behind, Inner::start_due_writebacks);
         start(&self.tasks.sweep, Inner::finish_sweep);
+        start(&self.tasks.recount, Inner::recount_if_due);
         let (inner, mut listings_from_ms) = (Arc::clone(self), self.now_ms());
         self.tasks.housekeeping.start(move || {
             let now_ms = inner.now_ms();
@@ -57,6 +59,7 @@ impl Inner {
             reclaim,
             write_behind,
             sweep,
+            recount,
         } = &self.tasks;
         for task in [
             housekeeping,
@@ -64,6 +67,7 @@ impl Inner {
             reclaim,
             write_behind,
             sweep,
+            recount,
         ] {
             task.cancel();
         }

@@ -6,16 +6,18 @@
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | format version: 2, or 1 if written by release 0.1.0 |
+//! | 0 | 1 | format version: 2; 3 with a project; 1 if written by release 0.1.0 |
 //! | 1 | 16 | gfid, big-endian as in its text form |
 //! | 17 | 1 | flags: which of the following parts are present, in this order |
 //! | | 30 | flag 1, write-back fields: ctime (8, packed as below), data counter (8), attribute counter (8), time of the write-back in ms since 1970 (6) |
 //! | | 8 | flag 2: device number, as returned by makedev |
 //! | | 8 | flag 4: atime of a symlink, packed; the on-disk atime changes on every readlink |
+//! | | 4 | flag 8: quota project |
 //!
 //! A packed time is (seconds since 1970 + 2^31) << 30 | nanoseconds.
 //!
-//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink. The change
+//! The value has 17 bytes (gfid only), normally 48, or 56 for a device or symlink, plus the project.
+//! The change
 //! counters are included because they must survive a clean restart of the brick; otherwise a client
 //! would keep stale cached pages.
 //!
@@ -28,6 +30,7 @@
 use std::ffi::CStr;
 
 use mortar_common::Gfid;
+use mortar_common::ProjectId;
 use mortar_common::name::{PRIVATE_DIR, check_entry_name};
 use mortar_proto::data::Time;
 use rustix::io::Errno;
@@ -43,6 +46,8 @@ pub(super) const XATTR_BYTES_MAX: usize = 60;
 pub(super) const INERT_DEVICE: u64 = 0;
 
 const VERSION: u8 = 2;
+/// Format version of an object with a project.
+const VERSION_PROJECT: u8 = 3;
 /// Format version with counters of [`SHORT_COUNTER_BITS`] bits.
 const VERSION_SHORT: u8 = 1;
 const SHORT_COUNTER_BITS: u32 = 48;
@@ -50,6 +55,7 @@ const GFID_END: usize = 17;
 const FLAG_WRITTEN: u8 = 1;
 const FLAG_RDEV: u8 = 2;
 const FLAG_ATIME: u8 = 4;
+const FLAG_PROJECT: u8 = 8;
 const NANOS_BITS: u32 = 30;
 
 /// Range of timestamps that every replica's file system can store. All replicas clamp times to it
@@ -64,6 +70,7 @@ pub(super) struct ObjectXattr {
     pub written: Option<WriteBackFields>,
     pub rdev: Option<u64>,
     pub atime: Option<Time>,
+    pub project: ProjectId,
 }
 
 /// The fields of `trusted.mortar` that are written back from the inode cache.
@@ -99,12 +106,18 @@ impl ObjectXattr {
             bytes: [0; XATTR_BYTES_MAX],
             len: 0,
         };
-        out.put(&[VERSION]);
+        let has_project = self.project != ProjectId::NONE;
+        out.put(&[if has_project {
+            VERSION_PROJECT
+        } else {
+            VERSION
+        }]);
         out.put(&self.gfid.to_bytes());
         let flag = |there: bool, flag: u8| if there { flag } else { 0 };
         let flags = flag(self.written.is_some(), FLAG_WRITTEN)
             | flag(self.rdev.is_some(), FLAG_RDEV)
-            | flag(self.atime.is_some(), FLAG_ATIME);
+            | flag(self.atime.is_some(), FLAG_ATIME)
+            | flag(has_project, FLAG_PROJECT);
         if flags == 0 {
             return out;
         }
@@ -121,6 +134,9 @@ impl ObjectXattr {
         if let Some(atime) = self.atime {
             out.put(&pack_time(atime).to_le_bytes());
         }
+        if has_project {
+            out.put(&self.project.0.to_le_bytes());
+        }
         out
     }
 
@@ -131,7 +147,7 @@ impl ObjectXattr {
     /// inferred from `number_max`, the highest change number that the brick can have used.
     pub fn decode(bytes: &[u8], number_max: u64) -> Option<ObjectXattr> {
         let counter = match *bytes.first()? {
-            VERSION => |rest: &mut &[u8], _| take(rest, 8),
+            VERSION | VERSION_PROJECT => |rest: &mut &[u8], _| take(rest, 8),
             VERSION_SHORT => |rest: &mut &[u8], number_max| {
                 let short = take(rest, SHORT_COUNTER_BITS as usize / 8)?;
                 Some(widen_counter(short, number_max))
@@ -145,6 +161,7 @@ impl ObjectXattr {
             written: None,
             rdev: None,
             atime: None,
+            project: ProjectId::NONE,
         };
         let Some(flags) = take(&mut rest, 1) else {
             return Some(stored);
@@ -162,6 +179,9 @@ impl ObjectXattr {
         }
         if flags & u64::from(FLAG_ATIME) != 0 {
             stored.atime = Some(unpack_time(take(&mut rest, 8)?));
+        }
+        if flags & u64::from(FLAG_PROJECT) != 0 {
+            stored.project = ProjectId(take(&mut rest, 4)? as u32);
         }
         rest.is_empty().then_some(stored)
     }
@@ -326,6 +346,7 @@ mod tests {
             at_ms: 1_700_000_000_000,
         };
         let bare = ObjectXattr {
+            project: Default::default(),
             gfid,
             written: None,
             rdev: None,
@@ -409,6 +430,7 @@ mod tests {
             at_ms: 1_700_000_010_368,
         };
         let expected = ObjectXattr {
+            project: Default::default(),
             gfid: Gfid {
                 hi: 0x0011_2233_4455_6677,
                 lo: 0x8899_aabb_ccdd_eeff,

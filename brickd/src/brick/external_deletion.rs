@@ -132,6 +132,7 @@ impl Inner {
         if !lock(&self.state).is_emptied() && !self.was_emptied()? {
             return Ok(());
         }
+        self.invalidate_usage();
         let mut nameless = 0;
         for bucket in self.buckets()? {
             for gfid in self.handles_in(bucket, usize::MAX)? {
@@ -211,7 +212,7 @@ impl Inner {
 
     /// Returns up to `max` gfids from `bucket`, a subdirectory of `.mortar/handle`, in readdir
     /// order. The result is empty if the bucket does not exist.
-    fn handles_in(&self, bucket: u32, max: usize) -> Result<Vec<Gfid>, Errno> {
+    pub(super) fn handles_in(&self, bucket: u32, max: usize) -> Result<Vec<Gfid>, Errno> {
         let dir = format!("{bucket:06x}");
         let dir = match rustix::fs::openat(&self.handle, &*dir, OPEN_DIR, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(Vec::new()),

@@ -123,9 +123,9 @@ impl KernelHandle {
 }
 
 /// The on-disk metadata of an object, read on a cache miss.
-struct DiskInode {
-    stored: ObjectXattr,
-    stat: Stat,
+pub(super) struct DiskInode {
+    pub stored: ObjectXattr,
+    pub stat: Stat,
     presence: u32,
     dir: Option<OwnedFd>,
 }
@@ -260,7 +260,8 @@ impl Inner {
         }
     }
 
-    fn load(&self, gfid: Gfid) -> Result<DiskInode, Errno> {
+    /// Reads an object from disk, without caching it.
+    pub fn load(&self, gfid: Gfid) -> Result<DiskInode, Errno> {
         if gfid == Gfid::ROOT {
             let root = rustix::io::fcntl_dupfd_cloexec(&self.root, 0)?;
             return self.load_dir(gfid, root);
@@ -358,6 +359,7 @@ impl Inner {
             state.attr_counter = state.attr_counter.max(floor);
         }
         state.rdev = on_disk.stored.rdev;
+        state.project = on_disk.stored.project;
         state.atime = on_disk.stored.atime;
         state.presence = on_disk.presence;
         CachedInode::new(gfid, stat.st_mode & libc::S_IFMT, state, on_disk.dir)

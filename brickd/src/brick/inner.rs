@@ -47,6 +47,7 @@ pub(super) struct Inner {
     pub orphan: OwnedFd,
     pub stray: OwnedFd,
     pub inode_cache: InodeCache,
+    pub accounting: super::accounting::Accounting,
     pub listings: ListingCache,
     pub records: Records,
     pub dirty_spans: Mutex<DirtySpanFile>,

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use foldhash::{HashMap, HashSet};
 use mortar_common::Gfid;
+use mortar_common::ProjectId;
 use mortar_proto::data::Time;
 
 use super::descriptor_budget::DescriptorBudget;
@@ -61,6 +62,7 @@ pub(super) struct InodeState {
     /// Cached only for symlinks, because readlink updates the on-disk atime.
     pub atime: Option<Time>,
     pub presence: u32,
+    pub project: ProjectId,
     pub dirty: Dirty,
     /// Time of the last update, in milliseconds since the brick was opened.
     pub touched_ms: u64,
@@ -95,6 +97,7 @@ impl InodeState {
             rdev: None,
             atime: None,
             presence: 0,
+            project: ProjectId::NONE,
             dirty: Dirty::Clean,
             touched_ms: 0,
             on_dirty_list: false,
@@ -163,6 +166,7 @@ impl InodeState {
             written: Some(written),
             rdev: self.rdev,
             atime: self.atime,
+            project: self.project,
         }
     }
 }

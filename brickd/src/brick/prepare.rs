@@ -320,6 +320,7 @@ fn write_initial_metadata(path: &Path, file: &VolumeFile) -> Result<(), Errno> {
     .write(private.as_fd())?;
     dirty_spans::replace(private.as_fd(), &[])?;
     let stored = ObjectXattr {
+        project: mortar_common::ProjectId::NONE,
         gfid: Gfid::ROOT,
         written: None,
         rdev: None,

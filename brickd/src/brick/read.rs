@@ -77,6 +77,7 @@ impl Inner {
             elsewhere: false,
             begins: None,
             home: 0,
+            project: state.project.0,
         })
     }
 

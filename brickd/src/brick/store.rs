@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use mortar_common::ProjectId;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::{BrickId, FsError, Gfid, Incarnation};
 use mortar_proto::control::CheckOrder;
 use mortar_proto::data::{
     Change, CopySynced, DiskSpace, EpochRef, Extent, FileSums, HealObjectStep, Object, ReadDir,
-    ReadDirPage, StatFs, StoreSums, Xattr,
+    ReadDirPage, StatFs, StoreSums, Usage, UsageTable, Xattr,
 };
 use mortar_proto::registry::Epoch;
 
@@ -295,6 +296,16 @@ pub trait Store: Send + Sync {
     fn free_space(&self, _purpose: SpaceClass) -> Result<DiskSpace, BrickError> {
         Ok(free_space_of(&self.stat_fs()?))
     }
+    /// Returns the usage of all quota projects, without waiting for the disk. None by default.
+    fn usage(&self) -> UsageTable {
+        UsageTable::default()
+    }
+
+    /// Returns one entry of [`Store::usage`].
+    fn usage_of(&self, project: ProjectId) -> Usage {
+        self.usage().of(project)
+    }
+
     /// Makes all applied changes durable (syncfs). A disk error permanently marks the brick as
     /// failed.
     fn sync_all(&self) -> Result<(), BrickError>;

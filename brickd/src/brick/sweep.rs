@@ -110,12 +110,15 @@ impl Inner {
     fn free_leaks(&self, leaks: &[Gfid]) -> Result<(), Errno> {
         for &gfid in leaks {
             let name = HandleName::of(gfid);
-            // A retried create or a heal may have given it an entry meanwhile.
-            let in_transition = self.link_locks.of(gfid);
-            if self.lacks_entry_locked(gfid, &in_transition)? {
-                rustix::fs::unlinkat(self.handle.as_fd(), name.c_str(), AtFlags::empty())?;
-                self.inode_cache.remove(gfid);
-            }
+            self.account(&[gfid], || {
+                // A retried create or a heal may have given it an entry meanwhile.
+                let in_transition = self.link_locks.of(gfid);
+                if self.lacks_entry_locked(gfid, &in_transition)? {
+                    rustix::fs::unlinkat(self.handle.as_fd(), name.c_str(), AtFlags::empty())?;
+                    self.inode_cache.remove(gfid);
+                }
+                Ok::<_, Errno>(())
+            })?;
         }
         if !leaks.is_empty() {
             tracing::info!(brick = %self.path.display(), freed = leaks.len(), "brick recovery freed files without a directory entry, as left by an interrupted \

@@ -7,11 +7,13 @@
 //! The format version applies to the whole brick. Version 1 is that of release 0.1.0. In version 2,
 //! `trusted.mortar` may be of version 2 ([`super::disk_format`]); 0.1.0 would treat such files as
 //! strays, and therefore rejects the brick. The file is rewritten before the first change of each
-//! incarnation, which upgrades a version 1 brick automatically.
+//! incarnation, which upgrades a version 1 brick automatically. Version 3 is written before the first
+//! object gets a quota project, for the same reason.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use mortar_common::{BrickId, VolumeId};
+use mortar_proto::data::UsageTable;
 use mortar_proto::data::{CopySynced, EpochRef};
 use mortar_proto::registry::Epoch;
 use prost::Message;
@@ -26,6 +28,10 @@ use super::store::StoredState;
 const MAGIC: &[u8; 8] = b"MORTARBK";
 /// Format version that this release writes.
 const VERSION: u32 = 2;
+/// Format version of a brick that may have objects with a project.
+const VERSION_PROJECTS: u32 = 3;
+/// Maximum number of projects whose usage is saved. A brick with more recounts at every start.
+const SAVED_PROJECTS_MAX: usize = 16_384;
 /// Oldest format version that this release reads.
 const VERSION_OLDEST: u32 = 1;
 const HEADER_BYTES: usize = 24;
@@ -94,6 +100,9 @@ pub(super) struct VolumeFile {
     /// See [`StoredState::healed_in`].
     #[prost(uint64, tag = "20")]
     pub healed_in: u64,
+    /// The quota usage; present in version 3. It is exact only after a clean shutdown.
+    #[prost(message, optional, tag = "21")]
+    pub usage: Option<UsageTable>,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -163,7 +172,13 @@ impl VolumeFile {
         let message = self.encode_to_vec();
         let mut bytes = Vec::with_capacity(HEADER_BYTES + message.len());
         bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        bytes.extend_from_slice(
+            &self
+                .usage
+                .as_ref()
+                .map_or(VERSION, |_| VERSION_PROJECTS)
+                .to_le_bytes(),
+        );
         bytes.extend_from_slice(&(message.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&xxh3_64(&message).to_le_bytes());
         bytes.extend_from_slice(&message);
@@ -198,7 +213,7 @@ impl VolumeFile {
         };
         let sum = u64::from_le_bytes(header.get(16..24)?.try_into().ok()?);
         let whole = header.starts_with(MAGIC)
-            && (VERSION_OLDEST..=VERSION).contains(&number(8)?)
+            && (VERSION_OLDEST..=VERSION_PROJECTS).contains(&number(8)?)
             && number(12)? as usize == message.len()
             && sum == xxh3_64(message);
         whole.then(|| VolumeFile::decode(message).ok()).flatten()
@@ -230,7 +245,8 @@ pub(super) struct StateFile {
 }
 
 impl StateFile {
-    pub fn new(file: VolumeFile, private_handle: String) -> Self {
+    pub fn new(mut file: VolumeFile, private_handle: String) -> Self {
+        file.usage.iter_mut().for_each(|it| it.is_counting = true);
         StateFile {
             file,
             private_handle,
@@ -329,11 +345,33 @@ impl StateFile {
         self.file.synced_at_ms = begun_ms;
     }
 
+    /// Raises the format version, so that older releases reject the brick.
+    pub fn allow_projects(&mut self, private: BorrowedFd<'_>) -> Result<(), Errno> {
+        let usage = Some(UsageTable {
+            is_counting: true,
+            ..UsageTable::default()
+        });
+        self.replace(
+            private,
+            VolumeFile {
+                usage,
+                ..self.file.clone()
+            },
+        )
+    }
+
+    /// Keeps `usage` for the next write of `.mortar/volume`.
+    pub fn record_usage(&mut self, usage: UsageTable) {
+        if self.file.usage.is_some() && usage.projects.len() <= SAVED_PROJECTS_MAX {
+            self.file.usage = Some(usage);
+        }
+    }
+
     /// Records a clean shutdown and the last applied change number in `.mortar/volume`. The caller
     /// must have synced the brick first. Does nothing if the brick has had no change since it
-    /// started.
+    /// started, and has no quota usage.
     pub fn close(&mut self, private: BorrowedFd<'_>, last_applied: u64) -> Result<(), Errno> {
-        if !self.file.running {
+        if !self.file.running && self.file.usage.is_none() {
             return Ok(());
         }
         let last_number = self.file.last_number.max(last_applied);

@@ -159,6 +159,11 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
     let owner = |object: &Object| format!("{}:{}", object.uid, object.gid);
     values("mode", octal(one), octal(other));
     values("owner", owner(one), owner(other));
+    values(
+        "quota project",
+        one.project.to_string(),
+        other.project.to_string(),
+    );
     values("size", one.size.to_string(), other.size.to_string());
     if !(is_untouched_root(one) && is_untouched_root(other)) {
         values("mtime", time(one.mtime), time(other.mtime));

@@ -51,6 +51,17 @@ pub fn page(
             ..CheckPage::default()
         });
     }
+    if ask == CheckAsk::CheckUsage {
+        if request.after.is_none() {
+            brick.begin_audit();
+        }
+        let result = brick.audit_result();
+        return Ok(CheckPage {
+            next: result.is_none().then(CheckCursor::default),
+            miscounted: result.iter().flatten().map(|it| it.0).collect(),
+            ..CheckPage::default()
+        });
+    }
     if ask == CheckAsk::CheckPointers {
         return pointers::lookup_pointers(brick, &request.gfids);
     }

@@ -20,7 +20,7 @@ use super::connection_limits::{ConnectionLimits, Permit};
 use super::control_connection::ControlConnection;
 use super::opening::{self, Opening};
 use super::relay;
-use crate::auth::Transport;
+use crate::auth::{Principal, Transport};
 use crate::host::{AccessDenied, BrickHost};
 use crate::replica::clients::privilege::Privilege;
 
@@ -186,7 +186,7 @@ fn serve(
     let mount = || (!host.is_from_pool(endpoints)).then_some(&hello);
     let acquire = || limits.try_acquire_client(mount());
     match is_client.then(acquire).transpose() {
-        Ok(_permit) => dispatch(connection, hello, privilege, host),
+        Ok(_permit) => dispatch(connection, hello, (privilege, &principal), host),
         Err(refusal) => {
             host.overload().record_refusal(&refusal);
             let reply = Hello {
@@ -201,7 +201,7 @@ fn serve(
 fn dispatch(
     mut connection: Socket,
     hello: Hello,
-    privilege: Privilege,
+    (privilege, principal): (Privilege, &Principal),
     host: &Arc<BrickHost>,
 ) -> Result<(), FrameError> {
     match hello.role() {
@@ -223,9 +223,12 @@ fn dispatch(
             Err(refusal) => refuse(&mut connection, host, refusal),
         },
         Role::Client | Role::Peer => match host.addressed_brick(&hello) {
-            Ok(brick) => brick
-                .replica()
-                .serve(connection, &hello, privilege, &*brick),
+            Ok(brick) => {
+                let confined_to = principal.confinement(&brick.replica().setting().volume_name);
+                brick
+                    .replica()
+                    .serve(connection, &hello, (privilege, confined_to), &*brick)
+            }
             Err(refusal) => match host.relay_target(&hello) {
                 Some(target) => match relay::open(&connection, &hello, target) {
                     Ok(opened) => relay::serve(connection, opened),

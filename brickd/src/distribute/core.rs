@@ -177,7 +177,10 @@ async fn order_planned(
         let _guard = set.lock_keys(keys.clone()).await;
         let planned = inspect(set, &keys, |context| {
             let others = context.others.map(|it| OtherSets { migration, ..it });
-            plan(&Context { others, ..*context })
+            plan(&Context {
+                others,
+                ..context.clone()
+            })
         });
         let (steps, is_last) = match planned {
             Ok(steps) => (steps, true),

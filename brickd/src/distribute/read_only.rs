@@ -90,6 +90,10 @@ fn begins_a_change(op: &Op) -> bool {
         | Op::EndMove(_)
         | Op::TakeOver(_)
         | Op::Repoint(_)
+        | Op::GetQuota(_)
+        | Op::SetProject(_)
+        | Op::SyncBricks(_)
+        | Op::ListUsage(_)
         | Op::Migrate(_) => false,
     }
 }

@@ -89,7 +89,9 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.epoch_number = epoch.number;
     state.incarnation = replica.setting().incarnation.0;
     state.online = true;
+    state.quota_version = replica.quota_enforcer().version();
     if role == Role::Primary {
+        state.usage = Some(replica.quota_usage());
         state.relocations = Some(distributor.rebalance_progress());
         state.quarantined = distributor.quarantined_count();
         state.is_behind = generation::is_behind(distributor);

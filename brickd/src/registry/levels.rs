@@ -63,6 +63,7 @@ pub fn level_of(command: &Command) -> u32 {
             | What::NewGeneration(_)
             | What::ReplaceBrick(_),
         ) => 0,
+        Some(What::ChangeQuotas(_)) => wire::LEVEL_QUOTA,
         Some(What::ChangeSecurity(_)) => wire::LEVEL_TLS,
         Some(What::ChangeCopies(_)) => wire::LEVEL_COPIES,
         Some(What::AddSets(_) | What::SetRebalance(_)) => wire::LEVEL_SETS,

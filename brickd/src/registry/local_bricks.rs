@@ -1,11 +1,15 @@
 //! The interface through which peers and admin commands reach this host's bricks.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
+use mortar_common::VolumeId;
+use mortar_common::placement::SetIndex;
 use mortar_proto::control::{
     BrickState, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest, RootNames,
     RootNamesRequest, VolumeHealReply, VolumeHealRequest,
 };
+use mortar_proto::data::{self, Op};
 
 /// Statistics returned by [`LocalBricks::refused_connections`].
 #[derive(Clone, Copy, Default)]
@@ -38,4 +42,14 @@ pub trait LocalBricks: Send + Sync {
     /// Returns this host's cached listing of a volume's root directory, or an empty listing if the
     /// caller may not mount the volume. `ends` holds the connection's remote and local address.
     fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames;
+    /// Sends `op` to the primary of a replica set, on any host. Returns `None` without a reply.
+    fn call_set(
+        &self,
+        _volume: (VolumeId, &str),
+        _set: SetIndex,
+        _op: Op,
+        _timeout: Duration,
+    ) -> Option<data::Result> {
+        None
+    }
 }

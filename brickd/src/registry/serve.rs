@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use mortar_common::ProjectId;
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::raft_server::{Raft, RaftServer};
 use mortar_proto::control::{
@@ -336,9 +337,21 @@ impl Pool for RegistryService {
         &self,
         request: Request<RootNamesRequest>,
     ) -> Result<Response<RootNames>, Status> {
-        Principal::of_request(&request)
-            .may_mount(&request.get_ref().volume, &self.registry.view())
+        let (caller, view, id) = (
+            Principal::of_request(&request),
+            self.registry.view(),
+            &request.get_ref().volume,
+        );
+        caller
+            .may_mount(id, &view)
             .map_err(Status::permission_denied)?;
+        if view
+            .volumes
+            .values()
+            .any(|it| it.id == *id && caller.confinement(&it.name) != ProjectId::NONE)
+        {
+            return Ok(Response::new(RootNames::default()));
+        }
         let ends = request.remote_addr().zip(request.local_addr());
         let ends = ends.map(|(theirs, ours)| (theirs.ip(), ours.ip()));
         let request = request.into_inner();

@@ -5,6 +5,7 @@
 mod claims;
 pub mod definition;
 mod drain;
+mod quotas;
 mod replace;
 mod replicas;
 mod security;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::host_names::same_host;
 use super::levels::level_of;
 use super::types::Change;
+pub use quotas::quotas_disabled;
 use replace::SetData;
 pub use security::NOT_SECURED;
 
@@ -187,6 +189,7 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         .ok_or("empty or unknown registry command: does the sending peer run a newer release?")?
     {
         What::PutPeer(command) => put_peer(view, command),
+        What::ChangeQuotas(command) => quotas::change(view, command),
         What::ChangeSecurity(command) => security::change(view, command),
         What::RemovePeer(RemovePeer { id }) => remove_peer(view, *id),
         What::CreateVolume(CreateVolume { volume }) => create_volume(

@@ -3,6 +3,7 @@
 //! A failover changes the registry once per replica set. Sending each of those views to every client
 //! at once would delay the commits that follow, so many clients get only the latest, at staggered times.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -84,6 +85,12 @@ fn for_mount(view: &View, name: &str) -> View {
             .sets
             .iter_mut()
             .for_each(|it: &mut ReplicaSet| it.history = Vec::new());
+        let clients = view.security.iter().flat_map(|it| it.clients.values());
+        let confining = BTreeSet::from_iter(clients.filter_map(|it| it.projects.get(name)));
+        volume
+            .quotas
+            .iter_mut()
+            .for_each(|it| it.projects.retain(|id, _| confining.contains(id)));
         (name.to_owned(), volume)
     };
     View {

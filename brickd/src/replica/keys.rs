@@ -263,6 +263,7 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
             keys.add_object(op.to.or(previous), Mode::Change);
         }
         OpKind::Setattr(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
+        OpKind::SetProject(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
         OpKind::Update(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
         OpKind::Write(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
         OpKind::Fallocate(op) => keys.add_object(op.gfid.or(previous), Mode::Change),
@@ -291,6 +292,9 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
         | OpKind::Read(_)
         | OpKind::Readdir(_)
         | OpKind::Statfs(_)
+        | OpKind::GetQuota(_)
+        | OpKind::ListUsage(_)
+        | OpKind::SyncBricks(_)
         | OpKind::Getxattr(_)
         | OpKind::Listxattr(_)
         | OpKind::Seek(_)

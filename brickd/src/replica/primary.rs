@@ -27,6 +27,7 @@ pub mod order;
 pub mod pending;
 pub mod plan;
 pub mod prefetch;
+pub mod quota;
 pub mod recover;
 mod replica_client;
 pub mod replication;

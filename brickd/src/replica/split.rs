@@ -383,7 +383,8 @@ fn is_merge_or_resolution(request: &Request) -> bool {
 fn affected_objects(step: &Step) -> Vec<Gfid> {
     let facts = step_info(step);
     // Renaming a version out of `.split-brain` over its file resolves the conflict.
-    if facts.moves_out_of(Gfid::SPLIT) {
+    // A project tag changes neither version.
+    if facts.moves_out_of(Gfid::SPLIT) || matches!(step, Step::Setattr(it) if it.project != 0) {
         return Vec::new();
     }
     let concerned = |effect: &Effect<'_>| match effect {

@@ -192,6 +192,7 @@ impl<'a> SurvivorOps<'a> {
             target: target.clone(),
             exclusive: true,
             session_there: 0,
+            project: like.project,
             open: false,
         };
         self.call(OpKind::Create(create)).map(drop)

@@ -30,6 +30,7 @@ pub struct HostMetrics {
     pub clients_max: usize,
     /// The bricks of this host.
     pub bricks: Vec<BrickMetrics>,
+    pub quotas: super::quotas::QuotaMetrics,
 }
 
 /// The metric values of one brick.
@@ -256,6 +257,7 @@ pub fn encode_metrics(host: &HostMetrics) -> Result<String, fmt::Error> {
         &host.bricks,
         host.clients_max,
     )));
+    registry.register_collector(Box::new(host.quotas.clone()));
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
@@ -308,6 +310,7 @@ mod tests {
         };
         state.set_role(CopyRole::CopyBackup);
         let host = HostMetrics {
+            quotas: Default::default(),
             name: "gfs01".to_owned(),
             peers: 2,
             peers_up: 1,

@@ -7,6 +7,7 @@ const ASK_EVERY_MS = 2_000;
 const ANSWER_WITHIN_MS = 10_000;
 const RATES_OF_MS = 10_000; // window over which rates are averaged
 const CLIENTS_MAX = 20; // clients shown per volume
+const QUOTAS_MAX = 20; // quota limits shown per volume
 
 const NOT_KNOWN = "–";
 const WELL = "well";
@@ -132,6 +133,7 @@ function volumePart(volume, now) {
     isStarted ? room(volume) : make("p", {}, make("code", {}, `mortar volume start ${volume.name}`), " starts it."),
     make("div", { class: "parts" },
       make("div", {}, sets.map((set) => setPart(volume, set, sets.length > 1, now)), rebalancePart(volume),
+        isStarted && quotasPart(volume),
         isStarted && clientsPart(volume, now)),
       make("div", { class: "operations" },
         operationsPart("Client operations", [volume.name, "clients"], volume.clients, now),
@@ -222,6 +224,24 @@ function clientsPart(volume, now) {
     rows.length > 0 ? table(["Mount", "Read", "Written"], rows) : make("p", {}, "No host has mounted this volume."),
     others > 0 && make("p", {}, `${count(others, "other")} with less traffic. `,
       make("code", {}, `mortar volume status ${volume.name} clients`), " lists all."),
+  ];
+}
+
+function quotasPart({ name: volume, quotas = [] }) {
+  if (quotas.length === 0) return null;
+  const fullest = quotas.toSorted((one, other) => other.used / other.limit - one.used / one.limit).slice(0, QUOTAS_MAX);
+  const rows = fullest.map(({ path, state: progress, resource, used, limit, soft_limit }) => {
+    const amount = (number) => (resource === "bytes" ? bytes(number) : count(number, "object"));
+    return [
+      [state(used >= limit ? WRONG : used >= soft_limit ? BUSY : WELL, name(path)), progress !== "active" && note(progress)],
+      [amount(used), meter({ bytes_total: limit, bytes_free: limit - used })],
+      amount(limit),
+    ];
+  });
+  return [
+    make("h3", {}, "Quotas"),
+    table(["Directory", "Used", "Limit"], rows),
+    quotas.length > QUOTAS_MAX && make("p", {}, make("code", {}, `mortar volume quota ${volume} list`), " lists all."),
   ];
 }
 

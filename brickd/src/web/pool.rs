@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use mortar_common::latency::BOUNDS_US;
 use mortar_proto::control::{BrickHeal, BrickState, ClientState, CopyRole, PeerState, Relocations};
 use mortar_proto::data::OperationTimes;
+use mortar_proto::quota::{QuotaReport, Resource};
 use mortar_proto::registry::{RebalanceStatus, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
@@ -23,6 +24,20 @@ pub fn to_json(overview: &PoolOverview) -> Value {
         "problems": overview.problems,
         "peers": overview.peers.iter().map(peer).collect::<Vec<Value>>(),
         "volumes": overview.volumes.iter().filter_map(volume).collect::<Vec<Value>>(),
+    })
+}
+
+fn limits(report: &QuotaReport) -> impl Iterator<Item = Value> {
+    Resource::ALL.into_iter().filter_map(|resource| {
+        let limit = report.quota.limit(resource)?;
+        Some(json!({
+            "path": report.quota.path,
+            "state": report.state,
+            "resource": resource.name(),
+            "used": report.usage.of(resource),
+            "limit": limit.hard,
+            "soft_limit": limit.soft(),
+        }))
     })
 }
 
@@ -63,6 +78,7 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
         "bytes_total": bytes_total,
         "bytes_free": bytes_free,
         "rebalance": rebalance,
+        "quotas": volume.quota_reports(bricks).iter().flat_map(limits).collect::<Vec<Value>>(),
         "bricks": bricks.iter().map(of).collect::<Vec<Value>>(),
         "clients": clients(volume, bricks).map(client).collect::<Vec<Value>>(),
     }))

@@ -314,6 +314,8 @@ impl Primary {
         others: Option<OtherSets<'a>>,
     ) -> Context<'a> {
         Context {
+            confined_to: Default::default(),
+            quotas: Default::default(),
             caller: &operation.caller,
             session: operation.session(),
             previous: None,

@@ -425,6 +425,7 @@ impl Scene {
     fn set_attr(&mut self, set: fn(&mut SetAttrStep, u64)) -> Option<StepWithPayload> {
         let object = self.any_object()?;
         let mut step = SetAttrStep {
+            project: 0,
             gfid: object.gfid,
             mode: None,
             uid: None,

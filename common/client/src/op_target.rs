@@ -37,7 +37,11 @@ pub fn routing_target(op: &Op) -> Option<Gfid> {
         Op::Release(op) => op.gfid,
         Op::Setlock(op) => op.gfid,
         Op::ReleaseOwner(op) => op.gfid,
+        Op::GetQuota(op) => op.gfid,
+        Op::SetProject(op) => op.gfid,
         Op::Statfs(_)
+        | Op::ListUsage(_)
+        | Op::SyncBricks(_)
         | Op::Orphans(_)
         | Op::AloneMarks(_)
         | Op::Touched(_)

@@ -12,6 +12,7 @@ use mortar_common::latency::Latencies;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::RootNames;
+use mortar_proto::registry::Quota;
 
 use crate::session::open_state::OpenTable;
 use crate::session::{INITIAL_OPEN_TIMEOUT, MountInfo, Session};
@@ -116,6 +117,20 @@ impl Router {
     /// Returns whether the volume option `features.read-only` is on.
     pub fn is_read_only(&self) -> bool {
         matches!(self.view.current().0, Volume::Present(volume) if volume.is_read_only)
+    }
+
+    /// Returns whether quotas are enabled.
+    pub fn has_quotas(&self) -> bool {
+        matches!(self.view.current().0, Volume::Present(volume) if volume.quotas.is_some())
+    }
+
+    /// Returns the quota to whose directory this client is confined.
+    pub fn confinement(&self) -> Option<Quota> {
+        let Volume::Present(volume) = self.view.current().0 else {
+            return None;
+        };
+        let quotas = volume.quotas.as_ref()?;
+        quotas.projects.get(&quotas.confined_to).cloned()
     }
 
     /// Returns the mount's operation latency histograms, as seen by applications.

@@ -88,6 +88,8 @@ pub struct VolumeView {
     pub inode_limit: Option<usize>,
     /// The volume's `features.read-only`.
     pub is_read_only: bool,
+    /// The quota settings, if quotas are enabled. They list only what a confined client needs.
+    pub quotas: Option<mortar_proto::registry::Quotas>,
 }
 
 /// One replica set as described by a registry view.
@@ -469,6 +471,7 @@ fn read_volume(view: &View, hosts: &HashMap<u64, Host>, name: &str) -> Option<Vo
         inode_limit: option("client.inode-limit")
             .and_then(|it| it.trim().parse().ok())
             .filter(|it| *it != 0),
+        quotas: volume.enabled_quotas().cloned(),
         is_read_only: option(READ_ONLY).and_then(values::switch) == Some(true),
     })
 }

@@ -165,7 +165,7 @@ impl Handler {
             Operation::FsyncDir { handle, data_only } => {
                 done(fs.fsync_dir(caller, handle, data_only))
             }
-            Operation::StatFs => or_error(fs.statfs(caller), Reply::StatFs),
+            Operation::StatFs => or_error(fs.statfs(caller, node), Reply::StatFs),
             Operation::SetXattr {
                 name,
                 value,

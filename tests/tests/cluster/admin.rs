@@ -7,7 +7,7 @@ mod doctor;
 mod gluster_options;
 mod gluster_tools;
 mod health;
-mod metrics;
+pub mod metrics;
 mod migrate_and_restore;
 mod registry_failures;
 mod service_locks;

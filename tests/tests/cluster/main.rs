@@ -14,6 +14,7 @@ extern crate test_macros;
 mod admin;
 mod applications;
 mod coherence;
+mod csi;
 mod disks;
 mod distribution;
 mod failover;
@@ -23,6 +24,7 @@ mod heal;
 mod mount;
 mod packaging;
 mod posix;
+mod quota;
 mod security;
 mod two_peers;
 

@@ -2,6 +2,7 @@
 
 mod capture;
 mod clients;
+mod confinement;
 mod fuzzing;
 mod recovery;
 mod rights;

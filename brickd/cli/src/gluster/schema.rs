@@ -85,8 +85,7 @@ fn info_of(view: &View, volume: &Volume) -> Element {
             .field("hostUuid", &peer.uuid)
             .field("isArbiter", 0)
     });
-    let mut options = Vec::from_iter(&volume.options);
-    options.sort();
+    let options = volume.listed_options();
     let option = |(key, value)| {
         Element::new("option")
             .field("name", key)

@@ -32,17 +32,11 @@ const fn top_level(command: &'static str, alternative: &'static str) -> Unsuppor
     }
 }
 
-const COMMANDS: [UnsupportedCommand; 15] = [
+const COMMANDS: [UnsupportedCommand; 14] = [
     volume("top", "'mortar top NAME' shows the activity of each client"),
     volume(
-        "quota",
-        "a volume is limited only by the size of its bricks' file systems, which 'mortar volume \
-         status NAME detail' shows",
-    ),
-    volume(
         "inode-quota",
-        "a volume is limited only by the inode count of its bricks' file systems, which 'mortar \
-         volume status NAME detail' shows",
+        "'mortar volume quota NAME enable' also enables limit-objects",
     ),
     volume(
         "bitrot",

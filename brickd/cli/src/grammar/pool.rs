@@ -3,7 +3,8 @@
 use clap::Subcommand;
 
 const RIGHTS_HELP: &str = "RIGHT is read-only, read-write, admin or none. VOLUME may be 'all', and \
-    all=admin also administers the pool. Example: v01=read-write all=read-only";
+    all=admin also administers the pool. VOLUME/PATH confines the client to a directory with a quota. \
+    Example: v01/tenant=read-write all=read-only";
 
 /// Subcommands of `mortar peer`.
 #[derive(Clone, Debug, Subcommand)]

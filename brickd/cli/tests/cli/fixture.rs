@@ -293,6 +293,13 @@ impl Admin for MockAdmin {
         let (volume, replica, bricks) = (request.volume, request.replica, request.bricks.join(" "));
         self.record_change(format!("remove {volume} {replica} {bricks}"), "")
     }
+    async fn volume_quota(
+        &self,
+        _: Request<mortar_proto::control::VolumeQuotaRequest>,
+    ) -> Result<Response<mortar_proto::control::VolumeQuotaReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
         let status = request.status();

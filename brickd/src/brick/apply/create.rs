@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use mortar_common::Gfid;
+use mortar_common::ProjectId;
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::data::{CreateStep, Time};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Uid};
@@ -68,7 +69,8 @@ impl NewObject<'_> {
 impl Inner {
     pub(super) fn create(&self, stamp: ChangeStamp, step: &CreateStep) -> Result<(), Errno> {
         let (parent, gfid) = (required_gfid(step.parent)?, required_gfid(step.gfid)?);
-        let state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
+        let mut state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
+        state.project = ProjectId(step.project);
         let new = NewObject {
             gfid,
             mode: step.mode,

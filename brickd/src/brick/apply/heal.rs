@@ -4,6 +4,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use mortar_common::Gfid;
+use mortar_common::ProjectId;
 use mortar_common::labels::is_host_label;
 use mortar_proto::data::{HealDataStep, HealFileStep, HealObjectStep, Object, Xattr};
 use rustix::fs::{AtFlags, Mode};
@@ -59,12 +60,16 @@ impl Inner {
         self.set_times(&target, object.atime.map(clamp_time), None)?;
         let presence = self.with_xattr_target(&target, xattr::presence)?;
         let healed = state_of(object, presence);
+        let is_retagged = inode.state().project != healed.project;
         self.update(&inode, |state| {
             let (listed, gone) = (state.on_dirty_list, state.freed);
             *state = healed;
             (state.on_dirty_list, state.freed) = (listed, gone);
             state.mark_dirty(Dirty::Times);
         });
+        if is_retagged {
+            self.write_back(&inode)?;
+        }
         Ok(())
     }
 
@@ -330,6 +335,7 @@ fn state_of(object: &Object, presence: u32) -> InodeState {
         object.attr_counter,
     );
     state.presence = presence;
+    state.project = ProjectId(object.project);
     let device = matches!(object.mode & libc::S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
     state.rdev = device.then_some(object.rdev);
     if object.mode & libc::S_IFMT == libc::S_IFLNK {

@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use mortar_common::Gfid;
+use mortar_common::ProjectId;
 use mortar_proto::data::{Change, RenameMode, RenameStep, change::Step};
 use prost::Message;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
@@ -265,7 +266,8 @@ impl Inner {
         gfid: Gfid,
         step: &RenameStep,
     ) -> Result<Option<CachedInode>, Errno> {
-        let state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
+        let mut state = InodeState::new(stamp.time, stamp.time, stamp.number, stamp.number);
+        state.project = ProjectId(step.whiteout_project);
         let new = NewObject {
             gfid,
             mode: libc::S_IFCHR,

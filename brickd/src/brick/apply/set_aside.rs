@@ -40,6 +40,7 @@ impl Inner {
             self.drop_handle(gfid)?;
             moved += 1;
         }
+        self.invalidate_usage();
         // After a power cut, the epoch that is stored next must not find them as orphans again.
         self.sync_disk()?;
         Ok(moved)

@@ -1,7 +1,8 @@
-//! Applies changes of owner, mode, size and timestamps.
+//! Applies changes of owner, mode, size, timestamps and project.
 
 use std::os::fd::OwnedFd;
 
+use mortar_common::ProjectId;
 use mortar_proto::data::{Presence, SetAttrStep};
 use rustix::fs::Mode;
 use rustix::io::Errno;
@@ -15,6 +16,16 @@ use crate::brick::lost_ranges::FileLosses;
 use crate::brick::xattr;
 
 impl Inner {
+    /// Writes the tag through: unlike a timestamp, a killed process could not reconstruct it.
+    pub(super) fn set_project(&self, stamp: ChangeStamp, step: &SetAttrStep) -> Result<(), Errno> {
+        let inode = self.cached_inode(required_gfid(step.gfid)?)?;
+        self.update(&inode, |state| {
+            state.project = ProjectId(step.project);
+            state.touch_unseen(stamp.number);
+        });
+        self.write_back(&inode)
+    }
+
     pub(super) fn set_attr(&self, stamp: ChangeStamp, step: &SetAttrStep) -> Result<(), Errno> {
         let gfid = required_gfid(step.gfid)?;
         let inode = self.cached_inode(gfid)?;

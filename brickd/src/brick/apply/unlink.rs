@@ -289,11 +289,15 @@ impl Inner {
                     self.move_stray(gfid, dir.as_fd(), name)?;
                     continue;
                 };
-                match rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR) {
-                    Ok(()) => self.forget_dir(child)?,
+                let remove = || match rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::REMOVEDIR) {
+                    Ok(()) => self.forget_dir(child),
+                    Err(Errno::NOTDIR) => self.unlink_and_free(&dir, name, child),
+                    Err(error) => Err(error),
+                };
+                // A directory that was copied on the brick may repeat the gfid of `top`, which the caller counts.
+                match self.account(Some(child).filter(|it| *it != top).as_slice(), remove) {
                     Err(Errno::NOTEMPTY) => below.push(child),
-                    Err(Errno::NOTDIR) => self.unlink_and_free(&dir, name, child)?,
-                    Err(error) => return Err(error),
+                    removed => removed?,
                 }
             }
             if below.is_empty() {

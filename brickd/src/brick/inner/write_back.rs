@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError, RwLockReadGuard};
 
 use mortar_common::Gfid;
 use mortar_proto::data::Time;
+use mortar_proto::data::UsageTable;
 use rustix::fs::{AtFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
@@ -181,6 +182,11 @@ impl Inner {
         self.sync_disk()
             .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
         self.check_failed()?;
+        let usage = UsageTable {
+            is_counting: true,
+            ..self.accounting.totals()
+        };
+        lock(&self.state).record_usage(usage);
         // After another crash, the sweep must start from the same time.
         if !self.is_sweep_pending() {
             lock(&self.state).record_sync(begun_ms);

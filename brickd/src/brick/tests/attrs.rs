@@ -58,6 +58,7 @@ fn setattr_applies_attributes_and_the_change_timestamp() {
         nanos: 7,
     });
     let change = fix.apply(Step::Setattr(SetAttrStep {
+        project: 0,
         gfid: Some(file),
         mode: Some(0o6711),
         uid: Some(12),

@@ -143,6 +143,7 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     if is_newer && volume.options == restored.options {
         volume.options.clone_from(&theirs.options);
     }
+    adopt_quotas(&mut volume, theirs);
     if theirs.moves_directories && (is_newer || !volume.moves_directories) {
         adopt_migration_state(&mut volume, theirs);
     }
@@ -195,6 +196,7 @@ fn adopt_after_rollback(
     let layout_version = volume.layout_version.max(theirs.layout_version);
     adopt_bricks(&mut volume, theirs, &peers);
     volume.layout_version = layout_version;
+    adopt_quotas(&mut volume, theirs);
     volume.options.clone_from(&theirs.options);
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     view.peers.extend(peers.into_values().map(|it| (it.id, it)));
@@ -227,6 +229,7 @@ fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>
     let mut next = Volume {
         status: volume.status,
         options: std::mem::take(&mut volume.options),
+        quotas: volume.quotas.take(),
         rebalance: volume.rebalance,
         ..theirs.clone()
     };
@@ -259,6 +262,13 @@ fn origin(id: u64, (generation, index): (u64, u64), volume: &Volume) -> Restored
         index,
         bricks: brick_ids(volume),
         options: volume.options.clone(),
+    }
+}
+
+fn adopt_quotas(volume: &mut Volume, theirs: &Volume) {
+    let version = |it: &Volume| it.quotas.as_ref().map(|it| it.version);
+    if version(theirs) > version(volume) {
+        volume.quotas.clone_from(&theirs.quotas);
     }
 }
 

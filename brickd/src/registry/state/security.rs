@@ -1,11 +1,11 @@
 //! The commands that change the identities of a secured pool.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use mortar_net::authority::AUTHORITIES_MAX;
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{
-    AddClient, BeginSecurity, ChangeSecurity, PutPeer, Right, Security, View,
+    AddClient, BeginSecurity, ChangeSecurity, Client, PutPeer, QuotaState, Right, Security, View,
 };
 use mortar_proto::security::ALL_VOLUMES;
 
@@ -46,12 +46,15 @@ pub(super) fn change(view: &mut View, command: &ChangeSecurity) -> Result<(), St
         }
         What::AddClient(command) => add_client(view, &mut security, command)?,
         What::SetRights(command) => {
-            check_rights(view, &command.rights)?;
             let client = security
                 .clients
                 .values_mut()
                 .find(|it| it.name == command.name);
-            client.ok_or_else(|| no_such_client(&command.name))?.rights = command.rights.clone();
+            set_rights(
+                view,
+                client.ok_or_else(|| no_such_client(&command.name))?,
+                &command.rights,
+            )?;
         }
         What::RemoveClient(name) => {
             let removed = security.clients.extract_if(|_, it| it.name == *name).next();
@@ -92,7 +95,8 @@ fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Resu
             "a client's name must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
         ));
     }
-    check_rights(view, &client.rights)?;
+    let mut added = client.clone();
+    set_rights(view, &mut added, &client.rights)?;
     if security.is_peer(&command.key) {
         return Err("the token is from a peer, which has every right already".to_owned());
     }
@@ -111,7 +115,7 @@ fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Resu
             "the pool has reached the limit of {CLIENTS_MAX} clients"
         )),
         Some(_) | None => {
-            let old = security.clients.insert(command.key.clone(), client.clone());
+            let old = security.clients.insert(command.key.clone(), added);
             if let Some(old) = old.filter(|it| it.token != client.token) {
                 push_bounded(&mut security.used_tokens, old.token, CLIENTS_MAX);
             }
@@ -130,6 +134,48 @@ fn check_rights(view: &View, rights: &HashMap<String, i32>) -> Result<(), String
     missing
         .min()
         .map_or(Ok(()), |name| Err(format!("Volume {name} does not exist")))
+}
+
+/// Replaces the rights of `client`. The key `VOLUME/PATH` confines it to the quota on `PATH`.
+fn set_rights(
+    view: &View,
+    client: &mut Client,
+    rights: &HashMap<String, i32>,
+) -> Result<(), String> {
+    (client.rights, client.projects) = Default::default();
+    for (key, right) in BTreeMap::from_iter(rights) {
+        let (volume, path) = key.split_at(key.find('/').unwrap_or(key.len()));
+        if client.rights.insert(volume.to_owned(), *right).is_some() {
+            return Err(format!(
+                "{volume} is named twice: give each volume one right"
+            ));
+        }
+        if path.is_empty() {
+            continue;
+        }
+        if ![Right::ReadOnly, Right::ReadWrite]
+            .map(i32::from)
+            .contains(right)
+        {
+            return Err(format!(
+                "{key} is a directory: give it read-only or read-write"
+            ));
+        }
+        let quota = view
+            .volumes
+            .get(volume)
+            .and_then(|it| it.quotas.as_ref()?.at(path))
+            .filter(|it| it.state() == QuotaState::QuotaActive);
+        let missing = || {
+            format!(
+                "{path} has no active quota, which confinement needs: see 'mortar volume quota {volume} list'"
+            )
+        };
+        client
+            .projects
+            .insert(volume.to_owned(), quota.ok_or_else(missing)?.id);
+    }
+    check_rights(view, &client.rights)
 }
 
 fn no_such_client(name: &str) -> String {
@@ -174,6 +220,7 @@ pub(super) fn forget_volume(view: &mut View, name: &str) {
         .flat_map(|it| it.clients.values_mut())
     {
         client.rights.remove(name);
+        client.projects.remove(name);
     }
 }
 

@@ -48,6 +48,7 @@ fn needed_by(op: &Op) -> Privilege {
         | Op::Read(_)
         | Op::Readdir(_)
         | Op::Statfs(_)
+        | Op::GetQuota(_)
         | Op::Getxattr(_)
         | Op::Listxattr(_)
         | Op::Seek(_)
@@ -85,6 +86,9 @@ fn needed_by(op: &Op) -> Privilege {
         | Op::EndMove(_)
         | Op::TakeOver(_)
         | Op::Repoint(_)
+        | Op::SetProject(_)
+        | Op::SyncBricks(_)
+        | Op::ListUsage(_)
         | Op::Migrate(_) => Privilege::Peer,
     }
 }

@@ -248,6 +248,10 @@ fn kind_of_one(op: &OpKind) -> Option<OperationKind> {
         | OpKind::EndMove(_)
         | OpKind::TakeOver(_)
         | OpKind::Migrate(_)
+        | OpKind::GetQuota(_)
+        | OpKind::ListUsage(_)
+        | OpKind::SetProject(_)
+        | OpKind::SyncBricks(_)
         | OpKind::Repoint(_) => return None,
     })
 }

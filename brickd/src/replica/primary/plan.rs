@@ -12,6 +12,7 @@
 //! retries the operation.
 
 mod acl;
+mod confinement;
 mod context;
 mod copy_range;
 mod create;
@@ -24,6 +25,7 @@ mod link;
 mod lock;
 mod migrating;
 mod pointer_target;
+mod project;
 mod read;
 mod remote;
 mod remote_request;
@@ -48,11 +50,15 @@ mod whiteout;
 mod write;
 mod xattr;
 
+use std::sync::Arc;
+
+use mortar_common::ProjectId;
 use mortar_common::{FsError, Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitWork, Time, result};
 use mortar_proto::registry::Limits;
+use mortar_proto::registry::Quotas;
 
 use crate::brick::store::{BrickError, Store};
 use crate::replica::clients::session_state::SessionAccess;
@@ -63,6 +69,7 @@ pub use copy_range::COPY_RANGE_BYTES_MAX;
 pub use detach::unseen_rename;
 pub use forwarding::{ForwardingAction, Redirect};
 pub use migrating::{Member, Migrations};
+pub use project::growth_of;
 pub use read::{READ_BYTES_MAX, read};
 pub use remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, addresses_internal_object, hidden_pointer_removal,
@@ -127,7 +134,7 @@ impl From<BrickError> for PlanError {
 }
 
 /// The inputs for planning one operation.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct Context<'a> {
     /// The credentials and umask of the calling process.
     pub caller: &'a Caller,
@@ -149,6 +156,10 @@ pub struct Context<'a> {
     pub split: SplitWork,
     /// The volume's other replica sets; `None` if it has only one.
     pub others: Option<OtherSets<'a>>,
+    /// The volume's quotas, if it has any.
+    pub quotas: Option<Arc<Quotas>>,
+    /// The only project that the caller may use, or [`ProjectId::NONE`].
+    pub confined_to: ProjectId,
 }
 
 /// The outcome of planning an operation.
@@ -389,6 +400,7 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     let Some(op) = &op.op else {
         return Err(FsError::Invalid.into());
     };
+    context.check_confinement(op)?;
     migrating::check_not_releasing(op, context)?;
     let planned = match op {
         OpKind::Create(op) => create::create(op, context),
@@ -411,6 +423,8 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
             more => return Ok(more),
         },
         OpKind::Setattr(op) => setattr::setattr(op, context),
+        OpKind::SetProject(op) => project::set_project(op, context),
+        OpKind::SyncBricks(_) => Ok(project::sync_bricks()),
         OpKind::Update(op) => update::update(op, context),
         OpKind::Write(op) => write::write(op, context),
         OpKind::Fallocate(op) => fallocate::fallocate(op, context),
@@ -438,6 +452,8 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         | OpKind::Listxattr(_)
         | OpKind::Seek(_)
         | OpKind::Getlock(_)
+        | OpKind::GetQuota(_)
+        | OpKind::ListUsage(_)
         | OpKind::SumRange(_)
         | OpKind::HealStat(_)
         | OpKind::Orphans(_)
@@ -462,7 +478,7 @@ pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
     };
     let with_space = Context {
         space: unlimited,
-        ..*context
+        ..context.clone()
     };
     !matches!(
         plan(op, &with_space),
@@ -488,6 +504,8 @@ pub fn is_read(op: &Op) -> bool {
                 | OpKind::Seek(_)
                 | OpKind::Getlock(_)
                 | OpKind::LeaveAway(_)
+                | OpKind::GetQuota(_)
+                | OpKind::ListUsage(_)
         )
     )
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mortar_common::ProjectId;
 use mortar_common::{Gfid, SessionId, cpu_latency};
 use mortar_net::Socket;
 use mortar_proto::SLOTS_PER_SESSION;
@@ -126,7 +127,7 @@ impl Replica {
         self: &Arc<Self>,
         connection: Socket,
         hello: &Hello,
-        privilege: Privilege,
+        (privilege, confined_to): (Privilege, ProjectId),
         handler: &dyn RequestHandler,
     ) -> Result<(), FrameError> {
         let served = self.connections.register(connection);
@@ -174,7 +175,8 @@ impl Replica {
                 return Ok(());
             }
             let began = Instant::now();
-            let request: Request = frame.decode()?;
+            let mut request: Request = frame.decode()?;
+            request.confined_to = confined_to.0;
             let sent_bytes = frame.payload.len() as u64;
             cpu_latency::count_request();
             output.clear();
@@ -484,6 +486,8 @@ impl Replica {
             limits: *crate::replica::lock(&self.limits),
             space: self.space_left(),
             held_keys: held,
+            quotas: self.quota_enforcer.quotas(),
+            confined_to: ProjectId(operation.request.confined_to),
             split: operation.request.split_work(),
             others,
         }
@@ -534,7 +538,7 @@ mod tests {
             replica.serve(
                 there.into(),
                 &Hello::new(HelloRole::Client),
-                Privilege::Peer,
+                (Privilege::Peer, Default::default()),
                 &NoClients,
             )
         });

@@ -123,6 +123,8 @@ impl TestSide {
             file_bytes: 0,
         };
         Context {
+            confined_to: Default::default(),
+            quotas: Default::default(),
             caller: &ROOT,
             session: SESSION,
             previous: None,

@@ -5,21 +5,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, Lookup, Object, Op, Open, op};
+use mortar_proto::data::{Caller, Lookup, Object, Open, op};
 
 use crate::cache::{ForgetOutcome, NodeId};
 use crate::fs::coherence::estale_retries::USE_WINDOW;
-use crate::fs::distribution::root_fallback::RootFallback;
+
 use crate::fs::{Entry, Fs, FsResult, may_have_been_applied, target_object};
-use mortar_client::router::Router;
-use mortar_client::routing_target;
+
+use mortar_client::session::Idempotency;
 use mortar_client::session::open_state::Registration;
-use mortar_client::session::{Call, CallReply, Idempotency};
 
 /// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
 const HOLD_ATTEMPTS_MAX: usize = 16;
 /// Maximum number of lookups of an entry whose file keeps migrating between replica sets.
-const LOOKUP_ATTEMPTS_MAX: usize = 16;
+pub(super) const LOOKUP_ATTEMPTS_MAX: usize = 16;
 
 impl Fs {
     /// Handles LOOKUP: finds `name` in the directory `parent` and records the dentry. A missing
@@ -168,87 +167,4 @@ impl Fs {
             self.kernel_dentries.forget(node);
         }
     }
-}
-
-/// Resolves the path components `subdir` from the volume's root directory. Returns the gfid,
-/// attributes and request time of the directory to mount, or an error message for the user.
-pub(in crate::fs) fn resolve_mount_root(
-    router: &Router,
-    root_fallback: &RootFallback,
-    subdir: &[Vec<u8>],
-) -> Result<(Gfid, Object, Instant), String> {
-    let path = |depth: usize| {
-        let parts: Vec<_> = subdir[..depth]
-            .iter()
-            .map(|part| String::from_utf8_lossy(part))
-            .collect();
-        format!("/{}", parts.join("/"))
-    };
-    let query = |op: op::Op, depth: usize| {
-        let describe = |error: FsError| match error {
-            FsError::NotFound => format!("the volume has no directory {}", path(depth)),
-            FsError::NotDirectory => format!("{} in the volume is not a directory", path(depth)),
-            error => format!(
-                "cannot read directory {} of the volume: {error}",
-                path(depth)
-            ),
-        };
-        let mut reply = query_for_mount(router, root_fallback, &op).map_err(describe)?;
-        let result = reply.take(0).map_err(describe)?;
-        let object = *target_object(&result).map_err(describe)?;
-        if object.mode & libc::S_IFMT != libc::S_IFDIR {
-            return Err(describe(FsError::NotDirectory));
-        }
-        let gfid = object.gfid.ok_or_else(|| describe(FsError::Io))?;
-        router.cache_home(gfid, object.home);
-        Ok((gfid, object, reply.sent_at))
-    };
-    let mut found = query(
-        op::Op::Getattr(GetAttr {
-            gfid: Some(Gfid::ROOT),
-            ..Default::default()
-        }),
-        0,
-    )?;
-    for (at, name) in subdir.iter().enumerate() {
-        let lookup = Lookup {
-            parent: Some(found.0),
-            name: Bytes::copy_from_slice(name),
-        };
-        found = query(op::Op::Lookup(lookup), at + 1)?;
-    }
-    Ok(found)
-}
-
-/// Sends `op` to the replica set of its directory, and follows that directory if it migrates.
-fn query_for_mount(
-    router: &Router,
-    root_fallback: &RootFallback,
-    op: &op::Op,
-) -> FsResult<CallReply> {
-    let directory = routing_target(op).unwrap_or(Gfid::ROOT);
-    for _ in 0..LOOKUP_ATTEMPTS_MAX {
-        let ops = vec![Op {
-            op: Some(op.clone()),
-        }];
-        let call = Call::new(Caller::default(), ops, Idempotency::Read);
-        let session = router.session_of(directory)?;
-        // Mounting waits only for the root directory's replica set. If another set is down, it
-        // fails, so that the administrator notices.
-        let reply = match directory != Gfid::ROOT && router.layout().is_some() {
-            true => session.call_unless_down(&call)?.ok_or(FsError::SetDown)?,
-            false => root_fallback.call(router, &session, call)?,
-        };
-        let Some(refused) = reply.results.first().filter(|it| it.errno == libc::ESTALE) else {
-            return Ok(reply);
-        };
-        if let Some(hint) = refused
-            .objects
-            .first()
-            .filter(|it| it.elsewhere && it.gfid == Some(directory))
-        {
-            router.cache_home(directory, hint.home);
-        }
-    }
-    Err(FsError::Stale)
 }

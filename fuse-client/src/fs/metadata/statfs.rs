@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, Op, StatFs, StatFsOp, op, result};
+use mortar_proto::data::{GetQuota, QuotaSpace};
+use mortar_proto::quota::Resource;
 
+use crate::cache::NodeId;
 use crate::fs::{Fs, FsResult};
 use mortar_client::session::{Call, Idempotency, WaitPolicy, is_unmounting};
 
@@ -23,11 +26,39 @@ impl Fs {
     /// Returns the volume's capacity and usage: the sum over all replica sets, each counted by its
     /// smallest replica. With several sets, one that does not reply contributes its last known
     /// figures, or nothing. Returns zeros to umount(8), which must not block.
-    pub fn statfs(&self, caller: Caller) -> FsResult<StatFs> {
+    /// Under a quota, its limits replace the size.
+    pub fn statfs(&self, caller: Caller, node: NodeId) -> FsResult<StatFs> {
         if is_unmounting(caller.pid) {
             // umount(8) only needs the file system type, which the kernel fills in.
             return Ok(StatFs::default());
         }
+        let volume = self.statfs_of_volume(caller)?;
+        Ok(self
+            .quota_space(caller, node)
+            .map_or(volume, |it| limit_statfs(volume, it)))
+    }
+
+    fn quota_space(&self, caller: Caller, node: NodeId) -> Option<QuotaSpace> {
+        let gfid = self
+            .inodes
+            .gfid(node)
+            .ok()
+            .filter(|_| self.router.has_quotas())?;
+        if self.router.layout().is_some() && self.session_of(gfid).ok()?.is_down() {
+            return None;
+        }
+        match self
+            .read_op(caller, op::Op::GetQuota(GetQuota { gfid: Some(gfid) }))
+            .ok()?
+            .0
+            .ok?
+        {
+            result::Ok::Quota(space) => Some(space),
+            _ => None,
+        }
+    }
+
+    fn statfs_of_volume(&self, caller: Caller) -> FsResult<StatFs> {
         let sets = self.router.sets();
         if sets.len() < 2 {
             let (result, _, _) = self.read_op(caller, op::Op::Statfs(StatFsOp {}))?;
@@ -87,4 +118,19 @@ fn add_statfs(one: StatFs, other: StatFs) -> StatFs {
         files_free: one.files_free.saturating_add(other.files_free),
         sharers: 0,
     }
+}
+
+/// Shows a quota's limits and usage. No more is available than the volume has.
+fn limit_statfs(mut sizes: StatFs, quota: QuotaSpace) -> StatFs {
+    let (used, unit) = (quota.used.unwrap_or_default(), sizes.block_size.max(1));
+    if let Some(bytes) = quota.bytes {
+        (sizes.blocks, sizes.blocks_free) = (bytes / unit, bytes.saturating_sub(used.bytes) / unit);
+        sizes.blocks_available = sizes.blocks_available.min(sizes.blocks_free);
+    }
+    let objects = used.of(Resource::Objects);
+    sizes.files = quota
+        .objects
+        .unwrap_or(objects.saturating_add(sizes.files_free));
+    sizes.files_free = sizes.files.saturating_sub(objects);
+    sizes
 }

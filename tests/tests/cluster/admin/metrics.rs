@@ -9,7 +9,7 @@ use tests::cluster::{Cluster, Host, Mount, Process, wait_until};
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// Sends an HTTP `GET` for `page` to brickd and returns the response's header and body.
-fn get(host: &Host, page: &str) -> (String, String) {
+pub fn get(host: &Host, page: &str) -> (String, String) {
     let mut connection = host.connect(WITHIN).unwrap();
     connection.set_read_timeout(Some(WITHIN)).unwrap();
     write!(

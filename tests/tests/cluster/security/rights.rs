@@ -45,7 +45,7 @@ const METHODS: [(Caller, &str); 6] = [
     (
         Caller::VolumeAdmin,
         "Admin/GetView Admin/VolumeStart Admin/VolumeStop Admin/VolumeSet Admin/VolumeReset \
-         Admin/VolumeStatus Admin/VolumeHeal Admin/VolumeCheck Admin/VolumeRebalance",
+         Admin/VolumeStatus Admin/VolumeHeal Admin/VolumeCheck Admin/VolumeRebalance Admin/VolumeQuota",
     ),
     (
         Caller::PoolAdmin,
@@ -54,7 +54,7 @@ const METHODS: [(Caller, &str); 6] = [
          Security/PutAuthorityKey",
     ),
 ];
-const READS: &str = "lookup getattr readlink read readdir statfs getxattr listxattr seek getlock fsync \
+const READS: &str = "lookup getattr readlink read readdir statfs getxattr listxattr seek getlock fsync get_quota \
     session_open session_close open release setlock release_owner keepalive";
 const WRITES: &str = "create link unlink rmdir rename setattr write fallocate copy_range setxattr removexattr update";
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mortar_common::ProjectId;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Presence, Request};
@@ -77,7 +78,9 @@ impl Replica {
                 && is_plain_op
                 && is_plain_file
                 && !self.is_standalone()
-                && self.space_left().bytes_left >= FREE_BYTES_MIN,
+                && self.space_left().bytes_left >= FREE_BYTES_MIN
+                && self.quota_bytes_left(ProjectId(object.project)) >= FREE_BYTES_MIN
+                && request.confined_to == 0,
         ))
     }
 

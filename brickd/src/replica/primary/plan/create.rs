@@ -4,6 +4,7 @@ use bytes::Bytes;
 use mortar_common::name::{QUARANTINE_DIR, check_entry_name};
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
+use mortar_proto::data::SplitWork;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence};
 use mortar_proto::wire::LEVEL_PLACEMENT;
@@ -102,6 +103,10 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
         acl_default: inherited.default.into(),
         open: op.open,
         opened_by: 0,
+        project: match parent_gfid == Gfid::SPLIT && context.split != SplitWork::SplitNone {
+            true => op.project,
+            false => parent.project,
+        },
         placement,
         ..Default::default()
     };

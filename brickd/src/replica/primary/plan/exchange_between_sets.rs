@@ -73,6 +73,7 @@ fn exchange(
         home: SetIndex::from_home(op.home),
     };
     context.directory(parent)?;
+    context.check_arrival_project(op)?;
     let other = context.dentry(parent, &op.name)?.object();
     if Some(other.ok_or(FsError::NotFound)?) != op.replaces {
         return Err(FsError::Stale.into());

@@ -25,6 +25,11 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
     if end > context.file_bytes_max() {
         return Err(FsError::FileTooLarge.into());
     }
+    // A quota charges sizes, so it would miss blocks past the end of the file.
+    if !punches && op.mode & KEEP_SIZE != 0 && end > object.size && context.has_byte_limit(&object)
+    {
+        return Err(FsError::NotSupported.into());
+    }
     let bytes = if punches {
         0
     } else {

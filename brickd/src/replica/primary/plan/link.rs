@@ -27,7 +27,7 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
         true => Some(context.object(gfid)?),
         false => None,
     };
-    context.directory(parent)?;
+    let directory = context.directory(parent)?;
     match context.dentry(parent, &op.name)? {
         Dentry::Absent => {}
         // A retried request from another replica set.
@@ -40,6 +40,7 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
             return Err(FsError::Exists.into());
         }
     }
+    context.check_link_project(op, object, &directory)?;
     let Some(object) = object else {
         return link_remote(op, gfid, parent, context);
     };

@@ -26,6 +26,13 @@ pub(super) fn create_pointer_target(
     }
     let away = Gfid::link_dir_of(&step.name);
     match lookup(context.store, away, &step.name)? {
+        // The parent was tagged since the first transmission, and its scan finds no pointer yet.
+        Some(there) if there.gfid == Some(gfid) && ![0, there.project].contains(&step.project) => {
+            return Ok(Planned::disk(
+                super::project::tag_step(gfid, step.project),
+                vec![gfid],
+            ));
+        }
         Some(there) if there.gfid == Some(gfid) => return Ok(Planned::nothing(vec![gfid])),
         Some(_) => return Err(FsError::Exists.into()),
         None => {}

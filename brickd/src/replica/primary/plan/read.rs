@@ -30,7 +30,9 @@ pub fn read(
     context: &Context<'_>,
     payload: &mut Vec<u8>,
 ) -> Result<data::Result, PlanError> {
-    match op.op.as_ref().ok_or(FsError::Invalid)? {
+    let op = op.op.as_ref().ok_or(FsError::Invalid)?;
+    context.check_confinement(op)?;
+    match op {
         OpKind::Lookup(op) => lookup(op, context),
         OpKind::LeaveAway(op) => Ok(reply_with(
             context.object(context.gfid_or_previous(op.gfid)?)?,
@@ -81,6 +83,11 @@ pub fn read(
             let names = context.store.list_xattr(gfid).map_err(missing_as_stale)?;
             Ok(reply_with(object, Some(result::Ok::Bytes(names))))
         }
+        OpKind::GetQuota(op) => Ok(reply_with(
+            context.object(context.gfid_or_previous(op.gfid)?)?,
+            None,
+        )),
+        OpKind::ListUsage(_) => Ok(Answered::default()),
         OpKind::Seek(op) => seek(op, context),
         OpKind::Getlock(op) => get_lock(op, context),
         _ => Err(FsError::Invalid.into()),

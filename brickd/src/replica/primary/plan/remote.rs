@@ -204,6 +204,8 @@ pub fn is_inter_set_op(op: &Op) -> bool {
                 | OpKind::TakeOver(_)
                 | OpKind::Migrate(_)
                 | OpKind::Repoint(_)
+                | OpKind::SetProject(_)
+                | OpKind::SyncBricks(_)
         )
     )
 }

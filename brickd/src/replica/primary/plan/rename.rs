@@ -33,6 +33,7 @@ struct ResolvedRename<'a> {
 }
 
 pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
+    context.check_rename_project(op)?;
     if context.others.is_some()
         && let Some(plan) = plan_cross_set(op, context)?
     {

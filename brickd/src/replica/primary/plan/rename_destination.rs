@@ -168,6 +168,7 @@ impl Arrival<'_> {
     fn commit(&self) -> Result<Plan, PlanError> {
         // The leftover intent of a rename out of this set would move the new entry away again.
         self.context.check_no_pending_rename(self.object)?;
+        self.context.check_arrival_project(self.op)?;
         match (self.is_local, &self.staged) {
             (true, None) => self.move_remote_link(),
             // The object has migrated since the pointer was staged. The source set starts over.

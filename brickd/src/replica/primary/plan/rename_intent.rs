@@ -86,6 +86,7 @@ impl RenameIntent {
                 ["owner", owner] => rename.lock_owner = owner.parse().ok()?,
                 ["whiteout", gfid, uid, gid] => {
                     whiteout = Some(Whiteout {
+                        project: 0,
                         gfid: gfid.parse().ok()?,
                         parent: rename.from_parent?,
                         uid: uid.parse().ok()?,
@@ -223,6 +224,7 @@ mod tests {
                 ..Rename::default()
             },
             whiteout: Some(Whiteout {
+                project: 0,
                 gfid: Gfid { hi: 9, lo: 8 },
                 parent: Gfid { hi: 9, lo: 3 },
                 uid: 1,
@@ -252,6 +254,7 @@ mod tests {
             ..Rename::default()
         };
         let whiteout = id.map(|gfid| Whiteout {
+            project: 0,
             gfid,
             parent: gfid,
             uid: u32::MAX,

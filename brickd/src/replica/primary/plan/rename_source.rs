@@ -250,6 +250,7 @@ fn destination_request(
         replaces: op.replaces,
         intent: intent.attempt.map(|_| intent.record_gfid()),
         intent_set: others.this,
+        project: context.live_project(&context.store.object(op.from_parent.unwrap_or_default())?),
         lock_owner: op.lock_owner,
     };
     Ok((SetIndex(to_set), arrive))
@@ -275,50 +276,53 @@ fn remove_source_entry(
         ..RenameStep::default()
     };
     let old_entry = (from_parent, op.from_name.clone());
-    Ok(match (dentry, intent.whiteout) {
-        (Dentry::Absent, _) => return Err(FsError::NotFound.into()),
-        (Dentry::Remote(at), whiteout) => {
-            // A whiteout hides the pointer before that is removed.
-            let mut steps = Vec::from_iter(whiteout.map(|it| it.create_step(&op.from_name)));
-            steps.push(at.unlink_step(&op.from_name));
-            let mut planned = Planned::of_steps(steps, vec![from_parent]);
-            planned.commit_step = 0;
-            planned.removed_pointers.extend(at.deferred_unlink());
-            planned
-        }
-        // The directory stays in this set as the target of the destination set's pointer.
-        (Dentry::Local(_, found), whiteout) if is_dir(&found) => {
-            let mut step = rename(
-                old_entry,
-                object,
-                (context.ensure_link_dir(&remote_name)?, remote_name),
-            );
-            step.moves_directory = true;
-            whiteout.inspect(|it| it.add_to(&mut step));
-            Planned::disk(Step::Rename(step), vec![from_parent])
-        }
-        (Dentry::Local(_, found), None) => {
-            unlink_local(from_parent, &op.from_name, object, found, context)
-        }
-        // The whiteout is staged, and then replaces the file's old link.
-        (Dentry::Local(_, found), Some(whiteout)) => {
-            let (parent, name) = (
-                Gfid::STAGED_POINTERS,
-                Bytes::from(whiteout.gfid.to_string()),
-            );
-            if lookup(context.store, parent, &name)?.is_none() {
-                context.ensure_staging_dir()?;
-                let staged = Whiteout { parent, ..whiteout }.create_step(&name);
-                return Err(Prerequisite::Local(vec![staged]).into());
+    let project = context.store.object(from_parent)?.project;
+    Ok(
+        match (dentry, intent.whiteout.map(|it| Whiteout { project, ..it })) {
+            (Dentry::Absent, _) => return Err(FsError::NotFound.into()),
+            (Dentry::Remote(at), whiteout) => {
+                // A whiteout hides the pointer before that is removed.
+                let mut steps = Vec::from_iter(whiteout.map(|it| it.create_step(&op.from_name)));
+                steps.push(at.unlink_step(&op.from_name));
+                let mut planned = Planned::of_steps(steps, vec![from_parent]);
+                planned.commit_step = 0;
+                planned.removed_pointers.extend(at.deferred_unlink());
+                planned
             }
-            let step = RenameStep {
-                replaced: Some(object),
-                replaced_orphan: found.nlink <= 1 && context.is_open(object),
-                ..rename((parent, name), whiteout.gfid, old_entry)
-            };
-            Planned::disk(Step::Rename(step), vec![object, from_parent])
-        }
-    })
+            // The directory stays in this set as the target of the destination set's pointer.
+            (Dentry::Local(_, found), whiteout) if is_dir(&found) => {
+                let mut step = rename(
+                    old_entry,
+                    object,
+                    (context.ensure_link_dir(&remote_name)?, remote_name),
+                );
+                step.moves_directory = true;
+                whiteout.inspect(|it| it.add_to(&mut step));
+                Planned::disk(Step::Rename(step), vec![from_parent])
+            }
+            (Dentry::Local(_, found), None) => {
+                unlink_local(from_parent, &op.from_name, object, found, context)
+            }
+            // The whiteout is staged, and then replaces the file's old link.
+            (Dentry::Local(_, found), Some(whiteout)) => {
+                let (parent, name) = (
+                    Gfid::STAGED_POINTERS,
+                    Bytes::from(whiteout.gfid.to_string()),
+                );
+                if lookup(context.store, parent, &name)?.is_none() {
+                    context.ensure_staging_dir()?;
+                    let staged = Whiteout { parent, ..whiteout }.create_step(&name);
+                    return Err(Prerequisite::Local(vec![staged]).into());
+                }
+                let step = RenameStep {
+                    replaced: Some(object),
+                    replaced_orphan: found.nlink <= 1 && context.is_open(object),
+                    ..rename((parent, name), whiteout.gfid, old_entry)
+                };
+                Planned::disk(Step::Rename(step), vec![object, from_parent])
+            }
+        },
+    )
 }
 
 impl Context<'_> {

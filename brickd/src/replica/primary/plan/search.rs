@@ -40,7 +40,10 @@ pub(super) fn search(search: &Search, context: &Context<'_>) -> Result<data::Res
         }
     };
     let gfid = found.filter(|it| !is_internal(*it)).ok_or(FsError::Stale)?;
-    store.object(gfid).map_err(missing_as_stale)?;
+    let project = store.object(gfid).map_err(missing_as_stale)?.project;
+    if ![0, project].contains(&context.confined_to.0) {
+        return Err(FsError::Stale.into());
+    }
     // A copy that is migrating here is not served yet.
     let home = context.others.filter(|_| context.object(gfid).is_ok());
     Ok(located(gfid, home.map(|it| SetIndex(it.this))))

@@ -34,6 +34,7 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
         .mode
         .map(|mode| object.mode & S_IFMT | mode & PERMISSIONS);
     let step = SetAttrStep {
+        project: 0,
         gfid: Some(gfid),
         mode: match (requested_mode, op.kill_suidgid) {
             (Some(mode), true) => Some(clear_privileges(&object, mode).0.unwrap_or(mode)),

@@ -77,6 +77,8 @@ impl TestSet {
 
     fn context<'a>(&'a self, held: &'a Keys, previous: Option<Gfid>) -> Context<'a> {
         Context {
+            confined_to: Default::default(),
+            quotas: Default::default(),
             split: Default::default(),
             caller: &self.caller,
             session: self.session,

@@ -15,6 +15,8 @@ pub(super) struct Whiteout {
     pub parent: Gfid,
     pub uid: u32,
     pub gid: u32,
+    /// That of the parent. A rename intent does not store it.
+    pub project: u32,
 }
 
 impl Whiteout {
@@ -29,11 +31,13 @@ impl Whiteout {
         let gfid = op.whiteout.ok_or(FsError::Invalid)?;
         context.check_new_gfid(gfid, parent, &op.from_name)?;
         context.check_space(METADATA_BYTES, WHITEOUT_OBJECTS)?;
+        let directory = context.directory(parent)?;
         Ok(Some(Whiteout {
             gfid,
             parent,
             uid: context.caller.uid,
-            gid: group_of_new(&context.directory(parent)?, context.caller),
+            gid: group_of_new(&directory, context.caller),
+            project: directory.project,
         }))
     }
 
@@ -41,6 +45,7 @@ impl Whiteout {
     pub fn add_to(&self, step: &mut RenameStep) {
         step.how = RenameMode::RenameWhiteout.into();
         step.whiteout = Some(self.gfid);
+        step.whiteout_project = self.project;
         (step.whiteout_uid, step.whiteout_gid) = (self.uid, self.gid);
     }
 
@@ -53,6 +58,7 @@ impl Whiteout {
             mode: libc::S_IFCHR,
             uid: self.uid,
             gid: self.gid,
+            project: self.project,
             ..CreateStep::default()
         })
     }

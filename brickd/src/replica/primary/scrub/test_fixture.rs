@@ -73,7 +73,12 @@ impl Ports for FakePorts {
         let (there, _) = listener.accept()?;
         // The thread exits when the connection closes.
         std::thread::spawn(move || {
-            drop(other.serve(there.into(), &hello, Privilege::Peer, &NoClients))
+            drop(other.serve(
+                there.into(),
+                &hello,
+                (Privilege::Peer, Default::default()),
+                &NoClients,
+            ))
         });
         let greeting = frame::receive(&mut here)?.decode()?;
         Ok((here.into(), greeting))

@@ -21,6 +21,7 @@ use crate::replica::primary::order::{ChangeError, Origin};
 use crate::replica::primary::plan::{
     self, Context, OtherSets, Plan, PlanError, Planned, Prerequisite, RemoteRequest, Work,
 };
+use crate::replica::primary::quota::Reservation;
 use crate::replica::{Replica, now_ms};
 
 /// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
@@ -125,7 +126,13 @@ impl Replica {
                 continue;
             }
             match next {
-                Next::Order(planned) => return self.order_plan(planned, operation, guard),
+                Next::Order(planned) => {
+                    return match self.reserve_quota(&planned, operation, &context) {
+                        Ok(_reservation) => self.order_plan(planned, operation, guard),
+                        Err(PlanError::Brick(failure)) => Err(brick_failed(&failure)),
+                        Err(error) => Ok(Attempt::Refused(error.fs_error())),
+                    };
+                }
                 Next::Return(attempt) => return Ok(attempt),
                 Next::Acquire(more) => keys = more,
                 Next::Prepare(steps) => {
@@ -141,6 +148,27 @@ impl Replica {
                 }
             }
         }
+    }
+
+    fn reserve_quota(
+        &self,
+        planned: &Planned,
+        operation: &Operation<'_>,
+        context: &Context<'_>,
+    ) -> Result<Option<Reservation<'_>>, PlanError> {
+        let growth = match &operation.op.op {
+            // A merge would take the tag for a conflicting change.
+            Some(OpKind::SetProject(_)) if self.is_standalone() => {
+                return Err(FsError::Again.into());
+            }
+            Some(op) if operation.session() != SessionId(0) => {
+                plan::growth_of(op, planned, context)?
+            }
+            Some(_) | None => None,
+        };
+        Ok(growth
+            .map(|(project, usage)| self.quota_enforcer.reserve(project, usage, context.store))
+            .transpose()?)
     }
 
     /// Recalls the lease keys that the steps of `next` break.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mortar_common::ProjectId;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Read, ReplyStatus, result};
@@ -67,6 +68,18 @@ impl Replica {
         let keys = Keys::none();
         let context = self.plan_context(operation, &keys, others);
         let result = match (plan::read(op, &context, output), &op.op) {
+            (Ok(found), Some(OpKind::GetQuota(_))) => data::Result {
+                ok: found
+                    .objects
+                    .first()
+                    .and_then(|it| self.quota_space(ProjectId(it.project)))
+                    .map(result::Ok::Quota),
+                ..found
+            },
+            (Ok(empty), Some(OpKind::ListUsage(_))) => data::Result {
+                ok: Some(result::Ok::Usage(self.quota_usage())),
+                ..empty
+            },
             (Ok(result), _) => result,
             (Err(PlanError::Brick(BrickError::Unreadable(gfid))), Some(OpKind::Read(read))) => {
                 output.truncate(before);

@@ -11,6 +11,8 @@
         replicas: 2
         rebalance: "{{ bricks | length > 1 }}"
         force: true
+        directory: /
+        quota: "{{ '10.0GB' if bricks | length > 1 else omit }}"
         options:
           network.ping-timeout: "10"
           nfs.disable: "on"

@@ -1,0 +1,251 @@
+//! The CSI controller service. It mounts nothing: a peer creates and deletes the directories.
+//!
+//! The id of a claim is `VOLUME/PROJECT`. A delayed call cannot reach a later claim of the same name.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use mortar_common::name::check_entry_name;
+use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
+use mortar_proto::csi::controller_server::Controller;
+use mortar_proto::csi::{
+    Capabilities, Capacity, Confirmed, ControllerFeature, CreateRequest, Created, DeleteRequest,
+    Empty, ExpandRequest, Expanded, ValidateRequest, Validated, Volume,
+};
+use mortar_proto::registry::{Limit, Quota, QuotaState};
+use tonic::{Request, Response, Status};
+
+use super::requests::{PATH, Pool, VOLUME, check_access, entry, required};
+use super::{RpcResult, capabilities};
+use crate::connect::Session;
+use crate::grammar::Global;
+
+/// The parent of all claims in a volume.
+const CLAIMS_DIR: &str = "/csi";
+const DEFAULT_BYTES: u64 = 1 << 30;
+/// How long one server may take before the next is tried.
+const SERVER_TIMEOUT_SECS: u64 = 20;
+
+pub struct Provisioner {
+    pub state_dir: PathBuf,
+    pub global: Global,
+}
+
+impl Provisioner {
+    async fn send(
+        &self,
+        secret: &HashMap<String, String>,
+        request: VolumeQuotaRequest,
+    ) -> Result<Option<Quota>, Status> {
+        let (pool, mut failures) = (Pool::from_secret(secret, &self.state_dir)?, Vec::new());
+        for host in &pool.hosts {
+            let global = Global {
+                host: Some(format!("{host}:{}", pool.port)),
+                key_dir: pool.key_dir.clone(),
+                timeout: SERVER_TIMEOUT_SECS,
+                ..self.global.clone()
+            };
+            match crate::quota::send(request.clone(), &Session::new(&global)).await {
+                Ok(quota) => return Ok(quota),
+                Err(failure) => failures.push(failure.0),
+            }
+        }
+        failures.dedup();
+        Err(Status::unavailable(failures.join("; ")))
+    }
+
+    /// Applies `action` to the claim `id`. Returns `None` if it does not exist, or is being deleted.
+    async fn act(
+        &self,
+        id: &str,
+        secret: &HashMap<String, String>,
+        action: QuotaAction,
+        limit: Option<Limit>,
+    ) -> Result<Option<Quota>, Status> {
+        let parts = required(id, "the volume id")?.split_once('/');
+        let Some((volume, Ok(project))) =
+            parts.map(|it| (it.0.to_owned(), u32::from_str_radix(it.1, 16)))
+        else {
+            return Ok(None);
+        };
+        let quota = self
+            .send(
+                secret,
+                VolumeQuotaRequest {
+                    volume,
+                    project,
+                    action: action.into(),
+                    limit,
+                    path: String::new(),
+                },
+            )
+            .await?;
+        Ok(quota.filter(|it| it.state() != QuotaState::QuotaDeleting))
+    }
+}
+
+fn limit_for(capacity: Capacity) -> Result<Limit, Status> {
+    let hard = match (
+        u64::try_from(capacity.bytes_min),
+        u64::try_from(capacity.bytes_max),
+    ) {
+        (Ok(0), Ok(0)) => DEFAULT_BYTES,
+        (Ok(0), Ok(max)) => max,
+        (Ok(min), Ok(max)) if max == 0 || min <= max => min,
+        _ => {
+            return Err(Status::invalid_argument(
+                "the capacity range is negative or empty",
+            ));
+        }
+    };
+    Ok(Limit {
+        hard,
+        soft_percent: 0,
+    })
+}
+
+/// Returns the size of `quota` if it is within `capacity`.
+fn size_within(quota: &Quota, capacity: Capacity) -> Option<i64> {
+    let bytes = i64::try_from(quota.bytes?.hard).ok()?;
+    (bytes >= capacity.bytes_min && (capacity.bytes_max == 0 || bytes <= capacity.bytes_max))
+        .then_some(bytes)
+}
+
+fn not_found(id: &str) -> Status {
+    Status::not_found(format!("the pool has no quota for the claim {id}"))
+}
+
+#[tonic::async_trait]
+impl Controller for Provisioner {
+    async fn controller_get_capabilities(&self, _: Request<Empty>) -> RpcResult<Capabilities> {
+        Ok(Response::new(capabilities([
+            ControllerFeature::CreateDelete,
+            ControllerFeature::Expand,
+        ])))
+    }
+
+    async fn create_volume(&self, request: Request<CreateRequest>) -> RpcResult<Created> {
+        let CreateRequest {
+            name,
+            capacity,
+            access,
+            parameters,
+            secrets,
+            content_source,
+        } = request.into_inner();
+        let name = required(&name, "a name")?
+            .replace('%', "%25")
+            .replace('/', "%2F");
+        check_entry_name(name.as_bytes()).map_err(|it| {
+            Status::invalid_argument(format!("'{name}' cannot name a directory: {it}"))
+        })?;
+        check_access(access.first())?;
+        access
+            .iter()
+            .try_for_each(|it| check_access(Some(it)).map(drop))?;
+        if content_source.is_some() {
+            return Err(Status::invalid_argument(
+                "Mortar has no snapshots or clones: remove dataSource from the claim",
+            ));
+        }
+        if let Some(unknown) = parameters
+            .keys()
+            .find(|it| *it != VOLUME && !it.starts_with("csi.storage.k8s.io/"))
+        {
+            return Err(Status::invalid_argument(format!(
+                "the StorageClass has the unknown parameter '{unknown}': only '{VOLUME}' exists"
+            )));
+        }
+        let (volume, path) = (
+            entry(&parameters, VOLUME, "StorageClass")?.to_owned(),
+            format!("{CLAIMS_DIR}/{name}"),
+        );
+        let capacity = capacity.unwrap_or_default();
+        let request = VolumeQuotaRequest {
+            volume: volume.clone(),
+            action: QuotaAction::QuotaProvision.into(),
+            path: path.clone(),
+            limit: Some(limit_for(capacity)?),
+            project: 0,
+        };
+        let quota = self
+            .send(&secrets, request)
+            .await?
+            .filter(|it| it.state() == QuotaState::QuotaActive);
+        let quota = quota
+            .ok_or_else(|| Status::aborted(format!("{path} is still being created or deleted")))?;
+        let bytes = size_within(&quota, capacity).filter(|_| quota.is_provisioned);
+        Ok(Response::new(Created {
+            volume: Some(Volume {
+                bytes: bytes.ok_or_else(|| {
+                    Status::already_exists(format!("{path} exists with another quota"))
+                })?,
+                id: format!("{volume}/{:08x}", quota.id),
+                context: [(VOLUME.to_owned(), volume), (PATH.to_owned(), path)].into(),
+            }),
+        }))
+    }
+
+    async fn delete_volume(&self, request: Request<DeleteRequest>) -> RpcResult<Empty> {
+        let DeleteRequest { id, secrets } = request.get_ref();
+        self.act(id, secrets, QuotaAction::QuotaDelete, None)
+            .await
+            .map(|_| Response::new(Empty {}))
+    }
+
+    async fn controller_expand_volume(
+        &self,
+        request: Request<ExpandRequest>,
+    ) -> RpcResult<Expanded> {
+        let ExpandRequest {
+            id,
+            capacity,
+            secrets,
+        } = request.get_ref();
+        let capacity = capacity
+            .filter(|it| *it != Capacity::default())
+            .ok_or_else(|| Status::invalid_argument("the request lacks a capacity range"))?;
+        let quota = self
+            .act(
+                id,
+                secrets,
+                QuotaAction::QuotaExpand,
+                Some(limit_for(capacity)?),
+            )
+            .await?;
+        let bytes = size_within(&quota.ok_or_else(|| not_found(id))?, capacity);
+        Ok(Response::new(Expanded {
+            bytes: bytes.ok_or_else(|| Status::out_of_range("a claim cannot shrink"))?,
+        }))
+    }
+
+    async fn validate_volume_capabilities(
+        &self,
+        request: Request<ValidateRequest>,
+    ) -> RpcResult<Validated> {
+        let ValidateRequest {
+            id,
+            context,
+            access,
+            secrets,
+        } = request.into_inner();
+        if access.is_empty() {
+            check_access(None)?;
+        }
+        self.act(&id, &secrets, QuotaAction::QuotaGet, None)
+            .await?
+            .ok_or_else(|| not_found(&id))?;
+        Ok(Response::new(
+            match access.iter().find_map(|it| check_access(Some(it)).err()) {
+                Some(refusal) => Validated {
+                    confirmed: None,
+                    message: refusal.message().to_owned(),
+                },
+                None => Validated {
+                    confirmed: Some(Confirmed { context, access }),
+                    message: String::new(),
+                },
+            },
+        ))
+    }
+}

@@ -1,0 +1,88 @@
+//! Starts FUSE clients for the node plugin. A client dies with the container in which it was started,
+//! so this service has one of its own, which an upgrade leaves running.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mortar_proto::csi::mounter_server::Mounter;
+use mortar_proto::csi::{Empty, MountRequest};
+use tonic::{Request, Response, Status};
+
+use super::RpcResult;
+use super::mounts::{BusyPaths, failure, mounted_at};
+
+/// The node plugin's copy of its program, in the state directory.
+const OFFERED_CLIENT: &str = "mortar";
+const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// Makes new mounts use the release of this process.
+pub fn offer_client(state_dir: &Path) {
+    let offered = state_dir.join(OFFERED_CLIENT);
+    let staged = offered.with_extension("new");
+    let copied = fs::copy(OWN_PROGRAM, &staged).and_then(|_| fs::File::open(&staged)?.sync_all());
+    if let Err(error) = copied.and_then(|()| fs::rename(&staged, &offered)) {
+        crate::print_status(&format!(
+            "cannot write {}, so new mounts may use an older client: {error}",
+            offered.display()
+        ));
+    }
+}
+
+pub struct ClientLauncher {
+    offered: PathBuf,
+    busy: BusyPaths,
+}
+
+impl ClientLauncher {
+    pub fn new(state_dir: PathBuf) -> Self {
+        ClientLauncher {
+            offered: state_dir.join(OFFERED_CLIENT),
+            busy: BusyPaths::default(),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Mounter for ClientLauncher {
+    async fn mount(&self, request: Request<MountRequest>) -> RpcResult<Empty> {
+        let (request, offered) = (request.into_inner(), self.offered.clone());
+        let target = self.busy.claim(&request.target)?;
+        target
+            .run(move |target| launch(&offered, &request, target))
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+}
+
+fn launch(offered: &Path, request: &MountRequest, target: &Path) -> Result<(), Status> {
+    if mounted_at(target)?.is_some() {
+        return Ok(());
+    }
+    // It may need a newer C library, or lie on a file system with noexec.
+    let runs = Command::new(offered)
+        .arg("--version")
+        .output()
+        .is_ok_and(|it| it.status.success());
+    let mut command = Command::new(if runs {
+        offered
+    } else {
+        Path::new(OWN_PROGRAM)
+    });
+    command
+        .args([
+            "mount",
+            "-o",
+            &request.options.join(","),
+            "--",
+            &request.source,
+        ])
+        .arg(target);
+    let output = command
+        .output()
+        .map_err(|it| failure("mount", target, it))?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    output.status.success().then_some(()).ok_or_else(|| {
+        Status::unavailable(message.lines().last().unwrap_or("the client was killed"))
+    })
+}

@@ -1,0 +1,265 @@
+//! The CSI node service. Staging mounts a claim once per node, and publishing binds that mount.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mortar_proto::csi::mounter_client::MounterClient;
+use mortar_proto::csi::node_server::Node;
+use mortar_proto::csi::{
+    Amount, Capabilities, Condition, Empty, MountRequest, NodeFeature, NodeInfo, PublishRequest,
+    StageRequest, Statistics, Unit, VolumePath,
+};
+use rustix::fs::{StatVfs, StatVfsMountFlags};
+use tonic::{Request, Response, Status};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::mounts::{self, BusyPaths, failure, live_mount, mounted_at};
+use super::requests::{PATH, Pool, Protection, VOLUME, check_access, entry, required};
+use super::{Role, RpcResult, capabilities};
+use crate::connect::connect_unix;
+
+/// A mount that takes longer to answer is abnormal. A failover is shorter.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+const UNAVAILABLE: &str = "the volume does not respond: see 'mortar volume status'";
+
+pub struct NodePlugin {
+    id: String,
+    state_dir: PathBuf,
+    changing: BusyPaths,
+    querying: BusyPaths,
+}
+
+impl NodePlugin {
+    pub fn new(id: String, state_dir: PathBuf) -> Self {
+        NodePlugin {
+            id,
+            state_dir,
+            changing: BusyPaths::default(),
+            querying: BusyPaths::default(),
+        }
+    }
+
+    fn log_file(&self, id: &str) -> PathBuf {
+        self.state_dir
+            .join(format!("mount-{:016x}.log", xxh3_64(id.as_bytes())))
+    }
+
+    /// Mounts the claim, unless it has a live mount.
+    async fn stage(&self, request: StageRequest) -> Result<(), Status> {
+        let log_file = self.log_file(required(&request.id, "the volume id")?);
+        check_access(request.access.as_ref())?;
+        let staging = self.changing.claim(&request.staging_path)?;
+        let attribute = |key| entry(&request.context, key, "volumeAttributes");
+        let directory = format!(
+            ":/{}/{}",
+            attribute(VOLUME)?,
+            attribute(PATH)?.trim_matches('/')
+        );
+        let state_dir = self.state_dir.clone();
+        staging.run(move |staging| match live_mount(staging)? {
+            Some((mount, _)) if mount.source.trim_end_matches('/').ends_with(directory.trim_end_matches('/')) => Ok(()),
+            Some((mount, _)) => Err(Status::already_exists(format!("{} is staged at this path", mount.source))),
+            None => {
+                let pool = Pool::from_secret(&request.secrets, &state_dir)?;
+                let mut options = vec![format!("port={}", pool.port), format!("key-dir={}", pool.key_dir.display()), format!("log-file={}", log_file.display())];
+                options.extend(request.access.and_then(|it| it.mount).unwrap_or_default().flags);
+                let mount = MountRequest { source: pool.hosts.join(",") + &directory, target: request.staging_path, options };
+                tokio::runtime::Handle::current().block_on(call_mounter(&state_dir, mount))?;
+                mounted_at(staging)?.map(drop).ok_or_else(|| Status::failed_precondition("the mounter's mount is not visible here: both need mountPropagation Bidirectional"))
+            }
+        }).await
+    }
+}
+
+async fn call_mounter(state_dir: &Path, request: MountRequest) -> RpcResult<Empty> {
+    let channel = connect_unix(&Role::Mounter.socket(state_dir)).await;
+    let channel = channel.map_err(|why| {
+        Status::unavailable(format!("the mounter is not running on this node: {why}"))
+    })?;
+    MounterClient::new(channel).mount(request).await
+}
+
+fn publish(staging: &Path, target: &Path, protection: Protection) -> Result<(), Status> {
+    let staged = mounted_at(staging)?.ok_or_else(not_staged)?;
+    match live_mount(target)? {
+        Some((mount, sizes))
+            if mount.source == staged.source
+                && sizes.f_flag.contains(StatVfsMountFlags::RDONLY)
+                    == (protection == Protection::ReadOnly) =>
+        {
+            Ok(())
+        }
+        Some((mount, _)) => Err(Status::already_exists(format!(
+            "{} is published at this path with other arguments",
+            mount.source
+        ))),
+        None => fs::create_dir_all(target)
+            .and_then(|()| mounts::bind(staging, target, protection))
+            .map_err(|it| failure("publish at", target, it)),
+    }
+}
+
+fn not_staged() -> Status {
+    Status::failed_precondition("the claim is not staged on this node")
+}
+
+fn unless_missing(removed: io::Result<()>, path: &Path) -> Result<(), Status> {
+    removed.or_else(|error| {
+        if error.kind() == ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(failure("remove", path, error))
+        }
+    })
+}
+
+fn abnormal(message: &str) -> Statistics {
+    // kubelet discards a reply without amounts.
+    let amounts = vec![Amount {
+        unit: Unit::Bytes.into(),
+        ..Amount::default()
+    }];
+    Statistics {
+        amounts,
+        condition: Some(Condition {
+            is_abnormal: true,
+            message: message.to_owned(),
+        }),
+    }
+}
+
+fn healthy(sizes: &StatVfs) -> Statistics {
+    let amount = |unit: Unit, scale: u64, counts: [u64; 3]| {
+        let [total, free, available] =
+            counts.map(|it| i64::try_from(it.saturating_mul(scale)).unwrap_or(i64::MAX));
+        Amount {
+            available,
+            total,
+            used: (total - free).max(0),
+            unit: unit.into(),
+        }
+    };
+    Statistics {
+        amounts: vec![
+            amount(
+                Unit::Bytes,
+                sizes.f_frsize,
+                [sizes.f_blocks, sizes.f_bfree, sizes.f_bavail],
+            ),
+            amount(
+                Unit::Inodes,
+                1,
+                [sizes.f_files, sizes.f_ffree, sizes.f_ffree],
+            ),
+        ],
+        condition: Some(Condition {
+            is_abnormal: false,
+            message: "the volume is mounted".to_owned(),
+        }),
+    }
+}
+
+fn examine(path: &Path) -> Result<Statistics, Status> {
+    let Some(sizes) = mounts::sizes(path)? else {
+        return Ok(abnormal(
+            "the client of this mount has exited: delete the pod, and its replacement mounts again",
+        ));
+    };
+    // A statfs succeeds without the claim's directory.
+    fs::metadata(path)
+        .map_err(|it| failure("read", path, it))
+        .map(|_| healthy(&sizes))
+}
+
+#[tonic::async_trait]
+impl Node for NodePlugin {
+    async fn node_get_capabilities(&self, _: Request<Empty>) -> RpcResult<Capabilities> {
+        Ok(Response::new(capabilities([
+            NodeFeature::Stage,
+            NodeFeature::Statistics,
+            NodeFeature::Condition,
+        ])))
+    }
+
+    async fn node_get_info(&self, _: Request<Empty>) -> RpcResult<NodeInfo> {
+        Ok(Response::new(NodeInfo {
+            id: self.id.clone(),
+        }))
+    }
+
+    async fn node_stage_volume(&self, request: Request<StageRequest>) -> RpcResult<Empty> {
+        self.stage(request.into_inner())
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+
+    async fn node_unstage_volume(&self, request: Request<VolumePath>) -> RpcResult<Empty> {
+        let VolumePath { id, path } = request.get_ref();
+        let log_file = self.log_file(required(id, "the volume id")?);
+        self.changing.claim(path)?.run(mounts::unmount).await?;
+        unless_missing(fs::remove_file(&log_file), &log_file).map(|()| Response::new(Empty {}))
+    }
+
+    async fn node_publish_volume(&self, request: Request<PublishRequest>) -> RpcResult<Empty> {
+        let PublishRequest {
+            id,
+            staging_path,
+            target_path,
+            access,
+            read_only,
+            secrets,
+            context,
+        } = request.into_inner();
+        required(&id, "the volume id")?;
+        let target = self.changing.claim(&target_path)?;
+        let protection = check_access(access.as_ref())
+            .map(|it| if read_only { Protection::ReadOnly } else { it })?;
+        let staging = mounts::canonical(&staging_path).map_err(|_| not_staged())?;
+        // kubelet does not stage again after a client has crashed.
+        if !secrets.is_empty() {
+            self.stage(StageRequest {
+                id,
+                staging_path,
+                access,
+                secrets,
+                context,
+            })
+            .await?;
+        }
+        target
+            .run(move |target| publish(&staging, target, protection))
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+
+    async fn node_unpublish_volume(&self, request: Request<VolumePath>) -> RpcResult<Empty> {
+        let VolumePath { id, path } = request.get_ref();
+        required(id, "the volume id")?;
+        let remove = |target: &Path| {
+            mounts::unmount(target).and_then(|()| unless_missing(fs::remove_dir(target), target))
+        };
+        self.changing
+            .claim(path)?
+            .run(remove)
+            .await
+            .map(|()| Response::new(Empty {}))
+    }
+
+    async fn node_get_volume_stats(&self, request: Request<VolumePath>) -> RpcResult<Statistics> {
+        let VolumePath { id, path } = request.get_ref();
+        required(id, "the volume id")?;
+        mounted_at(&mounts::canonical(path)?)?
+            .ok_or_else(|| Status::not_found(format!("no claim is mounted on {path}")))?;
+        let Ok(path) = self.querying.claim(path) else {
+            return Ok(Response::new(abnormal(UNAVAILABLE)));
+        };
+        Ok(Response::new(
+            match tokio::time::timeout(HEALTH_TIMEOUT, path.run(examine)).await {
+                Ok(examined) => examined.unwrap_or_else(|it| abnormal(it.message())),
+                Err(_) => abnormal(UNAVAILABLE),
+            },
+        ))
+    }
+}

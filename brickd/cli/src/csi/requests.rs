@@ -1,0 +1,118 @@
+//! Validates the fields that several CSI calls share.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use mortar_net::{Key, KeyDir};
+use mortar_proto::csi::{Access, AccessMode};
+use tonic::Status;
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The keys of a claim's context. The first is also a parameter of the StorageClass.
+pub const VOLUME: &str = "volume";
+pub const PATH: &str = "path";
+
+/// The files of a key directory that a Secret may hold. The key is last, and completes the directory.
+const KEY_FILES: [&str; 3] = ["token", "ca.pem", "host.key"];
+
+/// Whether a pod may write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Protection {
+    ReadOnly,
+    ReadWrite,
+}
+
+pub fn required<'a>(value: &'a str, what: &str) -> Result<&'a str, Status> {
+    Some(value)
+        .filter(|it| !it.is_empty())
+        .ok_or_else(|| Status::invalid_argument(format!("the request lacks {what}")))
+}
+
+/// Returns an entry of `map`, which comes from the Kubernetes object `source`.
+pub fn entry<'a>(
+    map: &'a HashMap<String, String>,
+    key: &str,
+    source: &str,
+) -> Result<&'a str, Status> {
+    required(
+        map.get(key).map_or("", |it| it.trim()),
+        &format!("'{key}': add it to the {source}"),
+    )
+}
+
+pub fn check_access(access: Option<&Access>) -> Result<Protection, Status> {
+    let access =
+        access.ok_or_else(|| Status::invalid_argument("the request lacks a volume capability"))?;
+    let mount = access.mount.as_ref().ok_or_else(|| {
+        Status::invalid_argument("Mortar has no block volumes: use volumeMode Filesystem")
+    })?;
+    match AccessMode::try_from(access.mode.unwrap_or_default().value) {
+        Ok(AccessMode::Unknown) | Err(_) => {
+            Err(Status::invalid_argument("the access mode is not supported"))
+        }
+        Ok(AccessMode::OneNodeReads | AccessMode::ManyRead) => Ok(Protection::ReadOnly),
+        Ok(_)
+            if mount
+                .flags
+                .iter()
+                .flat_map(|it| it.split(','))
+                .any(|it| it == "ro") =>
+        {
+            Ok(Protection::ReadOnly)
+        }
+        Ok(AccessMode::OneNodeWrites | AccessMode::OneOfManyWrites | AccessMode::ManyWrite) => {
+            Ok(Protection::ReadWrite)
+        }
+    }
+}
+
+/// The way to a pool, from a Secret.
+pub struct Pool {
+    pub hosts: Vec<String>,
+    pub port: u16,
+    /// It does not exist for a pool that is not secured.
+    pub key_dir: PathBuf,
+}
+
+impl Pool {
+    /// Stores each distinct set of keys once. The clients then keep its CA certificate current.
+    pub fn from_secret(secret: &HashMap<String, String>, state_dir: &Path) -> Result<Self, Status> {
+        let hosts = entry(secret, "servers", "Secret")?
+            .split(',')
+            .map(|it| it.trim().to_owned())
+            .collect();
+        let port = secret
+            .get("port")
+            .map_or(Ok(brickd::admin::PORT), |it| it.trim().parse());
+        let port = port.map_err(|_| {
+            Status::invalid_argument("'port' in the Secret is not a TCP port number")
+        })?;
+        let files = Vec::from_iter(
+            KEY_FILES
+                .into_iter()
+                .filter_map(|name| Some((name, secret.get(name)?))),
+        );
+        if !files.is_empty()
+            && (files.len() < 2 || entry(secret, "host.key", "Secret")?.parse::<Key>().is_err())
+        {
+            return Err(Status::invalid_argument(
+                "the Secret needs a valid host.key, and token or ca.pem: copy them from the directory of 'mortar token'",
+            ));
+        }
+        let dir = KeyDir::new(&state_dir.join(format!(
+            "keys-{:032x}",
+            xxh3_128(format!("{files:?}").as_bytes())
+        )));
+        if !matches!(dir.host_key(), Ok(Some(_))) {
+            files
+                .iter()
+                .try_for_each(|(name, text)| dir.write(name, text))
+                .map_err(|it| Status::internal(it.to_string()))?;
+        }
+        Ok(Pool {
+            hosts,
+            port,
+            key_dir: dir.path().to_owned(),
+        })
+    }
+}

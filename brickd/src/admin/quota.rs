@@ -1,0 +1,381 @@
+//! `volume quota`, and the directories that the CSI driver provisions.
+//!
+//! A command only records a quota in the registry. [`jobs`] then tags or deletes its tree.
+
+mod audit;
+mod jobs;
+mod tree;
+mod walks;
+
+use std::time::Duration;
+
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
+use mortar_proto::quota::Resource;
+use mortar_proto::registry::change_quotas::What;
+use mortar_proto::registry::{
+    ChangeQuotas, Limit, Quota, QuotaState, Quotas, SwapQuota, Volume, VolumeStatus, command,
+};
+
+use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
+use crate::options::{Access, Options};
+use crate::registry::quotas_disabled;
+use tree::{Node, Tree, components};
+
+/// How long a command waits for its scan or deletion, and for the bricks to enforce a limit.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PATH_BYTES_MAX: usize = 1024;
+/// Pods run as any user.
+const PROVISIONED_MODE: u32 = 0o777;
+/// Keeps the users of the whole volume out of provisioned directories.
+const PROVISIONED_PARENT_MODE: u32 = 0o700;
+
+impl AdminService {
+    /// Executes one action, and returns the quota that it concerns.
+    pub(super) async fn quota(
+        &self,
+        request: VolumeQuotaRequest,
+    ) -> Result<Option<Quota>, Refusal> {
+        let (name, limit) = (&request.volume, request.limit);
+        if limit.is_some_and(|it| it.hard > i64::MAX as u64 || it.soft_percent > 100) {
+            return Err(Refusal::new(
+                "a limit must be below 8 EB, and a soft limit at most 100 %",
+            ));
+        }
+        let volume = self.current_volume(name).await?;
+        let named = volume
+            .quotas
+            .as_ref()
+            .and_then(|it| it.projects.get(&request.project))
+            .cloned();
+        let (path, mut id) = (normalize(&request.path), request.project);
+        match (request.action(), named) {
+            (QuotaAction::QuotaRefreshPaths, _) => {
+                return self.refresh_paths(&volume).await.map(|_| None);
+            }
+            (QuotaAction::QuotaGet, named)
+            | (QuotaAction::QuotaExpand | QuotaAction::QuotaDelete, named @ None) => {
+                return Ok(named);
+            }
+            (QuotaAction::QuotaEnable, _) => self.change_quotas(name, What::Enable(true)).await?,
+            (QuotaAction::QuotaDisable, _) => self.change_quotas(name, What::Enable(false)).await?,
+            (QuotaAction::QuotaDefaultSoftLimit, _) => {
+                self.change_quotas(
+                    name,
+                    What::DefaultSoftPercent(limit.unwrap_or_default().soft_percent),
+                )
+                .await?
+            }
+            (QuotaAction::QuotaLimitBytes, _) => {
+                id = self
+                    .set_limit(&volume, &path?, Resource::Bytes, limit)
+                    .await?
+            }
+            (QuotaAction::QuotaLimitObjects, _) => {
+                id = self
+                    .set_limit(&volume, &path?, Resource::Objects, limit)
+                    .await?
+            }
+            (QuotaAction::QuotaRescan, _) => {
+                let old = self.existing_quota(&volume, &path?).await?;
+                id = self
+                    .update_quota(name, old, |it| it.set_state(QuotaState::QuotaScanning))
+                    .await?;
+            }
+            (QuotaAction::QuotaProvision, _) => id = self.provision(volume, &path?, limit).await?,
+            (QuotaAction::QuotaExpand, Some(old)) => {
+                let hard = limit.unwrap_or_default().hard;
+                self.update_quota(name, old, |it| {
+                    it.bytes
+                        .iter_mut()
+                        .for_each(|it| it.hard = it.hard.max(hard))
+                })
+                .await?;
+            }
+            (QuotaAction::QuotaDelete, Some(old)) if old.is_provisioned => {
+                self.update_quota(name, old, |it| it.set_state(QuotaState::QuotaDeleting))
+                    .await?;
+            }
+            (QuotaAction::QuotaDelete, kept) => return Ok(kept),
+        }
+        // The change is committed, so it takes effect later.
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, self.settle(name, id)).await;
+        Ok(self
+            .volume(name)?
+            .quotas
+            .and_then(|mut it| it.projects.remove(&id)))
+    }
+
+    /// Waits for the walk of quota `id`, and until the reachable bricks enforce the settings.
+    async fn settle(&self, name: &str, id: u32) -> Option<()> {
+        let is_settled = |it: &&Quotas| {
+            it.projects
+                .get(&id)
+                .is_none_or(|it| it.state() == QuotaState::QuotaActive)
+        };
+        loop {
+            let view = self.registry.view();
+            if let Some(quotas) = view.volumes.get(name)?.quotas.as_ref().filter(is_settled)
+                && self
+                    .brick_states(&view, name)
+                    .await
+                    .values()
+                    .all(|it| !it.online || it.quota_version >= quotas.version)
+            {
+                return Some(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn set_limit(
+        &self,
+        volume: &Volume,
+        path: &str,
+        resource: Resource,
+        limit: Option<Limit>,
+    ) -> Result<u32, Refusal> {
+        let set = |quota: &mut Quota| match resource {
+            Resource::Bytes => quota.bytes = limit,
+            Resource::Objects => quota.objects = limit,
+        };
+        if limit.is_none() {
+            let old = self.existing_quota(volume, path).await?;
+            old.limit(resource).ok_or_else(|| {
+                Refusal(format!(
+                    "{path} has no limit on {}: see 'list' and 'list-objects'",
+                    resource.name()
+                ))
+            })?;
+            return self.update_quota(&volume.name, old, set).await;
+        }
+        let (quotas, owned) = (enabled(volume)?, path.to_owned());
+        let root = self
+            .with_tree(volume, path, move |tree| tree.resolve(&owned))
+            .await?;
+        match quotas.projects.values().find(|it| it.root() == root.gfid) {
+            Some(old) => self.update_quota(&volume.name, old.clone(), set).await,
+            None => self.add_quota(volume, root, path, set).await,
+        }
+    }
+
+    async fn provision(
+        &self,
+        mut volume: Volume,
+        path: &str,
+        limit: Option<Limit>,
+    ) -> Result<u32, Refusal> {
+        if Options::of(&volume).access == Access::ReadOnly {
+            return Err(Refusal(format!(
+                "Volume {} is read-only: reset features.read-only",
+                volume.name
+            )));
+        }
+        if volume.enabled_quotas().is_none() {
+            self.change_quotas(&volume.name, What::Enable(true)).await?;
+            volume = self.current_volume(&volume.name).await?;
+        }
+        if let Some(existing) = enabled(&volume)?.at(path) {
+            return Ok(existing.id);
+        }
+        let owned = path.to_owned();
+        let root = self
+            .with_tree(&volume, path, move |tree| {
+                let (above, name) = owned.rsplit_once('/').unwrap_or_default();
+                let ensure =
+                    |parent, name| tree.ensure_directory(parent, name, PROVISIONED_PARENT_MODE);
+                let parent = tree
+                    .resolve(above)
+                    .or_else(|_| components(above).try_fold(Node::new(Gfid::ROOT), ensure))?;
+                let root = tree.ensure_directory(parent, name, PROVISIONED_MODE)?;
+                // Its files belong to someone else, and would be deleted with the quota.
+                tree.is_empty(root)?
+                    .then_some(root)
+                    .ok_or(FsError::NotEmpty)
+            })
+            .await?;
+        self.add_quota(&volume, root, path, |it| {
+            (it.bytes, it.is_provisioned) = (limit, true)
+        })
+        .await
+    }
+
+    async fn add_quota(
+        &self,
+        volume: &Volume,
+        root: Node,
+        path: &str,
+        init: impl FnOnce(&mut Quota),
+    ) -> Result<u32, Refusal> {
+        let (tag, is_empty) = self
+            .with_tree(volume, path, move |tree| {
+                Ok((tree.attributes(root)?.project, tree.is_empty(root)?))
+            })
+            .await?;
+        // The registry detects nesting by the recorded paths.
+        let may_nest = |it: &Quota| {
+            !is_empty
+                || it.id == tag
+                || it.overlaps(path)
+                || it.state() == QuotaState::QuotaScanning && !it.is_provisioned
+        };
+        if enabled(volume)?.projects.values().any(may_nest) {
+            for removed in self
+                .refresh_paths(volume)
+                .await?
+                .into_iter()
+                .filter(|it| it.path == path)
+            {
+                self.swap_quota(&volume.name, Some(removed), None).await?;
+            }
+        }
+        let id = ProjectId::random().0;
+        let mut new = Quota {
+            id,
+            root_hi: root.gfid.hi,
+            root_lo: root.gfid.lo,
+            path: path.to_owned(),
+            ..Quota::default()
+        };
+        init(&mut new);
+        self.swap_quota(&volume.name, None, Some(new))
+            .await
+            .map(|()| id)
+    }
+
+    /// Finds the quota of the directory at `path`, or else the one that was last seen there.
+    async fn existing_quota(&self, volume: &Volume, path: &str) -> Result<Quota, Refusal> {
+        let (quotas, owned) = (enabled(volume)?, path.to_owned());
+        let root = self
+            .with_tree(volume, path, move |tree| tree.resolve(&owned))
+            .await
+            .ok()
+            .map(|it| it.gfid);
+        let found = quotas
+            .projects
+            .values()
+            .find(|it| Some(it.root()) == root)
+            .or(quotas.at(path));
+        found.cloned().ok_or_else(|| {
+            Refusal(format!(
+                "{path} has no quota: see 'mortar volume quota {} list'",
+                volume.name
+            ))
+        })
+    }
+
+    /// Records the paths of renamed directories. Returns the quotas whose directory was removed.
+    async fn refresh_paths(&self, volume: &Volume) -> Result<Vec<Quota>, Refusal> {
+        let mut removed = Vec::new();
+        for quota in enabled(volume)?
+            .projects
+            .values()
+            .filter(|it| it.state() != QuotaState::QuotaDeleting)
+        {
+            let (root, hint) = (quota.root(), quota.path.clone());
+            match self
+                .with_tree(volume, &quota.path, move |tree| tree.path_of(root, &hint))
+                .await?
+            {
+                None => removed.push(quota.clone()),
+                Some(path) if path == quota.path => {}
+                // Whoever has moved a provisioned directory wants to keep it.
+                Some(path) => {
+                    _ = self
+                        .update_quota(&volume.name, quota.clone(), |it| {
+                            (it.path, it.is_provisioned) = (path, false)
+                        })
+                        .await?
+                }
+            }
+        }
+        Ok(removed)
+    }
+
+    /// A quota ends with its last limit.
+    async fn update_quota(
+        &self,
+        name: &str,
+        old: Quota,
+        change: impl FnOnce(&mut Quota),
+    ) -> Result<u32, Refusal> {
+        let (id, mut new) = (old.id, old.clone());
+        change(&mut new);
+        if new != old {
+            self.swap_quota(
+                name,
+                Some(old),
+                Some(new).filter(|it| it.bytes.or(it.objects).is_some()),
+            )
+            .await?;
+        }
+        Ok(id)
+    }
+
+    async fn swap_quota(
+        &self,
+        name: &str,
+        old: Option<Quota>,
+        new: Option<Quota>,
+    ) -> Result<(), Refusal> {
+        self.change_quotas(name, What::Swap(SwapQuota { old, new }))
+            .await
+    }
+
+    async fn change_quotas(&self, name: &str, what: What) -> Result<(), Refusal> {
+        let change = ChangeQuotas {
+            volume: name.to_owned(),
+            what: Some(what),
+        };
+        Ok(self.propose(command::What::ChangeQuotas(change)).await?)
+    }
+
+    async fn current_volume(&self, name: &str) -> Result<Volume, Refusal> {
+        let barrier = tokio::time::timeout(REGISTRY_TIMEOUT, self.registry.current_view()).await;
+        barrier
+            .unwrap_or_else(|_| {
+                Err("the registry has no quorum: see 'mortar registry status'".to_owned())
+            })
+            .map_err(Refusal)?;
+        self.volume(name)
+    }
+
+    /// Runs `work` on a thread that a shutdown does not wait for. `path` names its subject in errors.
+    async fn with_tree<T: Send + 'static>(
+        &self,
+        volume: &Volume,
+        path: &str,
+        work: impl FnOnce(&Tree) -> Result<T, FsError> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let name = &volume.name;
+        if volume.status() != VolumeStatus::VolumeStarted {
+            return Err(Refusal(format!(
+                "Volume {name} is not started: run 'mortar volume start {name}'"
+            )));
+        }
+        let (tree, (send, outcome)) = (Tree::new(self, volume), tokio::sync::oneshot::channel());
+        crate::workers::spawn(move || drop(send.send(work(&tree))));
+        outcome.await.unwrap_or(Err(FsError::Io)).map_err(|error| Refusal(match error {
+            FsError::NotFound | FsError::NotDirectory => format!("volume {name} has no directory {path}: give the path from the volume's root, without symlinks"),
+            FsError::TimedOut | FsError::SetDown => format!("a replica set that stores {path} is unavailable: see 'mortar volume status {name}'"),
+            error => format!("{path} in volume {name}: {error}"),
+        }))
+    }
+}
+
+fn enabled(volume: &Volume) -> Result<&Quotas, Refusal> {
+    volume
+        .enabled_quotas()
+        .ok_or_else(|| Refusal(quotas_disabled(&volume.name)))
+}
+
+fn normalize(path: &str) -> Result<String, Refusal> {
+    let names = Vec::from_iter(components(path));
+    match path.starts_with('/') && !names.contains(&"..") && path.len() <= PATH_BYTES_MAX {
+        true => Ok(format!("/{}", names.join("/"))),
+        false => Err(Refusal(format!(
+            "the path must start with '/' at the volume's root, contain no '..' and have at most {PATH_BYTES_MAX} bytes"
+        ))),
+    }
+}

@@ -1,0 +1,303 @@
+//! A volume's directory tree, as an admin command sees it through the primaries. All calls block.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mortar_common::ids::{GfidGenerator, random_id};
+use mortar_common::placement::{Layout, SetIndex, name_slot};
+use mortar_common::{FsError, Gfid, VolumeId};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{
+    self, Create, DirEntry, Fsync, GetAttr, Lookup, Object, ReadDir, Search, result, search,
+};
+use mortar_proto::registry::Volume;
+
+use crate::admin::{AdminService, Registry};
+use crate::registry::LocalBricks;
+
+/// How long one operation may wait for a primary.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const PAGE_BYTES: u32 = 32 << 10;
+/// Maximum number of components in a path that is reconstructed.
+const DEPTH_MAX: usize = 2_048;
+/// How many placements a new directory tries.
+const PLACEMENTS_MAX: usize = 8;
+
+/// An object, and the replica set that has last stored it.
+#[derive(Clone, Copy, Debug)]
+pub struct Node {
+    pub gfid: Gfid,
+    home: Option<SetIndex>,
+}
+
+impl Node {
+    pub fn new(gfid: Gfid) -> Self {
+        Node { gfid, home: None }
+    }
+
+    pub fn of_entry(entry: &DirEntry) -> Self {
+        Node {
+            gfid: entry.gfid.unwrap_or_default(),
+            home: SetIndex::from_home(entry.object.map_or(entry.home, |it| it.home)),
+        }
+    }
+
+    fn of(object: &Object) -> Self {
+        Node {
+            gfid: object.gfid.unwrap_or_default(),
+            home: SetIndex::from_home(object.home),
+        }
+    }
+}
+
+pub struct Tree {
+    registry: Arc<dyn Registry>,
+    local: Arc<dyn LocalBricks>,
+    id: VolumeId,
+    name: String,
+}
+
+impl Tree {
+    pub fn new(admin: &AdminService, volume: &Volume) -> Self {
+        Tree {
+            registry: Arc::clone(&admin.registry),
+            local: Arc::clone(&admin.local),
+            id: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
+            name: volume.name.clone(),
+        }
+    }
+
+    /// Reads the volume's current definition.
+    pub fn with_volume<T>(&self, read: impl FnOnce(&Volume) -> T) -> Result<T, FsError> {
+        let view = self.registry.view();
+        view.volumes
+            .get(&self.name)
+            .filter(|it| it.id == self.id.0)
+            .map(read)
+            .ok_or(FsError::NotConnected)
+    }
+
+    pub fn layout(&self) -> Result<Layout, FsError> {
+        self.with_volume(Volume::layout)?.map_err(|_| FsError::Io)
+    }
+
+    pub fn call_set(&self, set: SetIndex, op: &Op) -> Result<data::Result, FsError> {
+        let began = Instant::now();
+        loop {
+            let op = data::Op {
+                op: Some(op.clone()),
+            };
+            let result = self
+                .local
+                .call_set((self.id, &self.name), set, op, TIMEOUT)
+                .ok_or(FsError::TimedOut)?;
+            match result.errno {
+                0 => return Ok(result),
+                libc::EAGAIN if began.elapsed() < TIMEOUT => std::thread::sleep(RETRY_PAUSE),
+                errno => return Err(FsError::from_errno(errno)),
+            }
+        }
+    }
+
+    /// Sends `op` to the set that stores `node`. Fails with ESTALE if no set does.
+    pub fn call(&self, node: Node, op: &Op) -> Result<data::Result, FsError> {
+        let layout = self.layout()?;
+        let others = Vec::from_iter(
+            layout
+                .sets()
+                .filter(|_| layout.has_migrated() || node.gfid.is_pointer()),
+        );
+        let mut error = FsError::Stale;
+        // The object may migrate to a set that was just asked.
+        for set in [node.home.unwrap_or(layout.home_of(node.gfid))]
+            .iter()
+            .chain(&others)
+            .chain(&others)
+        {
+            match self.call_set(*set, op) {
+                Err(FsError::Stale) => {}
+                Err(FsError::TimedOut) if error == FsError::Stale => error = FsError::TimedOut,
+                outcome => return outcome,
+            }
+        }
+        Err(error)
+    }
+
+    /// Like [`Self::call`], for an operation that returns its object.
+    pub fn call_for_object(&self, node: Node, op: &Op) -> Result<Object, FsError> {
+        self.call(node, op)?
+            .objects
+            .first()
+            .copied()
+            .ok_or(FsError::Io)
+    }
+
+    pub fn attributes(&self, node: Node) -> Result<Object, FsError> {
+        self.call_for_object(
+            node,
+            &Op::Getattr(GetAttr {
+                gfid: Some(node.gfid),
+                ..GetAttr::default()
+            }),
+        )
+    }
+
+    pub fn fsync(&self, node: Node) -> Result<(), FsError> {
+        self.call(
+            node,
+            &Op::Fsync(Fsync {
+                gfid: Some(node.gfid),
+                data_only: false,
+            }),
+        )
+        .map(drop)
+    }
+
+    /// Returns the directory at `path`. Does not follow symlinks.
+    pub fn resolve(&self, path: &str) -> Result<Node, FsError> {
+        components(path).try_fold(Node::new(Gfid::ROOT), |parent, name| {
+            self.subdirectory(parent, name)
+        })
+    }
+
+    fn subdirectory(&self, parent: Node, name: &str) -> Result<Node, FsError> {
+        let lookup = Lookup {
+            parent: Some(parent.gfid),
+            name: name.to_owned().into(),
+        };
+        let found = self.call_for_object(parent, &Op::Lookup(lookup))?;
+        (found.mode & libc::S_IFMT == libc::S_IFDIR)
+            .then(|| Node::of(&found))
+            .ok_or(FsError::NotDirectory)
+    }
+
+    /// Durably creates a directory that belongs to root, unless it exists.
+    pub fn ensure_directory(
+        &self,
+        parent: Node,
+        name: &str,
+        permissions: u32,
+    ) -> Result<Node, FsError> {
+        let (gfids, mut slot) = (
+            GfidGenerator::default(),
+            name_slot(parent.gfid, name.as_bytes()),
+        );
+        for _ in 0..PLACEMENTS_MAX {
+            let gfid = match self.with_volume(Volume::is_distributed)? {
+                true => gfids.generate_in(&self.layout()?, slot),
+                false => gfids.generate(slot),
+            };
+            let create = Create {
+                parent: Some(parent.gfid),
+                name: name.to_owned().into(),
+                gfid: Some(gfid),
+                mode: libc::S_IFDIR | permissions,
+                exclusive: true,
+                ..Create::default()
+            };
+            match self.call(parent, &Op::Create(create)) {
+                Ok(_) | Err(FsError::Exists) => {
+                    return self
+                        .fsync(parent)
+                        .and_then(|()| self.subdirectory(parent, name));
+                }
+                Err(FsError::SetDown) => slot = name_slot(parent.gfid, &random_id().to_le_bytes()),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(FsError::SetDown)
+    }
+
+    /// Calls `visit` with each entry of `directory`, until it fails.
+    pub fn each_entry(
+        &self,
+        directory: Node,
+        mut visit: impl FnMut(&DirEntry) -> Result<(), FsError>,
+    ) -> Result<(), FsError> {
+        let mut page = ReadDir {
+            gfid: Some(directory.gfid),
+            max_bytes: PAGE_BYTES,
+            plus: true,
+            ..ReadDir::default()
+        };
+        loop {
+            let Some(result::Ok::Readdir(listed)) =
+                self.call(directory, &Op::Readdir(page.clone()))?.ok
+            else {
+                return Err(FsError::Io);
+            };
+            listed.entries.iter().try_for_each(&mut visit)?;
+            match listed.entries.last().filter(|_| !listed.end) {
+                Some(last) => (page.after_hash, page.after_name) = (last.hash, last.name.clone()),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    pub fn is_empty(&self, directory: Node) -> Result<bool, FsError> {
+        match self.each_entry(directory, |_| Err(FsError::NotEmpty)) {
+            Err(FsError::NotEmpty) => Ok(false),
+            listed => listed.map(|()| true),
+        }
+    }
+
+    /// Returns the current path of `directory`, or `None` if it was removed. `hint` is tried first.
+    pub fn path_of(&self, directory: Gfid, hint: &str) -> Result<Option<String>, FsError> {
+        match self.resolve(hint) {
+            Ok(found) if found.gfid == directory => return Ok(Some(hint.to_owned())),
+            Ok(_) | Err(FsError::NotFound | FsError::NotDirectory | FsError::Stale) => {}
+            Err(error) => return Err(error),
+        }
+        let (mut at, mut path) = (Node::new(directory), String::new());
+        if self.attributes(at) == Err(FsError::Stale) {
+            return Ok(None);
+        }
+        for _ in 0..DEPTH_MAX {
+            let (parent, name) = self.entry_of(at)?;
+            (at, path) = (parent, format!("/{}{path}", String::from_utf8_lossy(&name)));
+            if at.gfid == Gfid::ROOT {
+                return Ok(Some(path));
+            }
+        }
+        Err(FsError::Loop)
+    }
+
+    fn entry_of(&self, directory: Node) -> Result<(Node, Bytes), FsError> {
+        let parent_of = |node: Node, link_group| {
+            let search = Some(Search {
+                what: Some(search::What::ParentOf(node.gfid)),
+                link_group,
+            });
+            let found = self.call(
+                node,
+                &Op::Getattr(GetAttr {
+                    search,
+                    ..GetAttr::default()
+                }),
+            )?;
+            Ok::<_, FsError>((
+                Node::of(found.objects.first().ok_or(FsError::Io)?),
+                found.ok,
+            ))
+        };
+        let parent = match parent_of(directory, 0)? {
+            (pointer, Some(result::Ok::Count(link_group))) => parent_of(pointer, link_group)?.0,
+            (parent, _) => parent,
+        };
+        let mut name = None;
+        self.each_entry(parent, |entry| {
+            if entry.gfid == Some(directory.gfid) {
+                name = Some(entry.name.clone());
+            }
+            Ok(())
+        })?;
+        Ok((parent, name.ok_or(FsError::Again)?))
+    }
+}
+
+/// Returns the names in an absolute path.
+pub fn components(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|it| !["", "."].contains(it))
+}

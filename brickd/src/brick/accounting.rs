@@ -1,0 +1,205 @@
+//! Counts the usage of each quota project, by measuring the objects of a change before and after it.
+//!
+//! Every replica counts, so a failover keeps exact figures. They are saved in `.mortar/volume`, and
+//! recounted in the background after an unclean stop. A brick without tagged objects does none of this.
+
+mod ledger;
+
+use std::os::fd::AsFd;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mortar_common::{Gfid, ProjectId, Signal};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Usage, UsageTable};
+use rustix::fs::Stat;
+use rustix::io::Errno;
+
+use super::Brick;
+use super::ballast::BallastUse;
+use super::inner::Inner;
+use super::inode_cache::lock;
+use crate::steps::{assigned_project, charged_objects};
+use ledger::{Charge, Ledger, RecountStep};
+
+/// The pause before a recount, which lets a restarted brick join its set first.
+const RECOUNT_DELAY: Duration = Duration::from_secs(2);
+
+pub(super) struct Accounting {
+    has_projects: AtomicBool,
+    ledger: Mutex<Ledger>,
+    change_ended: Signal,
+    /// The projects that the last requested recount has corrected. `None` while it is due.
+    audit: Mutex<Option<Vec<ProjectId>>>,
+}
+
+impl Accounting {
+    pub fn new(saved: Option<UsageTable>) -> Self {
+        Accounting {
+            has_projects: AtomicBool::new(saved.is_some()),
+            ledger: Mutex::new(Ledger::new(saved.unwrap_or_default())),
+            change_ended: Signal::default(),
+            audit: Mutex::new(Some(Vec::new())),
+        }
+    }
+
+    pub fn totals(&self) -> UsageTable {
+        lock(&self.ledger).totals.clone()
+    }
+
+    pub fn usage_of(&self, project: ProjectId) -> Usage {
+        lock(&self.ledger).totals.of(project)
+    }
+
+    fn has_projects(&self) -> bool {
+        self.has_projects.load(Ordering::Acquire)
+    }
+
+    fn begin(&self, objects: &[Gfid]) {
+        let mut ledger = lock(&self.ledger);
+        while !ledger.try_begin(objects) {
+            ledger = self.change_ended.wait(ledger);
+        }
+    }
+}
+
+impl Brick {
+    /// Starts to compare the counted usage with the objects on disk.
+    pub fn begin_audit(&self) {
+        if self.inner.accounting.has_projects() {
+            *lock(&self.inner.accounting.audit) = None;
+            self.inner.tasks.recount.schedule(Duration::ZERO);
+        }
+    }
+
+    /// Returns the projects whose usage the audit has corrected, once it has ended.
+    pub fn audit_result(&self) -> Option<Vec<ProjectId>> {
+        lock(&self.inner.accounting.audit).clone()
+    }
+}
+
+impl Inner {
+    /// Runs `apply`, which applies `step`, and counts its effect.
+    pub fn account_step(
+        &self,
+        step: &Step,
+        apply: impl FnOnce() -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
+        if !self.accounting.has_projects() {
+            if assigned_project(step) == ProjectId::NONE {
+                return apply();
+            }
+            self.retry_with_ballast(BallastUse::Metadata, || {
+                lock(&self.state).allow_projects(self.private.as_fd())
+            })?;
+            self.accounting.has_projects.store(true, Ordering::Release);
+        }
+        self.account(&charged_objects(step), apply)
+    }
+
+    /// Runs `change`, and counts its effect on `objects`, which are distinct.
+    pub fn account<T>(&self, objects: &[Gfid], change: impl FnOnce() -> T) -> T {
+        if objects.is_empty() || !self.accounting.has_projects() {
+            return change();
+        }
+        self.accounting.begin(objects);
+        let before = Vec::from_iter(objects.iter().map(|it| self.measure(*it)));
+        let outcome = change();
+        for (object, before) in objects.iter().zip(before) {
+            self.end_accounting(
+                *object,
+                before.and_then(|before| Ok((before, self.measure(*object)?))),
+            );
+        }
+        outcome
+    }
+
+    /// Orders a recount, after changes that were not counted.
+    pub fn invalidate_usage(&self) {
+        if self.accounting.has_projects() {
+            lock(&self.accounting.ledger).invalidate();
+            self.tasks.recount.schedule(RECOUNT_DELAY);
+        }
+    }
+
+    pub fn recount_if_due(&self) {
+        let is_audit = lock(&self.accounting.audit).is_none();
+        if !is_audit && !lock(&self.accounting.ledger).totals.is_counting {
+            return;
+        }
+        match self.recount() {
+            Ok(corrected) if is_audit => *lock(&self.accounting.audit) = Some(corrected),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::debug!(brick = %self.path.display(), %error, "the recount of quota usage was interrupted");
+                self.tasks.recount.schedule(RECOUNT_DELAY);
+            }
+        }
+    }
+
+    fn recount(&self) -> Result<Vec<ProjectId>, Errno> {
+        let ledger = &self.accounting.ledger;
+        lock(ledger).begin_recount();
+        let buckets = self.buckets()?;
+        lock(ledger).add_buckets(&buckets);
+        let visit = |object| {
+            self.accounting.begin(&[object]);
+            self.end_accounting(object, self.measure(object).map(|it| (it, it)));
+        };
+        while !self.is_stopped() {
+            let step = lock(ledger).advance_recount().ok_or(Errno::AGAIN)?;
+            match step {
+                RecountStep::VisitBucket(bucket) => self
+                    .handles_in(bucket, usize::MAX)?
+                    .into_iter()
+                    .take_while(|_| !self.is_stopped())
+                    .for_each(visit),
+                RecountStep::Visit(object) => visit(object),
+                RecountStep::Done(corrected) => return Ok(Vec::from_iter(corrected)),
+            }
+        }
+        Err(Errno::CANCELED)
+    }
+
+    fn end_accounting(&self, object: Gfid, measured: Result<(Charge, Charge), Errno>) {
+        let (before, after) = measured
+            .inspect_err(|_| self.invalidate_usage())
+            .unwrap_or_default();
+        lock(&self.accounting.ledger).end(object, before, after);
+        self.accounting.change_ended.notify_all();
+    }
+
+    /// Does not fill the inode cache, which a recount would flush.
+    fn measure(&self, gfid: Gfid) -> Result<Charge, Errno> {
+        if gfid.is_in_every_set() || gfid.is_pointer() {
+            return Ok(None);
+        }
+        let measured = match self.inode_cache.find(gfid) {
+            Ok(inode) => {
+                let project = inode.state().project;
+                match project == ProjectId::NONE || inode.is_dir() {
+                    true => Ok((project, Usage::DIRECTORY)),
+                    false => self
+                        .stat(&self.target(&inode)?)
+                        .map(|stat| (project, charge_for(&stat))),
+                }
+            }
+            Err(_) => self
+                .load(gfid)
+                .map(|it| (it.stored.project, charge_for(&it.stat))),
+        };
+        match measured {
+            Ok((ProjectId::NONE, _)) | Err(Errno::NOENT) => Ok(None),
+            measured => measured.map(Some),
+        }
+    }
+}
+
+fn charge_for(stat: &Stat) -> Usage {
+    match stat.st_mode & libc::S_IFMT {
+        libc::S_IFDIR => Usage::DIRECTORY,
+        libc::S_IFREG => Usage::of_file(stat.st_size.max(0).cast_unsigned()),
+        _ => Usage::of_file(0),
+    }
+}

@@ -1,0 +1,85 @@
+//! Serves the requests of peers and admin commands to this host's bricks.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use mortar_common::placement::SetIndex;
+use mortar_common::{BrickId, VolumeId};
+use mortar_proto::control::{
+    BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest,
+    RootNames, RootNamesRequest, VolumeHealReply, VolumeHealRequest,
+};
+use mortar_proto::data::{self, Op, Role};
+
+use super::{Access, BrickHost, lock, report};
+use crate::registry::{LocalBricks, RefusedConnections};
+
+impl LocalBricks for BrickHost {
+    fn states(&self, volume: &str) -> Vec<BrickState> {
+        report::states(self, volume)
+    }
+
+    fn refused_connections(&self) -> RefusedConnections {
+        self.overload.report()
+    }
+
+    fn prepare(&self, request: &PrepareBrickRequest) -> PrepareBrickReply {
+        self.prepare_brick_directory(request)
+    }
+
+    fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply {
+        report::heal(self, request)
+    }
+
+    fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames {
+        let access = Access::Data(Role::Client, &request.volume);
+        if ends.is_none_or(|ends| self.admit_command(access, ends).is_err()) {
+            return RootNames::default();
+        }
+        let volume = VolumeId::from_slice(&request.volume);
+        volume.map_or_else(RootNames::default, |id| (*self.roots.listing(id)).clone())
+    }
+
+    fn check(&self, request: &CheckRequest) -> CheckPage {
+        let id = BrickId(request.brick);
+        let brick = lock(&self.bricks)
+            .get(&id)
+            .and_then(|it| it.brick.upgrade());
+        let replica = self.running_replica(id);
+        let (Some(brick), Some(replica)) = (brick, replica) else {
+            return CheckPage {
+                refusal: format!("brick {id} is not running on this host"),
+                ..CheckPage::default()
+            };
+        };
+        if request.ask() == CheckAsk::CheckExplain
+            && let Some(distributor) = self.lock_running().get(&id)
+        {
+            // The check has found something, perhaps an object without a directory entry.
+            distributor.request_quarantine_scan();
+        }
+        let page = crate::check::page(&brick, &|gfid| replica.is_open(gfid), request);
+        let page = page.unwrap_or_else(|failure| CheckPage {
+            refusal: failure.to_string(),
+            ..CheckPage::default()
+        });
+        let (ordered, complete) = replica.progress();
+        CheckPage {
+            ordered,
+            complete,
+            frees: replica.frees_soon(),
+            ..page
+        }
+    }
+
+    fn call_set(
+        &self,
+        volume: (VolumeId, &str),
+        set: SetIndex,
+        op: Op,
+        timeout: Duration,
+    ) -> Option<data::Result> {
+        self.call_replica_set(volume, set, (vec![op], &[]), timeout)?
+            .pop()
+    }
+}

@@ -1,0 +1,98 @@
+//! The commands that change a volume's quotas.
+
+use mortar_proto::registry::change_quotas::What;
+use mortar_proto::registry::{ChangeQuotas, Quota, Quotas, SwapQuota, View};
+
+/// Maximum number of quotas in one volume.
+const QUOTAS_MAX: usize = 4096;
+/// As in GlusterFS.
+const DEFAULT_SOFT_PERCENT: u32 = 80;
+
+/// The refusal of a quota command on a volume without quotas.
+pub fn quotas_disabled(volume: &str) -> String {
+    format!("Quota is disabled: run 'mortar volume quota {volume} enable'")
+}
+
+pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), String> {
+    let name = &command.volume;
+    let old = super::volume_mut(view, name)?
+        .quotas
+        .clone()
+        .unwrap_or_default();
+    let mut quotas = Quotas {
+        version: old.version.saturating_add(1),
+        ..old.clone()
+    };
+    match command
+        .what
+        .as_ref()
+        .ok_or("malformed command: the change is missing")?
+    {
+        What::Enable(true) if old.is_enabled => {}
+        What::Enable(true) => {
+            (quotas.is_enabled, quotas.default_soft_percent) = (true, DEFAULT_SOFT_PERCENT)
+        }
+        What::Enable(false) => {
+            quotas = Quotas {
+                version: quotas.version,
+                ..Quotas::default()
+            }
+        }
+        What::DefaultSoftPercent(_) | What::Swap(_) if !old.is_enabled => {
+            return Err(quotas_disabled(name));
+        }
+        What::DefaultSoftPercent(percent) => quotas.default_soft_percent = *percent,
+        What::Swap(command) => swap(&mut quotas, command)?,
+    }
+    let clients = view.security.iter().flat_map(|it| it.clients.values());
+    let confined =
+        clients.filter_map(|it| Some((&it.name, old.projects.get(it.projects.get(name)?)?)));
+    let is_kept = |id| {
+        quotas
+            .projects
+            .get(&id)
+            .is_some_and(|it| it.state() != mortar_proto::registry::QuotaState::QuotaDeleting)
+    };
+    if let Some((client, quota)) = confined
+        .filter(|it| !is_kept(it.1.id))
+        .min_by_key(|it| it.0)
+    {
+        return Err(format!(
+            "client {client} is confined to {}: change that with 'mortar client set' first",
+            quota.path
+        ));
+    }
+    super::volume_mut(view, name)?.quotas = Some(quotas);
+    Ok(())
+}
+
+fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), String> {
+    let id = new.as_ref().or(old.as_ref()).map_or(0, |it| it.id);
+    if id == 0 || quotas.projects.remove(&id) != *old {
+        return Err(
+            "another command has just changed this quota: run the command again".to_owned(),
+        );
+    }
+    if let (None, Some(new)) = (old, new) {
+        check_new(quotas, new)?;
+    }
+    quotas.projects.extend(new.clone().map(|it| (id, it)));
+    Ok(())
+}
+
+fn check_new(quotas: &Quotas, new: &Quota) -> Result<(), String> {
+    let overlapping = quotas
+        .projects
+        .values()
+        .filter(|it| it.overlaps(&new.path) || it.root() == new.root());
+    match overlapping.map(|it| &it.path).min() {
+        Some(other) => Err(format!(
+            "quotas do not nest, and {other} has one: remove it before you limit {}",
+            new.path
+        )),
+        None if quotas.projects.len() >= QUOTAS_MAX => Err(format!(
+            "the volume has reached the limit of {QUOTAS_MAX} quotas: remove one, or use another volume"
+        )),
+        None => Ok(()),
+    }
+}

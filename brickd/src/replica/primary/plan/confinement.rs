@@ -1,0 +1,111 @@
+//! Confines a client to one quota project.
+//!
+//! Requests name gfids, not paths, so every object in a request must have the project's tag. An object
+//! in another replica set is covered by the rules for renames and links in [`super::project`].
+
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::op::Op;
+
+use super::{Context, PlanError, is_internal};
+
+impl Context<'_> {
+    /// Fails with EACCES if `op` names an object outside the caller's project.
+    pub(super) fn check_confinement(&self, op: &Op) -> Result<(), PlanError> {
+        if self.confined_to == ProjectId::NONE {
+            return Ok(());
+        }
+        let target = mortar_client::routing_target(op).or(self.previous);
+        match op {
+            Op::Statfs(_) | Op::SessionOpen(_) | Op::SessionClose(_) | Op::Keepalive(_) => {
+                return Ok(());
+            }
+            // The search checks its result.
+            Op::Getattr(get) if get.search.is_some() => return Ok(()),
+            // A directory move takes this lock while older clients are admitted.
+            Op::Setlock(_)
+                if target == Some(Gfid::ROOT)
+                    && self.others.is_some_and(|it| it.layout.admits_old_clients()) =>
+            {
+                return Ok(());
+            }
+            // The file may have been opened before the client was confined.
+            Op::Release(_) | Op::ReleaseOwner(_)
+                if self.query_state(|it| it.has_open(self.session, target.unwrap_or_default())) =>
+            {
+                return Ok(());
+            }
+            Op::Create(create) => self.check_inside_if_here(create.gfid)?,
+            Op::Link(link) => self.check_inside_if_here(link.gfid.or(self.previous))?,
+            Op::Rename(rename) => [rename.to_parent.or(self.previous), rename.whiteout]
+                .into_iter()
+                .try_for_each(|it| self.check_inside_if_here(it))?,
+            Op::CopyRange(copy) => self.check_inside(self.gfid_or_previous(copy.from)?)?,
+            Op::Lookup(_)
+            | Op::Getattr(_)
+            | Op::Readlink(_)
+            | Op::Read(_)
+            | Op::Readdir(_)
+            | Op::Getxattr(_)
+            | Op::Listxattr(_)
+            | Op::Seek(_)
+            | Op::Getlock(_)
+            | Op::GetQuota(_)
+            | Op::Unlink(_)
+            | Op::Rmdir(_)
+            | Op::Setattr(_)
+            | Op::Write(_)
+            | Op::Fallocate(_)
+            | Op::Setxattr(_)
+            | Op::Removexattr(_)
+            | Op::Fsync(_)
+            | Op::Open(_)
+            | Op::Release(_)
+            | Op::Setlock(_)
+            | Op::ReleaseOwner(_) => {}
+            // An update would bypass the limits, so a confined client gets no write lease.
+            Op::Update(_)
+            | Op::SumRange(_)
+            | Op::HealStat(_)
+            | Op::Orphans(_)
+            | Op::LeaveAway(_)
+            | Op::AloneMarks(_)
+            | Op::Touched(_)
+            | Op::StoreSums(_)
+            | Op::MergeEnd(_)
+            | Op::MakeAway(_)
+            | Op::Arrive(_)
+            | Op::EndMove(_)
+            | Op::TakeOver(_)
+            | Op::Repoint(_)
+            | Op::Migrate(_)
+            | Op::SetProject(_)
+            | Op::SyncBricks(_)
+            | Op::ListUsage(_) => return Err(FsError::Access.into()),
+        }
+        self.check_inside(target.ok_or(FsError::Invalid)?)
+    }
+
+    fn check_inside(&self, gfid: Gfid) -> Result<(), PlanError> {
+        let project = self.quota(self.confined_to.0).ok_or(FsError::Access)?.id;
+        // The second read reports a missing or migrating object as any request would.
+        match self
+            .store
+            .object(gfid)
+            .is_ok_and(|it| it.project == project)
+            || self.object(gfid)?.project == project
+        {
+            true => Ok(()),
+            false => Err(FsError::Access.into()),
+        }
+    }
+
+    /// For an object that is new, or may be in another replica set.
+    fn check_inside_if_here(&self, gfid: Option<Gfid>) -> Result<(), PlanError> {
+        let Some(gfid) = gfid else { return Ok(()) };
+        match self.check_inside(gfid) {
+            _ if gfid == Gfid::SPLIT || is_internal(gfid) => Err(FsError::Access.into()),
+            Err(PlanError::Refused(FsError::Stale)) => Ok(()),
+            checked => checked,
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Plans the tagging of objects with a quota's project, and keeps renames and links within a project.
+//!
+//! The tag of a removed quota stays on its objects, and counts as no tag.
+
+use bytes::Bytes;
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{
+    Arrive, FsyncStep, Link, Object, Rename, RenameMode, SetAttrStep, SetProject, SplitWork, Usage,
+};
+use mortar_proto::registry::{Quota, QuotaState};
+
+use super::context::{check_name, gfid_of, is_dir};
+use super::remote::{Dentry, is_internal};
+use super::{Context, PlanError, Planned, Prerequisite, RemoteObject, RemoteRequest};
+
+pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Planned, PlanError> {
+    let gfid = context.gfid_or_previous(op.gfid)?;
+    let object = context.object(gfid)?;
+    // Until this primary knows the quota, it would let tagged objects leave.
+    context.quota(op.project).ok_or(FsError::Again)?;
+    // A file with links in two projects stays in the first.
+    let is_taken = |other: &Quota| other.root() == gfid || !is_dir(&object) && object.nlink > 1;
+    Ok(
+        match object.project == op.project || context.quota(object.project).is_some_and(is_taken) {
+            true => Planned::nothing(vec![gfid]),
+            false => Planned::disk(tag_step(gfid, op.project), vec![gfid]),
+        },
+    )
+}
+
+pub(super) fn tag_step(gfid: Gfid, project: u32) -> Step {
+    Step::Setattr(SetAttrStep {
+        gfid: Some(gfid),
+        project,
+        ..SetAttrStep::default()
+    })
+}
+
+pub(super) fn sync_bricks() -> Planned {
+    // This gfid holds up no change of a user's object.
+    let step = FsyncStep {
+        gfid: Some(Gfid::POINTERS),
+        data_only: false,
+        whole_brick: true,
+    };
+    Planned::disk(Step::Fsync(step), Vec::new())
+}
+
+/// Returns what `planned` adds to a project, if a limit may refuse that.
+///
+/// Removals, merges and migrations always pass. So does an `Update`, whose writes were acknowledged.
+pub fn growth_of(
+    op: &Op,
+    planned: &Planned,
+    context: &Context<'_>,
+) -> Result<Option<(ProjectId, Usage)>, PlanError> {
+    if !context.enforces_quotas() || matches!(op, Op::Update(_)) {
+        return Ok(None);
+    }
+    // A rename between sets is committed before its whiteout is planned.
+    if let Op::Rename(rename) = op
+        && rename.whiteout.is_some()
+        && context.destination_set(rename).is_none()
+        && planned.step().is_some()
+    {
+        let parent = context.directory(context.gfid_or_previous(rename.from_parent)?)?;
+        return Ok(Some((ProjectId(parent.project), Usage::of_file(0)))
+            .filter(|_| planned.space_objects > 0 && planned.recorded_as.is_none()));
+    }
+    let (file, offset, len) = match planned.step() {
+        Some(Step::Create(step)) => {
+            let is_new = matches!(op, Op::Create(_) | Op::MakeAway(_));
+            return Ok(is_new.then(|| (ProjectId(step.project), Usage::of_file(0))));
+        }
+        Some(Step::Write(step)) => (step.gfid, step.offset, step.len.into()),
+        Some(Step::CopyRange(step)) => (step.to, step.to_offset, step.len),
+        Some(Step::Fallocate(step)) if step.mode & libc::FALLOC_FL_KEEP_SIZE as u32 == 0 => {
+            (step.gfid, step.offset, step.len)
+        }
+        Some(Step::Setattr(SetAttrStep {
+            gfid,
+            size: Some(size),
+            ..
+        })) => (*gfid, 0, *size),
+        None
+        | Some(
+            Step::Fallocate(_)
+            | Step::Setattr(_)
+            | Step::Link(_)
+            | Step::Unlink(_)
+            | Step::Rmdir(_)
+            | Step::Rename(_)
+            | Step::Setxattr(_)
+            | Step::Removexattr(_)
+            | Step::Fsync(_)
+            | Step::Free(_)
+            | Step::TakeOver(_)
+            | Step::SessionOpen(_)
+            | Step::SessionEnd(_)
+            | Step::Open(_)
+            | Step::Release(_)
+            | Step::Lock(_)
+            | Step::Settled(_)
+            | Step::HealObject(_)
+            | Step::HealData(_)
+            | Step::HealName(_)
+            | Step::HealFile(_)
+            | Step::Sync(_),
+        ) => return Ok(None),
+    };
+    let file = context.store.object(file.unwrap_or_default())?;
+    let growth = Usage::of_file(offset.saturating_add(len)).minus(Usage::of_file(file.size));
+    Ok((growth.bytes > 0).then_some((ProjectId(file.project), growth)))
+}
+
+impl Context<'_> {
+    pub(super) fn quota(&self, project: u32) -> Option<&Quota> {
+        self.quotas.as_ref()?.projects.get(&project)
+    }
+
+    /// Returns the project of `object`, or 0 if it has no quota.
+    pub(super) fn live_project(&self, object: &Object) -> u32 {
+        self.quota(object.project).map_or(0, |it| it.id)
+    }
+
+    pub(super) fn has_byte_limit(&self, object: &Object) -> bool {
+        self.enforces_quotas()
+            && self
+                .quota(object.project)
+                .is_some_and(|it| it.bytes.is_some())
+    }
+
+    fn enforces_quotas(&self) -> bool {
+        self.quotas.is_some() && self.split == SplitWork::SplitNone
+    }
+
+    /// Fails with EXDEV if the rename leaves or enters a project. A quota's own directory may move.
+    pub(super) fn check_rename_project(&self, op: &Rename) -> Result<(), PlanError> {
+        if !self.enforces_quotas() {
+            return Ok(());
+        }
+        let (from, to) = (
+            self.gfid_or_previous(op.from_parent)?,
+            self.gfid_or_previous(op.to_parent)?,
+        );
+        if is_internal(from) || is_internal(to) || (from, &op.from_name) == (to, &op.to_name) {
+            return Ok(());
+        }
+        check_name(from, &op.from_name)?;
+        let project = self.live_project(&self.directory(from)?);
+        // Another set checks its own directory.
+        if from != to && self.destination_set(op).is_none() {
+            let destination = self.live_project(&self.directory(to)?);
+            // An object may return to its project from `.split-brain` or a quarantine.
+            let returns = || {
+                Ok::<_, PlanError>(
+                    op.how() != RenameMode::RenameExchange
+                        && matches!(self.dentry(from, &op.from_name)?, Dentry::Local(_, it) if destination != 0 && it.project == destination),
+                )
+            };
+            if project != destination && !returns()? {
+                return Err(FsError::CrossDevice.into());
+            }
+        }
+        if self
+            .quota(project)
+            .is_some_and(|it| it.state() == QuotaState::QuotaScanning)
+        {
+            self.tag_before_rename(from, &op.from_name, project)?;
+            if op.how() == RenameMode::RenameExchange && self.destination_set(op).is_none() {
+                self.tag_before_rename(to, &op.to_name, project)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps an untagged object from moving behind the cursor of a scan.
+    fn tag_before_rename(&self, parent: Gfid, name: &Bytes, project: u32) -> Result<(), PlanError> {
+        let dentry = self.dentry(parent, name)?;
+        // A rename with an intent may be committed already.
+        if let Some(object) = dentry.object()
+            && self.others.is_some()
+            && self.rename_intent(object)?.is_some()
+        {
+            return Ok(());
+        }
+        let object = match &dentry {
+            Dentry::Absent => return Ok(()),
+            Dentry::Local(_, object) => *object,
+            Dentry::Remote(at) => self.remote_attributes(RemoteRequest::stat(&at.pointer))?,
+        };
+        match dentry {
+            _ if self.live_project(&object) != 0 => Ok(()),
+            Dentry::Local(..) if !is_dir(&object) => {
+                Err(Prerequisite::Local(vec![tag_step(gfid_of(&object)?, project)]).into())
+            }
+            Dentry::Absent | Dentry::Local(..) | Dentry::Remote(_) => {
+                Err(FsError::CrossDevice.into())
+            }
+        }
+    }
+
+    /// The destination's half of [`Self::check_rename_project`].
+    pub(super) fn check_arrival_project(&self, op: &Arrive) -> Result<(), PlanError> {
+        if self.quotas.is_none() && op.project == 0 {
+            return Ok(());
+        }
+        let directory = self.directory(self.gfid_or_previous(op.parent)?)?;
+        match [directory.project, self.live_project(&directory)].contains(&op.project) {
+            true => Ok(()),
+            false => Err(FsError::CrossDevice.into()),
+        }
+    }
+
+    /// Fails with EXDEV unless the file is in the project of `directory`. `local` is the file, if this
+    /// set stores it.
+    pub(super) fn check_link_project(
+        &self,
+        op: &Link,
+        local: Option<Object>,
+        directory: &Object,
+    ) -> Result<(), PlanError> {
+        if !self.enforces_quotas() || is_internal(gfid_of(directory)?) {
+            return Ok(());
+        }
+        let remote = RemoteObject {
+            object: self.gfid_or_previous(op.gfid)?,
+            home: SetIndex::from_home(op.home),
+        };
+        let file = local.map_or_else(
+            || self.remote_attributes(RemoteRequest::Stat(remote, Bytes::new())),
+            Ok,
+        )?;
+        match self.live_project(&file) == self.live_project(directory) {
+            true => Ok(()),
+            false => Err(FsError::CrossDevice.into()),
+        }
+    }
+
+    fn remote_attributes(&self, stat: RemoteRequest) -> Result<Object, PlanError> {
+        Ok(*self
+            .remote_reply(stat)?
+            .objects
+            .first()
+            .ok_or(FsError::Io)?)
+    }
+}

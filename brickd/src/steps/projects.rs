@@ -1,0 +1,66 @@
+//! The effects of a step on quota projects.
+
+use mortar_common::{Gfid, ProjectId};
+use mortar_proto::data::HealObjectStep;
+use mortar_proto::data::change::Step;
+
+use super::{Effect, step_info};
+
+/// Returns the project with which `step` tags an object.
+pub fn assigned_project(step: &Step) -> ProjectId {
+    let of_healed = |step: &HealObjectStep| step.object.map_or(0, |it| it.project);
+    ProjectId(match step {
+        Step::Create(step) => step.project,
+        Step::Rename(step) => step.whiteout_project,
+        Step::Setattr(step) => step.project,
+        Step::TakeOver(step) | Step::HealObject(step) => of_healed(step),
+        Step::HealFile(step) => step.file.as_ref().map_or(0, of_healed),
+        Step::Link(_)
+        | Step::Unlink(_)
+        | Step::Rmdir(_)
+        | Step::Write(_)
+        | Step::Fallocate(_)
+        | Step::CopyRange(_)
+        | Step::Setxattr(_)
+        | Step::Removexattr(_)
+        | Step::Fsync(_)
+        | Step::Free(_)
+        | Step::SessionOpen(_)
+        | Step::SessionEnd(_)
+        | Step::Open(_)
+        | Step::Release(_)
+        | Step::Lock(_)
+        | Step::Settled(_)
+        | Step::HealData(_)
+        | Step::HealName(_)
+        | Step::Sync(_) => 0,
+    })
+}
+
+/// Returns the objects that `step` may create, resize, tag or free, each once.
+pub fn charged_objects(step: &Step) -> Vec<Gfid> {
+    let mut objects = Vec::from_iter(step_info(step).effects().filter_map(
+        |effect| match *effect {
+            Effect::Creates(gfid)
+            | Effect::Changes(gfid)
+            | Effect::Unlinks(gfid)
+            | Effect::Removes(gfid)
+            | Effect::Frees(gfid) => Some(gfid),
+            Effect::Name { .. }
+            | Effect::Renames(_)
+            | Effect::Writes(..)
+            | Effect::Reads(..)
+            | Effect::Syncs(_)
+            | Effect::TouchesVisibleParent(_)
+            | Effect::Needs(_)
+            | Effect::MovesDirectory
+            | Effect::Opens(..)
+            | Effect::OpensForRequester
+            | Effect::Closes(..)
+            | Effect::Locks(..)
+            | Effect::Session(_) => None,
+        },
+    ));
+    objects.dedup();
+    objects
+}

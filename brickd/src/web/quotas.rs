@@ -1,0 +1,72 @@
+//! The quota metrics. Each primary reports the usage of its own replica set.
+
+use std::fmt;
+
+use mortar_proto::control::BrickState;
+use mortar_proto::quota::Resource;
+use mortar_proto::registry::Volume;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+
+/// Maximum number of series of one metric. The quotas that are closest to a limit come first.
+const SERIES_MAX: usize = 10_000;
+
+#[derive(Clone, Debug)]
+struct Series {
+    labels: [(&'static str, String); 3],
+    /// The usage in this host's primaries, the limit and the soft limit.
+    values: [u64; 3],
+}
+
+const METRICS: [(&str, &str); 3] = [
+    (
+        "quota_used",
+        "Bytes or objects under a quota, in the replica sets whose primary is on this host",
+    ),
+    ("quota_limit", "The hard limit of a quota"),
+    ("quota_soft_limit", "The soft limit of a quota"),
+];
+
+/// The quotas of the volumes that have a primary on this host.
+#[derive(Clone, Debug, Default)]
+pub struct QuotaMetrics(Vec<Series>);
+
+impl QuotaMetrics {
+    pub fn add(&mut self, volume: &Volume, bricks: &[BrickState]) {
+        if bricks.iter().all(|it| it.usage.is_none()) {
+            return;
+        }
+        for report in volume.quota_reports(bricks) {
+            let path = &report.quota.path;
+            self.0
+                .extend(Resource::ALL.into_iter().filter_map(|resource| {
+                    let limit = report.quota.limit(resource)?;
+                    Some(Series {
+                        labels: [
+                            ("volume", volume.name.clone()),
+                            ("path", path.clone()),
+                            ("resource", resource.name().to_owned()),
+                        ],
+                        values: [report.usage.of(resource), limit.hard, limit.soft()],
+                    })
+                }));
+        }
+        self.0.sort_by_key(|it| it.values[1] / it.values[0].max(1));
+        self.0.truncate(SERIES_MAX);
+    }
+}
+
+impl Collector for QuotaMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        for (at, (name, help)) in METRICS.into_iter().enumerate() {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for series in &self.0 {
+                metric
+                    .encode_family(&series.labels)?
+                    .encode_gauge(&i64::try_from(series.values[at]).unwrap_or(i64::MAX))?;
+            }
+        }
+        Ok(())
+    }
+}

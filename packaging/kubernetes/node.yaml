@@ -1,0 +1,58 @@
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: { name: mortar-node }
+spec:
+  selector:
+    matchLabels: { app: mortar-node }
+  template:
+    metadata:
+      labels: { app: mortar-node }
+    spec:
+      automountServiceAccountToken: false
+      priorityClassName: system-node-critical
+      nodeSelector: { kubernetes.io/os: linux }
+      tolerations: [{ operator: Exists }]
+      containers:
+        - name: mortar
+          image: mortar
+          command: [mortar, csi, node]
+          env: [{ name: MORTAR_NODE_ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }]
+          securityContext: { privileged: true }
+          volumeMounts: [{ name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }]
+        - name: registrar
+          image: registrar
+          args: [--csi-address=/csi/node.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.mortar/node.sock]
+          volumeMounts: [{ name: state, mountPath: /csi }, { name: registration, mountPath: /registration }]
+      volumes:
+        - { name: kubelet, hostPath: { path: /var/lib/kubelet, type: Directory } }
+        - { name: state, hostPath: { path: /var/lib/kubelet/plugins/csi.mortar, type: DirectoryOrCreate } }
+        - { name: registration, hostPath: { path: /var/lib/kubelet/plugins_registry, type: Directory } }
+---
+# The FUSE clients of a node run in this pod, and end with it. So it has no liveness probe and no
+# memory limit, and an upgrade does not replace it.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: { name: mortar-mounter }
+spec:
+  updateStrategy: { type: OnDelete }
+  selector:
+    matchLabels: { app: mortar-mounter }
+  template:
+    metadata:
+      labels: { app: mortar-mounter }
+    spec:
+      automountServiceAccountToken: false
+      priorityClassName: system-node-critical
+      nodeSelector: { kubernetes.io/os: linux }
+      tolerations: [{ operator: Exists }]
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      # A client reads the groups and pending signals of the processes that call it.
+      hostPID: true
+      containers:
+        - name: mortar
+          image: mortar
+          command: [mortar, csi, mounter]
+          securityContext: { privileged: true }
+          volumeMounts: [{ name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }]
+      volumes: [{ name: kubelet, hostPath: { path: /var/lib/kubelet, type: Directory } }]

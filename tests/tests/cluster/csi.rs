@@ -1,0 +1,182 @@
+//! The CSI driver.
+
+mod kubelet;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::cluster::{Cluster, VOLUME, signal_process, wait_until};
+use tests::scale;
+use tonic::Code;
+
+use crate::quota::errno;
+use kubelet::Kubelet;
+
+const SOON: Duration = Duration::from_secs(60);
+
+#[test(also(Rebalance))]
+fn claim_is_shared_limited_expanded_and_deleted() {
+    let cluster = Cluster::three_peers_and(2, &["one", "two"]);
+    cluster.secure();
+    let keys = mortar_net::KeyDir::new(&cluster.scratch_dir("keys"));
+    cluster
+        .mortar(
+            "gfs01",
+            &format!("client add cluster {} v01=admin", keys.new_token().unwrap()),
+        )
+        .ok();
+    let [mut one, mut two] = ["one", "two"].map(|it| Kubelet::start(&cluster, it));
+    assert_eq!(one.create("claim", 1 << 20), Err(Code::Unavailable));
+    one.secret
+        .extend(["host.key", "token"].map(|it| (it.to_owned(), keys.read(it).unwrap().unwrap())));
+    two.secret.clone_from(&one.secret);
+
+    let claim = one.create("claim", 1 << 20).unwrap();
+    assert_eq!(one.is_valid(&claim), Ok(true));
+    assert_eq!(one.create("claim", 2 << 20), Err(Code::AlreadyExists));
+    assert_eq!(one.create("..", 1), Err(Code::InvalidArgument));
+    one.stage(&claim);
+    two.stage(&claim);
+    let [here, there] = [&one, &two].map(|it| it.publish(&claim, "writer", false).unwrap());
+    let reader = two.publish(&claim, "reader", true).unwrap();
+    assert_eq!(
+        two.publish(&claim, "reader", false),
+        Err(Code::AlreadyExists)
+    );
+    assert_eq!(errno(fs::write(reader.join("file"), "x")), libc::EROFS);
+    let data = vec![7; 2 << 20];
+    assert_eq!(errno(fs::write(here.join("file"), &data)), libc::EDQUOT);
+    assert_eq!(one.expand(&claim, 3 << 20), Ok(3 << 20));
+    assert_eq!(one.expand(&claim, 1), Ok(3 << 20));
+    fs::write(there.join("file"), &data).unwrap();
+    assert!(
+        [&here, &reader]
+            .iter()
+            .all(|it| fs::read(it.join("file")).unwrap() == data)
+    );
+    wait_until(SOON, "df is current", || {
+        rustix::fs::statvfs(&here).is_ok_and(|it| it.f_bavail * it.f_frsize == 1 << 20)
+    });
+    let statistics = one.statistics(&claim, &here).unwrap();
+    assert_eq!(
+        (statistics.amounts[0].total, statistics.amounts[0].used),
+        (3 << 20, 2 << 20)
+    );
+    assert!(!statistics.condition.unwrap().is_abnormal);
+
+    one.release(&claim, &[&here]);
+    two.release(&claim, &[&there, &reader]);
+    assert_eq!(one.statistics(&claim, &here), Err(Code::NotFound));
+    cluster.wait_in_sync(VOLUME);
+    cluster.host("gfs01").stop_brickd();
+    one.delete(&claim);
+    assert_eq!(one.expand(&claim, 1), Err(Code::NotFound));
+    let successor = one.create("claim", 1).unwrap();
+    one.delete(&claim);
+    assert_eq!(one.is_valid(&successor), Ok(true));
+}
+
+#[test]
+fn killed_plugins_disturb_no_mount() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let mut kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 30).unwrap();
+    kubelet.stage(&claim);
+    let pod = kubelet.publish(&claim, "pod", false).unwrap();
+    let (mut log, mut written) = (File::create(pod.join("log")).unwrap(), 0);
+    std::thread::scope(|scope| {
+        let killer = scope.spawn(|| {
+            for _ in 0..5 {
+                kubelet.restart("node");
+                kubelet.restart("controller");
+                kubelet.stage(&claim);
+                kubelet.publish(&claim, "pod", false).unwrap();
+            }
+        });
+        while !killer.is_finished() {
+            written += log.write(b"record").unwrap();
+            assert_eq!(fs::read(pod.join("log")).unwrap().len(), written);
+        }
+    });
+    drop(log);
+
+    let [client] = kubelet.clients()[..] else {
+        panic!("one client should serve the claim")
+    };
+    signal_process(client, Signal::KILL);
+    assert!(
+        kubelet
+            .statistics(&claim, &pod)
+            .unwrap()
+            .condition
+            .unwrap()
+            .is_abnormal
+    );
+    let replacement = kubelet.publish(&claim, "replacement", false).unwrap();
+    assert_eq!(fs::read(replacement.join("log")).unwrap().len(), written);
+    kubelet.release(&claim, &[&pod, &replacement]);
+    kubelet.secret.clear();
+    assert_eq!(
+        kubelet.publish(&claim, "unstaged", false),
+        Err(Code::FailedPrecondition)
+    );
+}
+
+#[test]
+fn only_a_provisioned_directory_at_its_own_path_is_deleted() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let (kubelet, mount) = (
+        Kubelet::start(&cluster, "node"),
+        cluster.mount("node", "gfs01:/v01", ""),
+    );
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    fs::write(mount.join("csi/claim/file"), "kept").unwrap();
+    fs::rename(mount.join("csi/claim"), mount.join("archive")).unwrap();
+    fs::create_dir_all(mount.join("csi/claim/foreign")).unwrap();
+    kubelet.delete(&claim);
+    kubelet.create("claim", 1 << 20).unwrap_err();
+    assert!(mount.join("archive/file").exists() && mount.join("csi/claim/foreign").exists());
+}
+
+#[test]
+fn two_hundred_claims_leave_nothing_behind() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "node"]);
+    cluster.bootstrap_sets(&["gfs01", "gfs02", "gfs03"], 2, 2);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let names =
+        |dir: &Path| BTreeSet::from_iter(fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()));
+    let claims =
+        Vec::from_iter((0..200).map(|it| kubelet.create(&format!("pvc-{it}"), 1 << 20).unwrap()));
+    let before = names(&kubelet.dir);
+    for claim in claims.iter().step_by(scale::pick(20, 1)) {
+        kubelet.stage(claim);
+        let pod = kubelet.publish(claim, "pod", false).unwrap();
+        fs::create_dir_all(pod.join("a/b")).unwrap();
+        fs::write(pod.join("a/b/pvc-data"), "x").unwrap();
+        kubelet.release(claim, &[&pod]);
+    }
+    claims.iter().for_each(|it| kubelet.delete(it));
+
+    wait_until(SOON, "no quota is left", || {
+        cluster.volume(VOLUME).quotas.unwrap().projects.is_empty()
+    });
+    wait_until(SOON, "no client is left", || kubelet.clients().is_empty());
+    assert_eq!(names(&kubelet.dir), before);
+    assert!(
+        !fs::read_to_string("/proc/self/mounts")
+            .unwrap()
+            .contains("pvc-")
+    );
+    let mut pending = [cluster.bricks("gfs01"), cluster.bricks("gfs02")].concat();
+    cluster.assert_volume_check_clean(VOLUME);
+    while let Some(path) = pending.pop() {
+        assert!(!path.display().to_string().contains("pvc-"), "{path:?}");
+        if path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+            pending.extend(names(&path));
+        }
+    }
+}

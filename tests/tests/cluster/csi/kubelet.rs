@@ -1,0 +1,253 @@
+//! Acts as kubelet and the CSI sidecars. It makes every call twice, and compares the outcomes.
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::fs;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use mortar_proto::csi::controller_client::ControllerClient;
+use mortar_proto::csi::node_client::NodeClient;
+use mortar_proto::csi::{
+    self, Access, AccessMode, Capacity, MountAccess, Statistics, Volume, VolumePath,
+};
+use tests::cluster::{Cluster, Host, Process, program, wait_until};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Response, Status};
+
+use super::SOON;
+
+pub struct Kubelet<'a> {
+    host: &'a Host,
+    pub dir: PathBuf,
+    pub secret: HashMap<String, String>,
+    processes: HashMap<&'static str, Process>,
+}
+
+fn access() -> Access {
+    Access {
+        mount: Some(MountAccess::default()),
+        mode: Some(csi::Code {
+            value: AccessMode::ManyWrite.into(),
+        }),
+    }
+}
+
+fn at(volume: &Volume, path: &Path) -> VolumePath {
+    VolumePath {
+        id: volume.id.clone(),
+        path: path.display().to_string(),
+    }
+}
+
+impl<'a> Kubelet<'a> {
+    pub fn start(cluster: &'a Cluster, host: &str) -> Self {
+        let secret = [("servers".to_owned(), "gfs01,gfs02,gfs03".to_owned())].into();
+        let mut kubelet = Kubelet {
+            host: cluster.host(host),
+            dir: cluster.scratch_dir(&format!("k-{host}")),
+            secret,
+            processes: HashMap::new(),
+        };
+        for role in ["controller", "mounter", "node"] {
+            kubelet.restart(role);
+        }
+        kubelet
+    }
+
+    /// Kills a plugin with all its descendants, as the end of its container does.
+    pub fn restart(&mut self, role: &'static str) {
+        let is_listening = || UnixStream::connect(self.dir.join(format!("{role}.sock"))).is_ok();
+        self.processes
+            .remove(role)
+            .iter_mut()
+            .for_each(Process::kill);
+        wait_until(SOON, "the plugin is gone", || !is_listening());
+        let mut command = self.host.command("unshare");
+        command.args(
+            ["--pid", "--kill-child"]
+                .iter()
+                .filter(|_| role != "mounter"),
+        );
+        command
+            .arg(program("mortar"))
+            .args(["csi", role, "--state-dir"])
+            .arg(&self.dir);
+        self.processes.insert(
+            role,
+            Process::start(command, &self.dir.join(format!("{role}.out"))),
+        );
+        wait_until(SOON, "the plugin listens", is_listening);
+    }
+
+    pub fn clients(&self) -> Vec<u32> {
+        let is_client = |pid: &u32| {
+            fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|it| it.contains("\0mount\0"))
+        };
+        self.host
+            .processes()
+            .into_iter()
+            .filter(is_client)
+            .collect()
+    }
+
+    fn call<T: PartialEq + Debug>(
+        &self,
+        role: &str,
+        call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
+    ) -> Result<T, Code> {
+        let endpoint = Endpoint::from_shared(format!("unix://{}/{role}.sock", self.dir.display()))
+            .unwrap()
+            .timeout(SOON);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let [first, second] = [(); 2].map(|()| {
+            let outcome = runtime.block_on(async { call(endpoint.connect().await.unwrap()).await });
+            outcome
+                .map(Response::into_inner)
+                .inspect_err(|it| println!("{it}"))
+                .map_err(|it| it.code())
+        });
+        assert_eq!(first, second);
+        first
+    }
+
+    pub fn create(&self, name: &str, bytes_min: i64) -> Result<Volume, Code> {
+        let request = csi::CreateRequest {
+            name: name.to_owned(),
+            capacity: Some(Capacity {
+                bytes_min,
+                bytes_max: 0,
+            }),
+            access: vec![access()],
+            parameters: [("volume".to_owned(), "v01".to_owned())].into(),
+            secrets: self.secret.clone(),
+            content_source: None,
+        };
+        self.call("controller", async |it| {
+            ControllerClient::new(it)
+                .create_volume(request.clone())
+                .await
+        })
+        .map(|it| it.volume.unwrap())
+    }
+
+    pub fn expand(&self, volume: &Volume, bytes_min: i64) -> Result<i64, Code> {
+        let request = csi::ExpandRequest {
+            id: volume.id.clone(),
+            capacity: Some(Capacity {
+                bytes_min,
+                bytes_max: 0,
+            }),
+            secrets: self.secret.clone(),
+        };
+        self.call("controller", async |it| {
+            ControllerClient::new(it)
+                .controller_expand_volume(request.clone())
+                .await
+        })
+        .map(|it| it.bytes)
+    }
+
+    pub fn is_valid(&self, volume: &Volume) -> Result<bool, Code> {
+        let request = csi::ValidateRequest {
+            id: volume.id.clone(),
+            context: volume.context.clone(),
+            access: vec![access()],
+            secrets: self.secret.clone(),
+        };
+        self.call("controller", async |it| {
+            ControllerClient::new(it)
+                .validate_volume_capabilities(request.clone())
+                .await
+        })
+        .map(|it| it.confirmed.is_some())
+    }
+
+    pub fn delete(&self, volume: &Volume) {
+        let request = csi::DeleteRequest {
+            id: volume.id.clone(),
+            secrets: self.secret.clone(),
+        };
+        self.call("controller", async |it| {
+            ControllerClient::new(it)
+                .delete_volume(request.clone())
+                .await
+        })
+        .unwrap();
+    }
+
+    fn staging(&self, volume: &Volume) -> PathBuf {
+        self.dir.join(volume.id.replace('/', "-"))
+    }
+
+    pub fn stage(&self, volume: &Volume) {
+        fs::create_dir_all(self.staging(volume)).unwrap();
+        let VolumePath { id, path } = at(volume, &self.staging(volume));
+        let request = csi::StageRequest {
+            id,
+            staging_path: path,
+            access: Some(access()),
+            secrets: self.secret.clone(),
+            context: volume.context.clone(),
+        };
+        self.call("node", async |it| {
+            NodeClient::new(it).node_stage_volume(request.clone()).await
+        })
+        .unwrap();
+    }
+
+    pub fn publish(&self, volume: &Volume, pod: &str, read_only: bool) -> Result<PathBuf, Code> {
+        let (VolumePath { id, path }, target) =
+            (at(volume, &self.staging(volume)), self.dir.join(pod));
+        let request = csi::PublishRequest {
+            id,
+            staging_path: path,
+            target_path: target.display().to_string(),
+            access: Some(access()),
+            read_only,
+            secrets: self.secret.clone(),
+            context: volume.context.clone(),
+        };
+        self.call("node", async |it| {
+            NodeClient::new(it)
+                .node_publish_volume(request.clone())
+                .await
+        })
+        .map(|_| target)
+    }
+
+    pub fn statistics(&self, volume: &Volume, pod: &Path) -> Result<Statistics, Code> {
+        self.call("node", async |it| {
+            let mut reply = NodeClient::new(it)
+                .node_get_volume_stats(at(volume, pod))
+                .await?;
+            // Other tests use up inodes.
+            reply.get_mut().amounts.truncate(1);
+            Ok(reply)
+        })
+    }
+
+    /// Unpublishes and unstages.
+    pub fn release(&self, volume: &Volume, pods: &[&Path]) {
+        for pod in pods {
+            self.call("node", async |it| {
+                NodeClient::new(it)
+                    .node_unpublish_volume(at(volume, pod))
+                    .await
+            })
+            .unwrap();
+            assert!(!pod.exists());
+        }
+        self.call("node", async |it| {
+            NodeClient::new(it)
+                .node_unstage_volume(at(volume, &self.staging(volume)))
+                .await
+        })
+        .unwrap();
+        fs::remove_dir(self.staging(volume)).unwrap();
+    }
+}

@@ -126,6 +126,14 @@ impl Quota {
         }
     }
 
+    /// Returns whether the tree is being tagged or deleted.
+    pub fn needs_walk(&self) -> bool {
+        match self.state() {
+            QuotaState::QuotaScanning | QuotaState::QuotaDeleting => true,
+            QuotaState::QuotaActive | QuotaState::QuotaMissing => false,
+        }
+    }
+
     /// Returns whether `path` is above, at or below the recorded path.
     pub fn overlaps(&self, path: &str) -> bool {
         Path::new(path).starts_with(&self.path) || Path::new(&self.path).starts_with(path)
@@ -209,6 +217,7 @@ impl Volume {
                 .fold(Usage::default(), |sum, it| sum.plus(it.of(quota.project()))),
             state: match quota.state() {
                 QuotaState::QuotaDeleting => "deleting",
+                QuotaState::QuotaMissing => "missing",
                 _ if sets.len() < self.sets.len() => "partial",
                 QuotaState::QuotaScanning => "scanning",
                 QuotaState::QuotaActive if sets.values().any(|it| it.is_counting) => "counting",

@@ -151,18 +151,23 @@ async fn reports(name: &str, session: &Session<'_>) -> Result<Vec<QuotaReport>, 
     Ok(volume.quota_reports(&status.bricks))
 }
 
+/// Updates the recorded paths of renamed directories.
+pub async fn refresh_paths(name: &str, session: &Session<'_>) -> Result<(), Failure> {
+    let refresh = VolumeQuotaRequest {
+        volume: name.to_owned(),
+        action: QuotaAction::QuotaRefreshPaths.into(),
+        ..VolumeQuotaRequest::default()
+    };
+    send(refresh, session).await.map(drop)
+}
+
 async fn list(
     name: &str,
     resource: Resource,
     paths: &[&str],
     session: &Session<'_>,
 ) -> Result<Report, Failure> {
-    let refresh = VolumeQuotaRequest {
-        volume: name.to_owned(),
-        action: QuotaAction::QuotaRefreshPaths.into(),
-        ..VolumeQuotaRequest::default()
-    };
-    let refreshed = send(refresh, session).await;
+    let refreshed = refresh_paths(name, session).await;
     let reports = reports(name, session).await?;
     if let Err(why) = refreshed {
         print_status(&format!(
@@ -216,7 +221,7 @@ async fn list(
         Dialect::current().add_note(
             &mut text,
             &format!(
-                "The usage of {} is not exact: {}.",
+                "The directory {} is in the state '{}', so its usage is not exact.",
                 escape_controls(&report.quota.path),
                 report.state
             ),

@@ -47,7 +47,7 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
         } => {
             let client = Some(SetRights {
                 name,
-                rights: parse_rights(&rights)?,
+                rights: prepare_rights(&rights, session).await?,
             });
             report_outcome(
                 "client add",
@@ -59,7 +59,7 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
         ClientCommand::Set { name, rights } => {
             let request = SetRights {
                 name,
-                rights: parse_rights(&rights)?,
+                rights: prepare_rights(&rights, session).await?,
             };
             report_outcome(
                 "client set",
@@ -77,6 +77,18 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
             &session.view().await?,
         ),
     }
+}
+
+/// The registry resolves a directory by its recorded path, so that must be current.
+async fn prepare_rights(
+    words: &[String],
+    session: &Session<'_>,
+) -> Result<HashMap<String, i32>, Failure> {
+    let rights = parse_rights(words)?;
+    for (volume, _) in rights.keys().filter_map(|it| it.split_once('/')) {
+        crate::quota::refresh_paths(volume, session).await?;
+    }
+    Ok(rights)
 }
 
 fn parse_rights(words: &[String]) -> Result<HashMap<String, i32>, Failure> {

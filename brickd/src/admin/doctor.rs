@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
-use mortar_proto::registry::{Peer, View};
+use mortar_proto::registry::{Peer, QuotaState, View, Volume};
 
 use super::health::{self, brick_name};
 use super::overview::{PoolOverview, VolumeOverview};
@@ -51,6 +51,7 @@ impl AdminService {
         for volume in &overview.volumes {
             findings.extend(volume_findings(volume, &unreachable, has_network_fault));
         }
+        findings.extend(view.volumes.values().flat_map(missing_quota_hints));
         findings.extend(mixed_releases_hint(&hosts));
         if view.peers.len() + 1 == VOTERS_SAFE && !view.volumes.is_empty() {
             findings.push(hint(
@@ -129,6 +130,21 @@ fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> 
         fault(&words, cure)
     });
     failed.chain(no_quorum).chain(overloaded).collect()
+}
+
+fn missing_quota_hints(volume: &Volume) -> impl Iterator<Item = Finding> {
+    let quotas = volume.quotas.iter().flat_map(|it| it.projects.values());
+    quotas
+        .filter(|it| it.state() == QuotaState::QuotaMissing)
+        .map(|it| {
+            hint(
+                &format!(
+                    "the quota of {:?} in volume {} has no directory",
+                    it.path, volume.name
+                ),
+                "set its limit again, or remove it, with 'mortar volume quota'",
+            )
+        })
 }
 
 fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {

@@ -43,7 +43,13 @@ impl AdminService {
                 "a limit must be below 8 EB, and a soft limit at most 100 %",
             ));
         }
-        let volume = self.current_volume(name).await?;
+        self.registry_barrier().await?;
+        let volume = match self.volume(name) {
+            Err(_) if request.project != 0 && !self.registry.view().peers.is_empty() => {
+                return Ok(None);
+            }
+            found => found?,
+        };
         let named = volume
             .quotas
             .as_ref()
@@ -52,7 +58,7 @@ impl AdminService {
         let (path, mut id) = (normalize(&request.path), request.project);
         match (request.action(), named) {
             (QuotaAction::QuotaRefreshPaths, _) => {
-                return self.refresh_paths(&volume).await.map(|_| None);
+                return self.refresh_all(name).await.map(|_| None);
             }
             (QuotaAction::QuotaGet, named)
             | (QuotaAction::QuotaExpand | QuotaAction::QuotaDelete, named @ None) => {
@@ -79,6 +85,14 @@ impl AdminService {
             }
             (QuotaAction::QuotaRescan, _) => {
                 let old = self.existing_quota(&volume, &path?).await?;
+                let old = self.refresh(&volume, &old).await?;
+                if old.state() == QuotaState::QuotaMissing {
+                    return Err(Refusal(format!(
+                        "{}: {}",
+                        old.path,
+                        missing_directory(name)
+                    )));
+                }
                 id = self
                     .update_quota(name, old, |it| it.set_state(QuotaState::QuotaScanning))
                     .await?;
@@ -109,11 +123,7 @@ impl AdminService {
 
     /// Waits for the walk of quota `id`, and until the reachable bricks enforce the settings.
     async fn settle(&self, name: &str, id: u32) -> Option<()> {
-        let is_settled = |it: &&Quotas| {
-            it.projects
-                .get(&id)
-                .is_none_or(|it| it.state() == QuotaState::QuotaActive)
-        };
+        let is_settled = |it: &&Quotas| it.projects.get(&id).is_none_or(|it| !it.needs_walk());
         loop {
             let view = self.registry.view();
             if let Some(quotas) = view.volumes.get(name)?.quotas.as_ref().filter(is_settled)
@@ -155,7 +165,10 @@ impl AdminService {
             .with_tree(volume, path, move |tree| tree.resolve(&owned))
             .await?;
         match quotas.projects.values().find(|it| it.root() == root.gfid) {
-            Some(old) => self.update_quota(&volume.name, old.clone(), set).await,
+            Some(old) => {
+                self.update_quota(&volume.name, self.refresh(volume, old).await?, set)
+                    .await
+            }
             None => self.add_quota(volume, root, path, set).await,
         }
     }
@@ -177,7 +190,10 @@ impl AdminService {
             volume = self.current_volume(&volume.name).await?;
         }
         if let Some(existing) = enabled(&volume)?.at(path) {
-            return Ok(existing.id);
+            let existing = self.refresh(&volume, existing).await?;
+            if existing.path == path && existing.state() != QuotaState::QuotaMissing {
+                return Ok(existing.id);
+            }
         }
         let owned = path.to_owned();
         let root = self
@@ -220,26 +236,28 @@ impl AdminService {
                 || it.overlaps(path)
                 || it.state() == QuotaState::QuotaScanning && !it.is_provisioned
         };
-        if enabled(volume)?.projects.values().any(may_nest) {
-            for removed in self
-                .refresh_paths(volume)
-                .await?
-                .into_iter()
-                .filter(|it| it.path == path)
-            {
-                self.swap_quota(&volume.name, Some(removed), None).await?;
-            }
-        }
-        let id = ProjectId::random().0;
+        let refreshed = match enabled(volume)?.projects.values().any(may_nest) {
+            true => self.refresh_all(&volume.name).await?,
+            false => Vec::new(),
+        };
+        let missing = refreshed
+            .into_iter()
+            .find(|it| it.path == path && it.state() == QuotaState::QuotaMissing);
+        // The id keeps claims and confined clients attached to a directory that was created anew.
+        let id = missing
+            .as_ref()
+            .map_or_else(|| ProjectId::random().0, |it| it.id);
         let mut new = Quota {
             id,
             root_hi: root.gfid.hi,
             root_lo: root.gfid.lo,
             path: path.to_owned(),
-            ..Quota::default()
+            state: QuotaState::QuotaScanning.into(),
+            is_provisioned: false,
+            ..missing.clone().unwrap_or_default()
         };
         init(&mut new);
-        self.swap_quota(&volume.name, None, Some(new))
+        self.swap_quota(&volume.name, missing, Some(new))
             .await
             .map(|()| id)
     }
@@ -265,32 +283,42 @@ impl AdminService {
         })
     }
 
-    /// Records the paths of renamed directories. Returns the quotas whose directory was removed.
-    async fn refresh_paths(&self, volume: &Volume) -> Result<Vec<Quota>, Refusal> {
-        let mut removed = Vec::new();
-        for quota in enabled(volume)?
-            .projects
-            .values()
-            .filter(|it| it.state() != QuotaState::QuotaDeleting)
-        {
-            let (root, hint) = (quota.root(), quota.path.clone());
-            match self
-                .with_tree(volume, &quota.path, move |tree| tree.path_of(root, &hint))
-                .await?
-            {
-                None => removed.push(quota.clone()),
-                Some(path) if path == quota.path => {}
-                // Whoever has moved a provisioned directory wants to keep it.
-                Some(path) => {
-                    _ = self
-                        .update_quota(&volume.name, quota.clone(), |it| {
-                            (it.path, it.is_provisioned) = (path, false)
-                        })
-                        .await?
-                }
-            }
+    async fn refresh_all(&self, name: &str) -> Result<Vec<Quota>, Refusal> {
+        let (volume, mut refreshed) = (self.current_volume(name).await?, Vec::new());
+        for quota in enabled(&volume)?.projects.values() {
+            refreshed.push(self.refresh(&volume, quota).await?);
         }
-        Ok(removed)
+        Ok(refreshed)
+    }
+
+    /// Records that the directory was renamed or removed, or has lost its tag in a restore or merge.
+    async fn refresh(&self, volume: &Volume, old: &Quota) -> Result<Quota, Refusal> {
+        let mut new = old.clone();
+        if old.state() == QuotaState::QuotaDeleting {
+            return Ok(new);
+        }
+        let new = self
+            .with_tree(volume, &old.path, move |tree| {
+                let Some(path) = tree.path_of(new.root(), &new.path)? else {
+                    new.set_state(QuotaState::QuotaMissing);
+                    return Ok(new);
+                };
+                if new.state() == QuotaState::QuotaMissing
+                    || tree.attributes(Node::new(new.root()))?.project != new.id
+                {
+                    new.set_state(QuotaState::QuotaScanning);
+                }
+                // Whoever has moved a provisioned directory wants to keep it.
+                Ok(Quota {
+                    is_provisioned: new.is_provisioned && path == new.path,
+                    path,
+                    ..new
+                })
+            })
+            .await?;
+        self.update_quota(&volume.name, old.clone(), |it| it.clone_from(&new))
+            .await?;
+        Ok(new)
     }
 
     /// A quota ends with its last limit.
@@ -332,13 +360,18 @@ impl AdminService {
     }
 
     async fn current_volume(&self, name: &str) -> Result<Volume, Refusal> {
+        self.registry_barrier().await?;
+        self.volume(name)
+    }
+
+    async fn registry_barrier(&self) -> Result<(), Refusal> {
         let barrier = tokio::time::timeout(REGISTRY_TIMEOUT, self.registry.current_view()).await;
         barrier
             .unwrap_or_else(|_| {
                 Err("the registry has no quorum: see 'mortar registry status'".to_owned())
             })
-            .map_err(Refusal)?;
-        self.volume(name)
+            .map(drop)
+            .map_err(Refusal)
     }
 
     /// Runs `work` on a thread that a shutdown does not wait for. `path` names its subject in errors.
@@ -362,6 +395,13 @@ impl AdminService {
             error => format!("{path} in volume {name}: {error}"),
         }))
     }
+}
+
+/// The cause and cure of the state `missing`.
+fn missing_directory(volume: &str) -> String {
+    format!(
+        "the directory of this quota was removed, so it limits nothing: set its limit again, or remove it, with 'mortar volume quota {volume}'"
+    )
 }
 
 fn enabled(volume: &Volume) -> Result<&Quotas, Refusal> {

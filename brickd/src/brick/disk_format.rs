@@ -397,7 +397,7 @@ mod tests {
                 assert!(cut_short.is_none() || cut == 17, "{cut}");
             }
         }
-        assert_eq!(ObjectXattr::decode(&[3; 17], 0), None);
+        assert_eq!(ObjectXattr::decode(&[4; 17], 0), None);
         assert_eq!(ObjectXattr::decode(&[], 0), None);
     }
 
@@ -509,5 +509,19 @@ mod tests {
             .secs,
             TIME_SECS_MAX
         );
+    }
+
+    #[test]
+    fn project_extends_the_longest_value_to_the_maximum() {
+        let untagged = ObjectXattr::decode(&VERSION_1_XATTR, 0).unwrap();
+        let tagged = ObjectXattr {
+            project: ProjectId(0x0403_0201),
+            ..untagged
+        };
+        let mut expected = [untagged.encode().bytes(), &[1, 2, 3, 4]].concat();
+        assert_eq!((expected[0], expected.len()), (2, XATTR_BYTES_MAX));
+        (expected[0], expected[17]) = (3, expected[17] | 8);
+        assert_eq!(tagged.encode().bytes(), expected);
+        assert_eq!(ObjectXattr::decode(&expected, 0), Some(tagged));
     }
 }

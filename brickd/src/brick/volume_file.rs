@@ -216,7 +216,8 @@ impl VolumeFile {
             && (VERSION_OLDEST..=VERSION_PROJECTS).contains(&number(8)?)
             && number(12)? as usize == message.len()
             && sum == xxh3_64(message);
-        whole.then(|| VolumeFile::decode(message).ok()).flatten()
+        let file = whole.then(|| VolumeFile::decode(message).ok())??;
+        (file.usage.is_some() == (number(8)? == VERSION_PROJECTS)).then_some(file)
     }
 }
 

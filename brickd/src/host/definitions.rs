@@ -43,6 +43,12 @@ impl BrickHost {
                     if checked.contains_key(&id) || !self.lock_running().contains_key(&id) {
                         continue;
                     }
+                    if stored(brick).is_ok_and(|it| definition::has_lost_quotas(&it, &view, volume))
+                    {
+                        // The brick has started without a quorum. The next round retries.
+                        let _ = self.reconcile_definition(&view, volume, brick);
+                        continue;
+                    }
                     match self.store_definition(&volume.name, brick) {
                         Ok(()) => drop(checked.insert(id, stamp)),
                         Err(error) => {
@@ -120,7 +126,11 @@ impl BrickHost {
             Ok(_) | Err(_) => return Ok(DefinitionStatus::Current),
         };
         // This peer's view may merely lag behind the registry.
-        if let Ok(current) = self.control.block_on(self.registry.barrier())
+        let current = self.control.block_on(self.registry.barrier());
+        if current.is_err() && definition::has_lost_quotas(&stored, view, volume) {
+            return Ok(DefinitionStatus::Current);
+        }
+        if let Ok(current) = current
             && let Some(volume) = current.volumes.get(&volume.name)
             && !definition::is_later(&stored, &current, volume)
         {

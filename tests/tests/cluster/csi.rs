@@ -180,3 +180,47 @@ fn two_hundred_claims_leave_nothing_behind() {
         }
     }
 }
+
+#[test]
+fn rename_stops_a_deletion_and_a_rescan_does_not() {
+    const FILES: usize = 1_500;
+    let cluster = Cluster::three_peers_and(1, &["node"]);
+    let (kubelet, mount) = (
+        Kubelet::start(&cluster, "node"),
+        cluster.mount("node", "gfs01:/v01", ""),
+    );
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    (0..FILES).for_each(|it| drop(File::create(mount.join(format!("csi/claim/{it}"))).unwrap()));
+    let count = |dir| {
+        fs::read_dir(cluster.brick("gfs01").join(dir))
+            .unwrap()
+            .count()
+    };
+    cluster
+        .mortar("gfs01", "volume set v01 features.read-only on")
+        .ok();
+    let left = std::thread::scope(|scope| {
+        scope.spawn(|| kubelet.delete(&claim));
+        wait_until(SOON, "the deletion is recorded", || {
+            crate::quota::quota(&cluster, "list")
+                .ok()
+                .contains("deleting")
+        });
+        assert!(
+            crate::quota::quota(&cluster, "rescan /csi/claim")
+                .refused()
+                .contains("being deleted")
+        );
+        cluster
+            .mortar("gfs01", "volume set v01 features.read-only off")
+            .ok();
+
+        wait_until(SOON, "the deletion begins", || count("csi/claim") < FILES);
+        fs::rename(mount.join("csi/claim"), mount.join("rescued")).unwrap();
+        count("rescued")
+    });
+    wait_until(SOON, "the deletion ends", || {
+        cluster.volume(VOLUME).quotas.unwrap().projects.is_empty()
+    });
+    assert!(count("rescued") + 32 >= left);
+}

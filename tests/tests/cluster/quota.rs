@@ -33,7 +33,7 @@ fn volume(sets: usize) -> (Cluster, Mount) {
     (cluster, mount)
 }
 
-fn quota(cluster: &Cluster, words: &str) -> CommandOutput {
+pub fn quota(cluster: &Cluster, words: &str) -> CommandOutput {
     cluster
         .any_peer()
         .mortar(&format!("volume quota v01 {words}"))
@@ -69,7 +69,7 @@ fn listed(cluster: &Cluster, path: &str) -> (String, Usage) {
 
 /// Removed files are freed in the background.
 #[track_caller]
-fn wait_for_usage(cluster: &Cluster, path: &str, expected: Usage) {
+pub fn wait_for_usage(cluster: &Cluster, path: &str, expected: Usage) {
     let began = Instant::now();
     while let found = listed(cluster, path)
         && found != ("active".to_owned(), expected)

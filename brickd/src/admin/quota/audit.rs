@@ -18,9 +18,9 @@ impl AdminService {
         volume: &Volume,
         states: Vec<&BrickState>,
     ) -> Result<Vec<CheckFinding>, Refusal> {
-        let Some(quotas) = volume.enabled_quotas() else {
+        if volume.enabled_quotas().is_none() {
             return Ok(Vec::new());
-        };
+        }
         let online = volume
             .bricks
             .iter()
@@ -28,9 +28,19 @@ impl AdminService {
         let mut findings = try_join_all(online.map(|it| self.recount(view, volume, it)))
             .await?
             .concat();
+        let quotas = self.refresh_all(&volume.name).await?;
+        findings.extend(
+            quotas
+                .iter()
+                .filter(|it| it.state() == QuotaState::QuotaMissing)
+                .map(|it| CheckFinding {
+                    path: it.path.clone(),
+                    what: super::missing_directory(&volume.name),
+                    ..CheckFinding::default()
+                }),
+        );
         for quota in quotas
-            .projects
-            .values()
+            .iter()
             .filter(|it| it.state() == QuotaState::QuotaActive)
         {
             let what = format!(
@@ -45,8 +55,14 @@ impl AdminService {
                 }
             });
             findings.extend(untagged.await?.into_iter().map(|path| CheckFinding {
+                what: match quotas.iter().any(|it| it.path == path && it.id != quota.id) {
+                    true => format!(
+                        "its quota is nested in that of {}: remove one of them",
+                        quota.path
+                    ),
+                    false => what.clone(),
+                },
                 path,
-                what: what.clone(),
                 ..CheckFinding::default()
             }));
         }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::admin::{AdminService, Refusal};
 
-/// Maximum number of concurrent scans on one host, and of deletions.
+/// Maximum number of concurrent jobs of each kind on one host.
 const JOBS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
@@ -22,52 +22,95 @@ fn responsible_peer(volume: &Volume) -> Option<u64> {
     (volume.status() == VolumeStatus::VolumeStarted).then_some(brick.peer)
 }
 
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum Job {
+    /// Examines all quota directories once under these epochs. A restore or merge begins an epoch.
+    Refresh(Vec<u64>),
+    Walk(u32, QuotaState),
+}
+
+impl Job {
+    fn of(volume: &Volume) -> Vec<(String, Job)> {
+        let Some(quotas) = volume.enabled_quotas() else {
+            return Vec::new();
+        };
+        let epochs = volume
+            .sets
+            .iter()
+            .filter_map(|it| Some(it.epoch.as_ref()?.id));
+        let walks = quotas
+            .projects
+            .values()
+            .filter(|it| it.needs_walk())
+            .map(|it| Job::Walk(it.id, it.state()));
+        walks
+            .chain([Job::Refresh(epochs.collect())])
+            .map(|it| (volume.name.clone(), it))
+            .collect()
+    }
+
+    fn kind(&self) -> Option<QuotaState> {
+        match self {
+            Job::Refresh(_) => None,
+            Job::Walk(_, state) => Some(*state),
+        }
+    }
+}
+
 impl AdminService {
     /// Runs until the registry stops.
     pub async fn run_quota_jobs(self, mut views: watch::Receiver<Arc<View>>) {
-        let (mut jobs, mut running) = (
-            FuturesUnordered::new(),
-            HashSet::<(String, u32, QuotaState)>::new(),
-        );
+        let mut jobs = FuturesUnordered::new();
+        let (mut running, mut refreshed) = (HashSet::<(String, Job)>::new(), HashSet::new());
         loop {
             let (view, me) = (
                 Arc::clone(&views.borrow_and_update()),
                 self.registry.local().id,
             );
-            for volume in view
+            // The random order of a new set keeps failing jobs from starving the others.
+            let due: HashSet<_> = view
                 .volumes
                 .values()
                 .filter(|it| responsible_peer(it) == Some(me))
-            {
-                for quota in volume
-                    .quotas
+                .flat_map(Job::of)
+                .collect();
+            refreshed.retain(|it| due.contains(it));
+            for job in due.difference(&refreshed) {
+                if running
                     .iter()
-                    .flat_map(|it| it.projects.values())
-                    .filter(|it| it.state() != QuotaState::QuotaActive)
+                    .filter(|it| it.1.kind() == job.1.kind())
+                    .count()
+                    < JOBS_MAX
+                    && running.insert(job.clone())
                 {
-                    let job = (volume.name.clone(), quota.id, quota.state());
-                    if running.iter().filter(|it| it.2 == job.2).count() < JOBS_MAX
-                        && running.insert(job.clone())
-                    {
-                        let admin = &self;
-                        jobs.push(async move {
-                            if let Err(why) = admin.run_job(&job.0, job.1, job.2).await {
-                                tracing::info!(volume = job.0, state = ?job.2, %why, "the walk of a quota's directory was interrupted; will retry");
-                                tokio::time::sleep(RETRY_DELAY).await;
-                            }
-                            job
-                        });
-                    }
+                    jobs.push(self.attempt(job.clone()));
                 }
             }
             tokio::select! {
-                Some(job) = jobs.next() => { running.remove(&job); }
+                Some((job, outcome)) = jobs.next() => {
+                    running.remove(&job);
+                    if let (Job::Refresh(_), Ok(())) = (&job.1, outcome) {
+                        refreshed.insert(job);
+                    }
+                }
                 changed = views.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    async fn run_job(&self, name: &str, id: u32, state: QuotaState) -> Result<(), Refusal> {
+    async fn attempt(&self, (volume, job): (String, Job)) -> ((String, Job), Result<(), Refusal>) {
+        let outcome = match job {
+            Job::Refresh(_) => self.refresh_all(&volume).await.map(drop),
+            Job::Walk(id, state) => self.walk(&volume, id, state).await,
+        };
+        if let Err(why) = &outcome {
+            tracing::info!(volume, ?job, %why, "a quota job was interrupted; will retry");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        ((volume, job), outcome)
+    }
+
+    async fn walk(&self, name: &str, id: u32, state: QuotaState) -> Result<(), Refusal> {
         // A stale view must not delete anything.
         let volume = self.current_volume(name).await?;
         let find = |it: &Volume| {

@@ -16,6 +16,9 @@ const PASSES_MAX: usize = 4;
 /// Maximum number of untagged objects that a verification reports.
 const UNTAGGED_MAX: usize = 20;
 
+/// A deletion notices a rename of its directory within this many entries.
+const ENTRIES_PER_CHECK: usize = 32;
+
 fn is_directory(entry: &DirEntry) -> bool {
     entry.r#type << 12 == libc::S_IFDIR
 }
@@ -113,7 +116,11 @@ impl Tree {
 
     /// Removes the directory of a provisioned quota with all its files. A directory that was renamed stays.
     pub fn delete(&self, quota: &Quota) -> Result<(), FsError> {
-        if self.path_of(quota.root(), &quota.path)?.as_ref() != Some(&quota.path) {
+        let is_in_place = || {
+            self.path_of(quota.root(), &quota.path)
+                .map(|it| it.as_ref() == Some(&quota.path))
+        };
+        if !is_in_place()? {
             return Ok(());
         }
         let (above, name) = quota
@@ -123,13 +130,29 @@ impl Tree {
             .ok_or(FsError::Invalid)?;
         let top = self.resolve(above)?;
         let mut pending = vec![(top, Bytes::from(name.to_owned()), Node::new(quota.root()))];
+        let mut entries = 0;
         while let Some((parent, name, directory)) = pending.last().cloned() {
+            let is_foreign = |it: &Quota| it.id != quota.id && it.root() == directory.gfid;
+            if !is_in_place()?
+                || self.with_volume(|it| {
+                    it.quotas
+                        .iter()
+                        .flat_map(|it| it.projects.values())
+                        .any(is_foreign)
+                })?
+            {
+                return Ok(());
+            }
             let before = pending.len();
             if self.with_volume(|it| Options::of(it).access)? == Access::ReadOnly {
                 return Err(FsError::ReadOnly);
             }
             unless_removed(self.each_entry(directory, |entry| {
                 self.check_wanted(quota)?;
+                entries += 1;
+                if entries % ENTRIES_PER_CHECK == 0 && !is_in_place()? {
+                    return Err(FsError::Interrupted);
+                }
                 if is_directory(entry) {
                     pending.push((directory, entry.name.clone(), Node::of_entry(entry)));
                     return Ok(());

@@ -58,7 +58,25 @@ pub fn mark_restored(backup: &mut View, id: u64) {
 
 /// Returns whether a brick's definition `stored` is newer than `volume` in the registry `view`.
 pub fn is_later(stored: &View, view: &View, volume: &Volume) -> bool {
-    is_later_than_backup(stored, volume) || has_later_layout(stored, view, volume)
+    is_later_than_backup(stored, volume)
+        || has_later_layout(stored, view, volume)
+        || has_lost_quotas(stored, view, volume)
+}
+
+/// Returns whether `stored` is newer only in its quotas. Its brick can run meanwhile.
+pub fn has_lost_quotas(stored: &View, view: &View, volume: &Volume) -> bool {
+    stored.generation == view.generation
+        && has_later_quotas(stored, volume)
+        && !is_later_than_backup(stored, volume)
+        && !has_later_layout(stored, view, volume)
+}
+
+fn has_later_quotas(stored: &View, volume: &Volume) -> bool {
+    let version = |it: &Volume| it.quotas.as_ref().map(|it| it.version);
+    stored
+        .volumes
+        .get(&volume.name)
+        .is_some_and(|theirs| theirs.id == volume.id && version(theirs) > version(volume))
 }
 
 /// Returns whether `stored` has a layout that the registry `view` has lost. This detects a rollback
@@ -76,7 +94,7 @@ fn has_later_layout(stored: &View, view: &View, volume: &Volume) -> bool {
 
 /// Returns whether a brick holds a newer definition of `volume` than the registry backup from which
 /// the volume was restored. The brick's definition, `stored`, is newer if it has a later version or
-/// records a rebalance that `volume` lacks.
+/// records a rebalance or quotas that `volume` lacks.
 ///
 /// Returns `false` if `volume` was never restored. A definition that was written after the restore,
 /// or for another volume, is ignored.
@@ -89,6 +107,7 @@ fn is_later_than_backup(stored: &View, volume: &Volume) -> bool {
         && theirs.restored.as_ref().map(|it| it.id) != Some(restored.id)
         && (version_of(stored, theirs) > (restored.generation, restored.index)
             || theirs.rebalance.is_some() && volume.rebalance.is_none()
+            || has_later_quotas(stored, volume)
             || theirs.moves_directories && !volume.moves_directories)
 }
 
@@ -108,7 +127,7 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
 /// Brings a volume that was restored from an outdated registry backup up to date in `view`. Takes
 /// the bricks, their peers and the options from `stored`, the newer volume definition found on a
 /// brick. If options were changed since the restore, the current options are kept. Does nothing
-/// unless `stored` is newer than the backup, or has a later layout.
+/// unless `stored` is newer than the backup, or has a later layout or later quotas.
 ///
 /// Fails on a conflict: `stored` and the current volume both list other bricks than the backup.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
@@ -117,6 +136,11 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
         return Err("a volume definition must contain exactly one volume".to_owned());
     };
     let mut volume = super::volume_mut(view, &theirs.name)?.clone();
+    if has_later_quotas(stored, &volume) {
+        volume.quotas.clone_from(&theirs.quotas);
+        view.level = view.level.max(stored.level);
+        view.volumes.insert(volume.name.clone(), volume.clone());
+    }
     let Some(restored) = volume
         .restored
         .clone()
@@ -143,7 +167,6 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     if is_newer && volume.options == restored.options {
         volume.options.clone_from(&theirs.options);
     }
-    adopt_quotas(&mut volume, theirs);
     if theirs.moves_directories && (is_newer || !volume.moves_directories) {
         adopt_migration_state(&mut volume, theirs);
     }
@@ -196,7 +219,6 @@ fn adopt_after_rollback(
     let layout_version = volume.layout_version.max(theirs.layout_version);
     adopt_bricks(&mut volume, theirs, &peers);
     volume.layout_version = layout_version;
-    adopt_quotas(&mut volume, theirs);
     volume.options.clone_from(&theirs.options);
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     view.peers.extend(peers.into_values().map(|it| (it.id, it)));
@@ -262,13 +284,6 @@ fn origin(id: u64, (generation, index): (u64, u64), volume: &Volume) -> Restored
         index,
         bricks: brick_ids(volume),
         options: volume.options.clone(),
-    }
-}
-
-fn adopt_quotas(volume: &mut Volume, theirs: &Volume) {
-    let version = |it: &Volume| it.quotas.as_ref().map(|it| it.version);
-    if version(theirs) > version(volume) {
-        volume.quotas.clone_from(&theirs.quotas);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The commands that change a volume's quotas.
 
 use mortar_proto::registry::change_quotas::What;
-use mortar_proto::registry::{ChangeQuotas, Quota, Quotas, SwapQuota, View};
+use mortar_proto::registry::{ChangeQuotas, Quota, QuotaState, Quotas, SwapQuota, View};
 
 /// Maximum number of quotas in one volume.
 const QUOTAS_MAX: usize = 4096;
@@ -51,7 +51,7 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
         quotas
             .projects
             .get(&id)
-            .is_some_and(|it| it.state() != mortar_proto::registry::QuotaState::QuotaDeleting)
+            .is_some_and(|it| it.state() != QuotaState::QuotaDeleting)
     };
     if let Some((client, quota)) = confined
         .filter(|it| !is_kept(it.1.id))
@@ -68,13 +68,28 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
 
 fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), String> {
     let id = new.as_ref().or(old.as_ref()).map_or(0, |it| it.id);
+    // Two commands may record the same observation.
+    if quotas.projects.get(&id) == new.as_ref() {
+        return Ok(());
+    }
     if id == 0 || quotas.projects.remove(&id) != *old {
         return Err(
             "another command has just changed this quota: run the command again".to_owned(),
         );
     }
-    if let (None, Some(new)) = (old, new) {
-        check_new(quotas, new)?;
+    match (old, new) {
+        (Some(old), Some(new))
+            if old.state() == QuotaState::QuotaDeleting && new.state != old.state =>
+        {
+            return Err(format!(
+                "{} is being deleted: wait, or remove its limits to keep what is left",
+                old.path
+            ));
+        }
+        (old, Some(new)) if old.as_ref().map(Quota::root) != Some(new.root()) => {
+            check_new(quotas, new)?
+        }
+        _ => {}
     }
     quotas.projects.extend(new.clone().map(|it| (id, it)));
     Ok(())

@@ -140,7 +140,7 @@ impl Fs {
                     true => WriteOrigin::Append,
                     false => WriteOrigin::Syscall,
                 };
-                self.buffer_write(caller, &file, (offset, bytes), flags)
+                self.buffer_write(caller, node, &file, (offset, bytes), flags)
                     .and_then(|is_buffered| match is_buffered {
                         true => Ok(bytes.len() as u32),
                         false => {
@@ -191,6 +191,7 @@ impl Fs {
     fn buffer_write(
         self: &Arc<Self>,
         caller: Caller,
+        node: NodeId,
         file: &File,
         (offset, bytes): (u64, &[u8]),
         flags: WriteFlags,
@@ -200,7 +201,13 @@ impl Fs {
         let is_plain = !(flags.direct || flags.append || flags.sync)
             && offset < BUFFERED_OFFSET_MAX
             && (1..=UPDATE_BYTES_MAX).contains(&bytes.len());
-        if is_plain && self.buffer(caller, file.gfid, Change::Write(offset, bytes))? {
+        // A hole counts towards a quota, which cannot refuse a buffered write.
+        let may_exceed_quota =
+            || self.router.has_quotas() && offset > self.buffered_size(node, file.gfid);
+        if is_plain
+            && !may_exceed_quota()
+            && self.buffer(caller, file.gfid, Change::Write(offset, bytes))?
+        {
             return Ok(true);
         }
         self.flush_writes(caller, file.gfid)?;

@@ -146,6 +146,20 @@ impl Fs {
         }
     }
 
+    /// Returns the last known size of a file, including its buffered writes.
+    pub(super) fn buffered_size(&self, node: NodeId, gfid: Gfid) -> u64 {
+        let state = self.write_behind.lock();
+        let known = self.inodes.last_attrs(node).map_or(0, |it| it.size);
+        let batches = state
+            .files
+            .get(&gfid)
+            .into_iter()
+            .flat_map(|it| it.buffer.batches());
+        batches
+            .flat_map(|it| &it.extents)
+            .fold(known, |size, it| size.max(it.offset + it.len))
+    }
+
     fn buffer_of<'a>(
         self: &Arc<Self>,
         state: &'a mut State,

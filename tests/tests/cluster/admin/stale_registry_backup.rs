@@ -205,3 +205,51 @@ fn a_replica_that_was_down_is_healed_after_a_restore_and_not_merged() {
         cluster.assert_healed_and_equal();
     }
 }
+
+#[test]
+fn quotas_survive_a_rollback_and_repeated_restores() {
+    let cluster = Cluster::three_peers();
+    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
+    let backups = cluster.scratch_dir("backup");
+    restart_all(&cluster, back_up);
+    cluster.wait_in_sync(VOLUME);
+    mortar("volume quota v01 enable");
+    for round in 0..3 {
+        let (backup, limit) = (
+            backups.join(round.to_string()),
+            (987_654_321 + round).to_string(),
+        );
+        mortar(&format!("registry backup {}", backup.display()));
+        mortar(&format!("volume quota v01 limit-objects / {limit}"));
+        let definition = cluster.brick("gfs01").join(".mortar/definition.json");
+        wait_until(WITHIN, "the brick stores the limit", || {
+            fs::read_to_string(&definition).is_ok_and(|it| it.contains(&limit))
+        });
+        if round == 0 {
+            restart_all(&cluster, roll_back);
+        } else {
+            PEERS[..3].iter().for_each(|it| {
+                cluster.host(it).stop_brickd();
+                fs::remove_dir_all(cluster.host(it).data_dir()).unwrap();
+            });
+            PEERS[..3]
+                .iter()
+                .for_each(|it| cluster.host(it).start_brickd());
+            mortar(&format!("registry restore {}", backup.display()));
+            for host in &PEERS[1..3] {
+                mortar(&format!("peer probe {host}"));
+            }
+        }
+        cluster.wait_in_sync(VOLUME);
+        wait_until(
+            WITHIN,
+            &format!("the limit of round {round} is back"),
+            || {
+                cluster
+                    .mortar("gfs01", "volume quota v01 list-objects")
+                    .combined_output()
+                    .contains(&limit)
+            },
+        );
+    }
+}

@@ -40,12 +40,20 @@ fn status_page_shows_the_pool_and_escapes_html_in_names() {
     run(mount, WITHIN).ok();
     std::fs::write(named.join("file"), "text").unwrap();
 
+    cluster.mortar("gfs01", "volume quota v01 enable").ok();
+    cluster
+        .mortar("gfs01", "volume quota v01 limit-usage / 123MB")
+        .ok();
+
     let page = "http://gfs01:24017/";
     let text = rendered_dom(client, page, &profile);
     for expected in [
         "<h2>Peers</h2>",
         "v01",
         "this host",
+        "<h3>Quotas</h3>",
+        "4.00 KiB",
+        "123 MiB",
         "&lt;img src=x onerror=alert(1)&gt;",
     ] {
         assert!(text.contains(expected), "{expected} is not in\n{text}");

@@ -332,3 +332,37 @@ fn replace_brick_rejects_a_disk_that_is_too_small() {
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
+
+#[test]
+fn quota_scan_waits_for_space() {
+    let (cluster, mount) = volume_on_small_disks(["mkfs.ext4 -q -F"; 2], [DISK_MIB; 2]);
+    fs::create_dir(mount.join("tenant")).unwrap();
+    let fillers = ["gfs01", "gfs02"].map(|it| cluster.host(it).brick("disk/filler"));
+    for filler in &fillers {
+        std::io::copy(
+            &mut std::io::repeat(1),
+            &mut fs::File::create(filler).unwrap(),
+        )
+        .unwrap_err();
+    }
+    let probe = mount.join("probe");
+    tests::cluster::wait_until(
+        std::time::Duration::from_secs(60),
+        "the volume is full",
+        || {
+            fs::create_dir(&probe)
+                .and_then(|()| fs::remove_dir(&probe))
+                .is_err()
+        },
+    );
+    for words in ["enable", "limit-usage /tenant 1GB"] {
+        crate::quota::quota(&cluster, words).ok();
+    }
+    assert!(
+        crate::quota::quota(&cluster, "list")
+            .ok()
+            .contains("scanning")
+    );
+    fillers.iter().for_each(|it| fs::remove_file(it).unwrap());
+    crate::quota::wait_for_usage(&cluster, "/tenant", [0, 0, 1]);
+}

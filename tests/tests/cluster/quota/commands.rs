@@ -129,6 +129,20 @@ fn quota_follows_its_directory_and_can_be_replaced() {
 
     fs::remove_dir_all(mount.join("a/b/moved")).unwrap();
     fs::create_dir(mount.join("a/b/moved")).unwrap();
+    assert_eq!(listed(&cluster, "/a/b/moved").0, "missing");
+    assert!(
+        quota(&cluster, "rescan /a/b/moved")
+            .refused()
+            .contains("limits nothing")
+    );
+    for command in ["doctor", "volume check v01"] {
+        assert!(
+            cluster
+                .mortar("gfs01", command)
+                .combined_output()
+                .contains("set its limit again")
+        );
+    }
     quota(&cluster, "limit-usage /a/b/moved 1MB").ok();
     wait_for_usage(&cluster, "/a/b/moved", [0, 0, 1]);
     quota(&cluster, "remove /a/b/moved").ok();

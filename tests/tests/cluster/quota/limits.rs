@@ -167,3 +167,16 @@ fn every_set_learns_that_the_limit_is_reached() {
         assert_eq!(errno(file.set_len(1)), EDQUOT);
     }
 }
+
+#[test]
+fn buffered_write_cannot_add_a_hole_beyond_the_limit() {
+    let (cluster, _) = volume(1);
+    cluster
+        .mortar("gfs01", "volume set v01 performance.write-behind on")
+        .ok();
+    quota(&cluster, "limit-usage /tenant 1GB").ok();
+    let mount = cluster.mount("client", super::SOURCE, "");
+    let file = File::create(mount.join("tenant/sparse")).unwrap();
+    file.write_all_at(b"x", 0).unwrap();
+    assert_eq!(errno(file.write_at(b"x", 100 << 30)), libc::EDQUOT);
+}

@@ -77,7 +77,8 @@ fn no_operation_reaches_an_object_outside() {
     let mut peer = RawClient::open(host, &volume);
     let [mine, my_file, theirs, their_file, untagged] =
         ["a/mine", "a/mine/file", "a/theirs", "a/theirs/file", "a"].map(|path| {
-            path.split('/').fold(Some(Gfid::ROOT), |parent, name| {
+            path.split('/').try_fold(Gfid::ROOT, |parent, name| {
+                let parent = Some(parent);
                 peer.request(op::Op::Lookup(Lookup {
                     parent,
                     name: name.into(),
@@ -167,4 +168,23 @@ fn no_operation_reaches_an_object_outside() {
             );
         }
     }
+}
+
+#[test]
+fn right_names_the_directory_that_is_now_at_its_path() {
+    let (cluster, whole) = confined();
+    let (mine, source) = (whole.join("a/mine"), format!("{SOURCE}/a/mine"));
+    let read = || fs::read_to_string(cluster.mount("client", &source, "").join("file")).unwrap();
+    fs::rename(&mine, whole.join("archive")).unwrap();
+    fs::rename(whole.join("a/theirs"), &mine).unwrap();
+    cluster
+        .mortar("gfs01", "client set client v01/a/mine=read-write")
+        .ok();
+    assert_eq!(read(), "a/theirs");
+
+    fs::remove_dir_all(&mine).unwrap();
+    fs::create_dir(&mine).unwrap();
+    fs::write(mine.join("file"), "restored").unwrap();
+    crate::quota::quota(&cluster, "limit-usage /a/mine 1GB").ok();
+    assert_eq!(read(), "restored");
 }

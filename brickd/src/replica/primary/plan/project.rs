@@ -12,7 +12,7 @@ use mortar_proto::data::{
 };
 use mortar_proto::registry::{Quota, QuotaState};
 
-use super::context::{check_name, gfid_of, is_dir};
+use super::context::{METADATA_BYTES, check_name, gfid_of, is_dir};
 use super::remote::{Dentry, is_internal};
 use super::{Context, PlanError, Planned, Prerequisite, RemoteObject, RemoteRequest};
 
@@ -26,7 +26,11 @@ pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Plan
     Ok(
         match object.project == op.project || context.quota(object.project).is_some_and(is_taken) {
             true => Planned::nothing(vec![gfid]),
-            false => Planned::disk(tag_step(gfid, op.project), vec![gfid]),
+            false => {
+                // The longer xattr may no longer fit into the inode.
+                context.check_space(METADATA_BYTES, 0)?;
+                Planned::disk(tag_step(gfid, op.project), vec![gfid]).using_bytes(METADATA_BYTES)
+            }
         },
     )
 }
@@ -195,6 +199,7 @@ impl Context<'_> {
         match dentry {
             _ if self.live_project(&object) != 0 => Ok(()),
             Dentry::Local(..) if !is_dir(&object) => {
+                self.check_space(METADATA_BYTES, 0)?;
                 Err(Prerequisite::Local(vec![tag_step(gfid_of(&object)?, project)]).into())
             }
             Dentry::Absent | Dentry::Local(..) | Dentry::Remote(_) => {

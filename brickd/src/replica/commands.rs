@@ -143,6 +143,9 @@ impl Replica {
         self.ports.notify_siblings();
         if *role == Role::Primary {
             self.begin_as_primary();
+        } else if *role == Role::Backup && self.store.stored_state().copied {
+            // The heal is durable. After a restart, this brick must not pass for a restored backup.
+            self.store_progress();
         } else if *role == Role::Out {
             // The tick queries the primary, which then starts the heal.
             self.in_background(|replica| replica.event(|core, now| core.tick(now)));

@@ -121,7 +121,7 @@ impl Replica {
         }
     }
 
-    fn store_progress(self: &Arc<Self>) {
+    pub(super) fn store_progress(self: &Arc<Self>) {
         if let Err(failure) = self.store_synced(0)
             && !failure.is_out_of_resources()
         {

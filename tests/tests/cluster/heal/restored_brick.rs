@@ -155,6 +155,30 @@ fn brick_restored_from_a_non_atomic_backup_does_not_take_over() {
 }
 
 #[test]
+fn healed_copy_is_an_ordinary_replica_as_soon_as_it_joins() {
+    let pool = Pool::new();
+    let [original, restored] = pool.hosts();
+    let count = |host: &Host, line| {
+        fs::read_to_string(host.log())
+            .unwrap()
+            .matches(line)
+            .count()
+    };
+    restored.stop_brickd();
+    run_on_host(restored, "mv DIR/disk/brick DIR/disk/old");
+    run_on_host(restored, "cp -a DIR/disk/old DIR/disk/brick");
+    for _ in 0..2 {
+        let joins = count(restored, "role=Backup");
+        restored.start_brickd();
+        wait_until(SYNCED_WITHIN, "the brick joins", || {
+            count(restored, "role=Backup") > joins
+        });
+        restored.stop_brickd();
+    }
+    assert_eq!(count(original, "heal: comparing everything"), 1);
+}
+
+#[test]
 fn a_set_is_restored_from_the_backup_of_one_brick() {
     let pool = Pool::new();
     let (mount, [empty, restored]) = (pool.mount(), pool.hosts());

@@ -141,6 +141,7 @@ impl Generator {
                 encoding::string::encode(tag, &word, to);
             }
             Type::Fixed64 => encoding::fixed64::encode(tag, pick(&self.ids, &mut self.random), to),
+            Type::Fixed32 => encoding::fixed32::encode(tag, &(self.number() as u32), to),
             Type::Bool => encoding::bool::encode(tag, &self.random.random(), to),
             Type::Enum => encoding::int32::encode(tag, &self.random.random_range(-1..12), to),
             Type::Uint32

@@ -67,6 +67,8 @@ fn a_brick_serves_again_after_its_process_ran_out_of_descriptors() {
         prlimit(brickd, Resource::Nofile, Rlimit { current, maximum }).unwrap();
     };
     limit(400);
+    // On a loaded machine, the first connections would time out before the last are made.
+    host.freeze_brickd();
     let idle: Vec<_> = (0..450)
         .map(|_| {
             let mut connection = host.connect(WITHIN).unwrap();
@@ -75,6 +77,7 @@ fn a_brick_serves_again_after_its_process_ran_out_of_descriptors() {
             connection
         })
         .collect();
+    host.thaw_brickd();
     fs::write(mount.join("beside-idle-connections"), "kept").unwrap();
     for command in ["volume status --check", "doctor"] {
         wait_for_report(host, command, "gfs01 has refused connections");

@@ -39,6 +39,10 @@ for sets in 1 2; do
         # Without a second directory, it would measure the brick's disk too.
         mortar bench "$pool/mnt" "$pool/mnt" --each $((400 / sets))ms >/dev/null 2>&1
     done
+    mortar volume set v01 performance.write-behind off
+    mortar volume quota v01 enable
+    mortar volume quota v01 limit-usage / 1TB
+    mortar bench "$pool/mnt" "$pool/mnt" --each $((400 / sets))ms >/dev/null 2>&1
     brick=$(sed -n 's/.* brick start //p' "$TMPDIR/demo")
     mortar brick stop "$brick"
     head -c 16M /dev/zero | split --bytes 4k --suffix-length 3 - "$pool/mnt/missed-"

@@ -52,6 +52,26 @@ impl Accounting {
         lock(&self.ledger).totals.of(project)
     }
 
+    /// Records that the handle of `object` was removed.
+    pub fn record_freed(&self, object: Gfid) {
+        if self.has_projects() {
+            lock(&self.ledger).record_freed(object);
+        }
+    }
+
+    /// Returns the charge of `object` after `step` has succeeded, if that needs no system call.
+    fn predict(&self, step: &Step, object: Gfid, before: Charge) -> Option<Charge> {
+        if let (Step::Write(write), Some((project, usage))) = (step, before)
+            && write.len > 0
+        {
+            let end = write.offset.saturating_add(write.len.into());
+            return Some(Some((project, Usage::of_file(end.max(usage.bytes)))));
+        }
+        // Other steps may create the object anew.
+        let only_removes = matches!(step, Step::Unlink(_) | Step::Rmdir(_) | Step::Free(_));
+        (only_removes && lock(&self.ledger).was_freed(object)).then_some(None)
+    }
+
     fn has_projects(&self) -> bool {
         self.has_projects.load(Ordering::Acquire)
     }
@@ -95,21 +115,43 @@ impl Inner {
             })?;
             self.accounting.has_projects.store(true, Ordering::Release);
         }
-        self.account(&charged_objects(step), apply)
+        self.account_with(Some(step), &charged_objects(step), apply)
     }
 
     /// Runs `change`, and counts its effect on `objects`, which are distinct.
-    pub fn account<T>(&self, objects: &[Gfid], change: impl FnOnce() -> T) -> T {
+    pub fn account<T>(
+        &self,
+        objects: &[Gfid],
+        change: impl FnOnce() -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
+        self.account_with(None, objects, change)
+    }
+
+    fn account_with<T>(
+        &self,
+        step: Option<&Step>,
+        objects: &[Gfid],
+        change: impl FnOnce() -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
         if objects.is_empty() || !self.accounting.has_projects() {
             return change();
         }
         self.accounting.begin(objects);
-        let before = Vec::from_iter(objects.iter().map(|it| self.measure(*it)));
+        let before = Vec::from_iter(objects.iter().map(|it| {
+            let cached = lock(&self.accounting.ledger).cached_charge(*it);
+            cached.map_or_else(|| self.measure(*it), |_| Ok(cached))
+        }));
         let outcome = change();
+        let applied = step.filter(|_| outcome.is_ok());
         for (object, before) in objects.iter().zip(before) {
+            let after = |before| {
+                applied
+                    .and_then(|it| self.accounting.predict(it, *object, before))
+                    .map_or_else(|| self.measure(*object), Ok)
+            };
             self.end_accounting(
                 *object,
-                before.and_then(|before| Ok((before, self.measure(*object)?))),
+                before.and_then(|before| Ok((before, after(before)?))),
             );
         }
         outcome

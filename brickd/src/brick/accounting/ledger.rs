@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use foldhash::HashSet;
+use foldhash::{HashMap, HashSet};
 use mortar_common::{Gfid, ProjectId};
 use mortar_proto::data::{Usage, UsageTable};
 
 use crate::brick::store::handle_bucket;
+
+/// Maximum number of cached charges. A full cache is emptied.
+const CACHED_CHARGES_MAX: usize = 14_000;
 
 /// What one object adds to a project. `None` if it is untagged or does not exist.
 pub type Charge = Option<(ProjectId, Usage)>;
@@ -19,6 +22,10 @@ pub struct Ledger {
     pub totals: UsageTable,
     /// The objects that are being changed or visited.
     in_flight: Vec<Gfid>,
+    /// The objects in flight whose handle was removed.
+    freed: Vec<Gfid>,
+    /// The charges of recently changed objects. Each saves a stat before the next change.
+    cached: HashMap<Gfid, (ProjectId, Usage)>,
     recount: Option<Recount>,
 }
 
@@ -58,9 +65,33 @@ impl Ledger {
         is_free
     }
 
+    pub fn cached_charge(&self, object: Gfid) -> Charge {
+        self.cached.get(&object).copied()
+    }
+
+    pub fn record_freed(&mut self, object: Gfid) {
+        self.cached.remove(&object);
+        if self.in_flight.contains(&object) {
+            self.freed.push(object);
+        }
+    }
+
+    /// Returns whether the change in flight has freed `object`.
+    pub fn was_freed(&self, object: Gfid) -> bool {
+        self.freed.contains(&object)
+    }
+
     /// Ends a change. A visit is a change without an effect.
     pub fn end(&mut self, object: Gfid, before: Charge, after: Charge) {
         self.in_flight.retain(|it| *it != object);
+        self.freed.retain(|it| *it != object);
+        if self.cached.len() >= CACHED_CHARGES_MAX {
+            self.cached.clear();
+        }
+        match after {
+            Some(charge) => self.cached.insert(object, charge),
+            None => self.cached.remove(&object),
+        };
         replace(&mut self.totals, before, after);
         let (Some(recount), bucket) = (&mut self.recount, handle_bucket(object)) else {
             return;
@@ -82,6 +113,7 @@ impl Ledger {
 
     /// Begins a recount. The buckets must be listed afterwards.
     pub fn begin_recount(&mut self) {
+        self.cached.clear();
         self.recount = Some(Recount::default());
     }
 

@@ -186,7 +186,7 @@ impl Inner {
         self.inode_cache.remove(gfid);
         let removed = remove_handle();
         self.inode_cache.remove(gfid);
-        removed
+        removed.inspect(|()| self.accounting.record_freed(gfid))
     }
 
     /// Frees a non-directory that has no directory entry left: removes its gfid handle and cached

@@ -1,8 +1,8 @@
 //! Types and helpers shared by all of Mortar: ids, placement, names, errors, logging, and
 //! process-level host settings.
 //!
-//! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidGenerator`]
-//! and [`cpu_latency`].
+//! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidGenerator`],
+//! [`busy_poll`] and [`cpu_latency`].
 
 pub mod busy_poll;
 pub mod cancellation;

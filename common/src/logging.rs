@@ -78,7 +78,23 @@ pub fn start(level: &str, file: Option<&Path>) -> Result<(), String> {
         None => subscriber.with_writer(io::stderr).init(),
         Some(file) => subscriber.with_writer(move || file.current()).init(),
     }
+    if file.is_some() {
+        log_panics();
+    }
     reopen_on_hangup(file).map_err(|error| format!("cannot install the SIGHUP handler: {error}"))
+}
+
+/// The standard error of a daemon is usually /dev/null.
+fn log_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        tracing::error!(
+            thread = std::thread::current().name(),
+            "{}",
+            panic.to_string().replace('\n', " ")
+        );
+    }));
 }
 
 /// A log file that can be reopened by path after rotation.
@@ -149,6 +165,21 @@ mod tests {
             filter_of("wraning")
                 .unwrap_err()
                 .contains("use error, warn")
+        );
+    }
+
+    #[test]
+    fn panic_of_any_thread_is_logged() {
+        let path = std::env::temp_dir().join(format!("mortar-panic-{}", std::process::id()));
+        start("error", Some(&path)).unwrap();
+        std::thread::spawn(|| panic!("on purpose"))
+            .join()
+            .unwrap_err();
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        assert!(
+            text.contains("logging.rs") && text.contains("on purpose"),
+            "{text}"
         );
     }
 

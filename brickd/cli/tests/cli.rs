@@ -285,7 +285,7 @@ fn mount_subcommand_behaves_like_the_mount_helper() {
     assert_eq!(ran.code, Some(1), "mount(8) exit status for a usage error");
     assert!(ran.err.contains("no-such-option"), "{}", ran.err);
     let ran = mortar(&format!(
-        "mount no-such-host.invalid:/v01 {at} -o log-file={at}/log"
+        "mount no-such-host.invalid:/v01 {at} -o log-file={at}/log,mount-timeout=1"
     ));
     assert_eq!(
         ran.code,

@@ -96,6 +96,17 @@ fn racing_and_killed_moves_make_no_directory_cycle() {
     run_seeds(Scenario::DirectoryMoves);
 }
 
+/// Where the search for a rare bug begins. An outdated seed only makes the search longer.
+fn first_seed(bug: Bug) -> u64 {
+    match bug {
+        Bug::UnsyncedDeletion => 851,
+        Bug::UnsyncedPointer => 209,
+        Bug::UnsyncedRemoteLink => 207,
+        Bug::NoDecision => 670,
+        _ => 0,
+    }
+}
+
 #[test]
 fn every_planted_bug_is_detected() {
     // Only release 0.2.0 wrote forwarding records.
@@ -132,7 +143,9 @@ fn every_planted_bug_is_detected() {
     ];
     for (bug, scenario) in others.into_iter().chain(unrecovered) {
         let fails = |seed, bug| catch_unwind(|| History::run(seed, scenario, bug, false)).is_err();
-        let found = (0..30 * SEEDS).find(|seed| fails(*seed, Some(bug)) && !fails(*seed, None));
+        let found = (0..30 * SEEDS)
+            .map(|it| first_seed(bug) + it)
+            .find(|seed| fails(*seed, Some(bug)) && !fails(*seed, None));
         println!("{bug:?}: found with seed {found:?}");
         assert!(found.is_some(), "{bug:?} was not detected");
     }

@@ -220,7 +220,9 @@ fn probe_and_mount_fail_against_a_foreign_service() {
         with_foreign_service(&cluster, banner, || {
             let output = cluster.mortar("gfs01", "peer probe gfs02").refused();
             assert!(output.contains("peer probe: failed: "), "{output}");
-            let mount = cluster.host("client").try_mount("gfs02:/v01", "");
+            let mount = cluster
+                .host("client")
+                .try_mount("gfs02:/v01", "mount-timeout=3");
             mount.err().expect("the mount should fail").refused();
         });
     }

@@ -132,7 +132,7 @@ fn invalid_mount_sources_and_options_are_rejected() {
         "gfs01:v01/../x",
         "nowhere:/v01",
     ] {
-        let mount = client.try_mount(source, "");
+        let mount = client.try_mount(source, "mount-timeout=1");
         mount
             .err()
             .unwrap_or_else(|| panic!("'{source}' was mounted"))

@@ -1,5 +1,6 @@
 //! Tests of complete bricks on a real file system, with one module per topic.
 
+mod accounting;
 mod attrs;
 mod data;
 mod external_deletion;

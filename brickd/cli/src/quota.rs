@@ -221,9 +221,13 @@ async fn list(
         Dialect::current().add_note(
             &mut text,
             &format!(
-                "The directory {} is in the state '{}', so its usage is not exact.",
+                "The directory {} is in the state '{}', so {}.",
                 escape_controls(&report.quota.path),
-                report.state
+                report.state,
+                match report.quota.state() == QuotaState::QuotaMissing {
+                    true => "nothing is limited: set its limit again, or remove it",
+                    false => "its usage is not exact",
+                }
             ),
         );
     }

@@ -53,9 +53,15 @@ impl AdminService {
         let named = volume
             .quotas
             .as_ref()
-            .and_then(|it| it.projects.get(&request.project))
+            .and_then(|it| quota_of_claim(it, &request))
             .cloned();
         let (path, mut id) = (normalize(&request.path), request.project);
+        // A rename can give an existing quota a longer path.
+        if limit.is_some() && request.path.len() > PATH_BYTES_MAX {
+            return Err(Refusal(format!(
+                "the path is longer than {PATH_BYTES_MAX} bytes: move the directory up"
+            )));
+        }
         match (request.action(), named) {
             (QuotaAction::QuotaRefreshPaths, _) => {
                 return self.refresh_all(name).await.map(|_| None);
@@ -100,12 +106,13 @@ impl AdminService {
             (QuotaAction::QuotaProvision, _) => id = self.provision(volume, &path?, limit).await?,
             (QuotaAction::QuotaExpand, Some(old)) => {
                 let hard = limit.unwrap_or_default().hard;
-                self.update_quota(name, old, |it| {
-                    it.bytes
-                        .iter_mut()
-                        .for_each(|it| it.hard = it.hard.max(hard))
-                })
-                .await?;
+                id = self
+                    .update_quota(name, old, |it| {
+                        it.bytes
+                            .iter_mut()
+                            .for_each(|it| it.hard = it.hard.max(hard))
+                    })
+                    .await?;
             }
             (QuotaAction::QuotaDelete, Some(old)) if old.is_provisioned => {
                 self.update_quota(name, old, |it| it.set_state(QuotaState::QuotaDeleting))
@@ -392,9 +399,18 @@ impl AdminService {
         outcome.await.unwrap_or(Err(FsError::Io)).map_err(|error| Refusal(match error {
             FsError::NotFound | FsError::NotDirectory => format!("volume {name} has no directory {path}: give the path from the volume's root, without symlinks"),
             FsError::TimedOut | FsError::SetDown => format!("a replica set that stores {path} is unavailable: see 'mortar volume status {name}'"),
+            FsError::Stale => format!("{path} or a parent was lost with its replica set: remove the dangling name with rmdir, and create it again"),
+            FsError::Io => format!("{path} has a split-brain conflict or an unreadable entry: see 'mortar doctor'"),
             error => format!("{path} in volume {name}: {error}"),
         }))
     }
+}
+
+/// Pods mount a claim by its path, so a quota that the administrator has set there replaces its own.
+fn quota_of_claim<'a>(quotas: &'a Quotas, request: &VolumeQuotaRequest) -> Option<&'a Quota> {
+    let own = quotas.projects.get(&request.project);
+    own.filter(|it| request.path.is_empty() || it.path == request.path)
+        .or_else(|| quotas.at(&request.path).filter(|it| !it.is_provisioned))
 }
 
 /// The cause and cure of the state `missing`.
@@ -412,10 +428,10 @@ fn enabled(volume: &Volume) -> Result<&Quotas, Refusal> {
 
 fn normalize(path: &str) -> Result<String, Refusal> {
     let names = Vec::from_iter(components(path));
-    match path.starts_with('/') && !names.contains(&"..") && path.len() <= PATH_BYTES_MAX {
+    match path.starts_with('/') && !names.contains(&"..") {
         true => Ok(format!("/{}", names.join("/"))),
-        false => Err(Refusal(format!(
-            "the path must start with '/' at the volume's root, contain no '..' and have at most {PATH_BYTES_MAX} bytes"
-        ))),
+        false => Err(Refusal::new(
+            "the path must start with '/' at the volume's root, and contain no '..'",
+        )),
     }
 }

@@ -1,7 +1,7 @@
 //! `.mortar/definition.json`: a copy of the volume definition, opaque to the brick.
 
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use mortar_common::name::PRIVATE_DIR;
@@ -16,11 +16,19 @@ impl Brick {
     /// Fails if that space runs out, or on a disk I/O error. Neither marks the brick as failed.
     pub fn store_definition(&self, bytes: &[u8]) -> io::Result<()> {
         let private = self.inner.private.as_fd();
-        let replace =
-            || durable::replace_file(private, c"definition.json", c"definition.new", bytes);
+        let replace = || replace_definition(private, bytes);
         Ok(self
             .inner
             .retry_with_ballast(BallastUse::Metadata, replace)?)
+    }
+
+    /// Like [`Self::store_definition`], for the closed brick at `path`.
+    ///
+    /// # Errors
+    /// Fails on a full disk or a disk I/O error.
+    pub fn store_definition_at(path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let private = std::fs::File::open(path.join(PRIVATE_DIR))?;
+        Ok(replace_definition(private.as_fd(), bytes)?)
     }
 
     /// Reads the volume definition stored on the brick at `path`, which need not be open.
@@ -30,4 +38,8 @@ impl Brick {
     pub fn stored_definition(path: &Path) -> io::Result<Vec<u8>> {
         std::fs::read(path.join(PRIVATE_DIR).join("definition.json"))
     }
+}
+
+fn replace_definition(private: BorrowedFd<'_>, bytes: &[u8]) -> rustix::io::Result<()> {
+    durable::replace_file(private, c"definition.json", c"definition.new", bytes)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mortar_common::BrickId;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{self as reg, Command, View, Volume};
+use mortar_proto::registry::{self as reg, View, Volume, VolumeStatus};
 use tracing::{debug, info};
 
 use super::{BrickHost, lock};
@@ -27,7 +27,7 @@ pub(super) enum DefinitionStatus {
 }
 
 impl BrickHost {
-    /// Keeps a backup of the volume's configuration in each running brick, so that a registry
+    /// Keeps a backup of the volume's configuration in each brick, so that a registry
     /// restored from an old backup can be brought up to date. Loops until shutdown, and never
     /// overwrites a newer copy. Runs on its own thread so that a slow disk cannot delay a failover.
     pub(super) fn run_definition_writer(&self) {
@@ -40,25 +40,36 @@ impl BrickHost {
             for volume in view.volumes.values() {
                 for brick in &volume.bricks {
                     let id = BrickId(brick.id);
-                    if checked.contains_key(&id) || !self.lock_running().contains_key(&id) {
-                        continue;
-                    }
-                    if stored(brick).is_ok_and(|it| definition::has_lost_quotas(&it, &view, volume))
-                    {
-                        // The brick has started without a quorum. The next round retries.
-                        let _ = self.reconcile_definition(&view, volume, brick);
-                        continue;
-                    }
-                    match self.store_definition(&volume.name, brick) {
-                        Ok(()) => drop(checked.insert(id, stamp)),
-                        Err(error) => {
-                            debug!(brick.path, %error, "cannot update the brick's on-disk copy of the volume \
-                                 definition; will retry")
-                        }
+                    if !checked.contains_key(&id) && self.sync_definition(&view, volume, brick) {
+                        checked.insert(id, stamp);
                     }
                 }
             }
         }
+    }
+
+    /// Updates the older of the registry and `brick`. Returns whether `view` needs no further attempt.
+    fn sync_definition(&self, view: &View, volume: &Volume, brick: &reg::Brick) -> bool {
+        let is_stopped = volume.status() != VolumeStatus::VolumeStarted;
+        let is_readable = match is_stopped {
+            true => brick.peer == self.registry.local().id,
+            false => self.lock_running().contains_key(&BrickId(brick.id)),
+        };
+        if !is_readable {
+            return false;
+        }
+        if stored(brick).is_ok_and(|it| definition::has_lost_quotas(&it, view, volume)) {
+            // This succeeds once the registry has a quorum.
+            let _ = self.reconcile_definition(view, volume, brick);
+            return false;
+        }
+        if is_stopped {
+            // A change before the start could hide the later definition. The start reports a failure.
+            let _ = self.reconcile_definition(view, volume, brick);
+        }
+        self.store_definition(&volume.name, brick).inspect_err(|error| {
+debug!(brick.path, %error, "cannot store the volume definition in the brick; will retry")
+}).is_ok()
     }
 
     /// Saves the volume's configuration in `brick` before `replica` starts to use a new layout
@@ -89,11 +100,22 @@ impl BrickHost {
         let volume = view.volumes.get(volume).ok_or(io::ErrorKind::NotFound)?;
         let current = definition::of(&view, volume);
         // Do not overwrite a newer definition: the registry may be older than the brick.
-        let needs_none = |it: View| {
-            definition::is_same(&it, &current) || definition::is_later(&it, &view, volume)
+        let needs_none = |it: &View| {
+            definition::is_same(it, &current) || definition::is_later(it, &view, volume)
         };
-        if stored(brick).is_ok_and(needs_none) {
+        let old = stored(brick).ok();
+        if old.as_ref().is_some_and(needs_none) {
             return Ok(());
+        }
+        if volume.status() != VolumeStatus::VolumeStarted {
+            // A stop alone writes nothing, because the administrator may copy or unmount the brick next.
+            return match old.is_some_and(|it| definition::has_other_settings(&it, &view, volume)) {
+                true => Brick::store_definition_at(
+                    Path::new(&brick.path),
+                    &serde_json::to_vec(&current)?,
+                ),
+                false => Ok(()),
+            };
         }
         let bricks = lock(&self.bricks);
         let open = bricks.get(&BrickId(brick.id));
@@ -136,12 +158,7 @@ impl BrickHost {
         {
             return Ok(DefinitionStatus::Replaced);
         }
-        let what = Some(What::AdoptDefinition(stored));
-        let outcome = self
-            .control
-            .block_on(self.registry.propose(Command { what }));
-        let refusal = outcome.map_or_else(|error| error.to_string(), |outcome| outcome.refusal);
-        if !refusal.is_empty() {
+        if let Err(refusal) = self.commit(What::AdoptDefinition(stored)) {
             return Err(format!(
                 "the registry is older than this brick, and updating it from the brick's volume \
                  definition failed: {refusal}"

@@ -53,6 +53,18 @@ impl SetId {
     }
 }
 
+impl BrickHost {
+    /// Proposes a registry command, and blocks until it is applied or refused.
+    pub(super) fn commit(&self, what: What) -> Result<(), String> {
+        let proposal = self.registry.propose(Command { what: Some(what) });
+        match self.control.block_on(proposal) {
+            Ok(outcome) if outcome.refusal.is_empty() => Ok(()),
+            Ok(outcome) => Err(outcome.refusal),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
 impl SetPorts {
     pub(super) fn new(host: &Arc<BrickHost>, setting: &ReplicaSettings) -> Arc<Self> {
         Arc::new(SetPorts {
@@ -69,12 +81,7 @@ impl SetPorts {
     /// Proposes a registry command, and returns the reason if it is not confirmed.
     fn commit(&self, what: What) -> Result<(), String> {
         let host = self.host.upgrade().ok_or("brickd is shutting down")?;
-        let proposal = host.registry.propose(Command { what: Some(what) });
-        match host.control.block_on(proposal) {
-            Ok(outcome) if outcome.refusal.is_empty() => Ok(()),
-            Ok(outcome) => Err(outcome.refusal),
-            Err(error) => Err(error.to_string()),
-        }
+        host.commit(what)
     }
 
     fn peer_of(&self, brick: BrickId) -> Option<Peer> {

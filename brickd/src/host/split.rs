@@ -15,7 +15,7 @@ use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::control::{Done, HealAction, VolumeHealReply, VolumeHealRequest};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{EpochRef, MergeEnd, SplitWork};
-use mortar_proto::registry::Volume;
+use mortar_proto::registry::{ChangeQuotas, RescanQuotas, Volume, change_quotas, command};
 use tracing::{info, warn};
 
 use super::{BrickHost, lock};
@@ -125,7 +125,7 @@ impl BrickHost {
                             "split-brain merge complete: the changes that this brick made while \
                              partitioned were applied to the serving replica"
                         );
-                        lock(&host.merge_failures).remove(&me);
+                        lock(&host.merge_failures).remove(&me); host.rescan_quotas(&volume.name);
                     }
                     Err(error) => {
                         info!(volume = volume.name, %error, "split-brain merge failed and will be retried");
@@ -233,6 +233,24 @@ impl BrickHost {
         Ok(merged?)
     }
 
+    /// Merged objects keep the project that they had on their side, which may not be their directory's.
+    fn rescan_quotas(&self, volume: &str) {
+        let view = self.registry.view();
+        let rescan = ChangeQuotas {
+            volume: volume.to_owned(),
+            what: Some(change_quotas::What::Rescan(RescanQuotas {})),
+        };
+        if view
+            .volumes
+            .get(volume)
+            .and_then(Volume::enabled_quotas)
+            .is_some()
+            && let Err(why) = self.commit(command::What::ChangeQuotas(rescan))
+        {
+            warn!(volume, %why, "merged files may be missing from their quota: run 'mortar volume check'");
+        }
+    }
+
     /// Opens an ordinary client session to the first replica set of `volume`.
     pub(super) fn open_session(&self, volume: &str) -> Result<Arc<Session>, String> {
         self.open_session_to_set(volume, SetIndex::default())
@@ -301,10 +319,12 @@ impl BrickHost {
             resolve(&survivor, &path_resolver, file, choice).map(|()| format!("Healed {file}."))
         };
         session.close();
-        decided.map_err(|error| match file.is_empty() {
-            true => error.to_string(),
-            false => format!("Healing {file} failed: {error}."),
-        })
+        decided
+            .inspect(|_| self.rescan_quotas(&request.volume))
+            .map_err(|error| match file.is_empty() {
+                true => error.to_string(),
+                false => format!("Healing {file} failed: {error}."),
+            })
     }
 }
 

@@ -11,7 +11,7 @@ mod replicas;
 mod security;
 mod sets;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use mortar_common::name::volume_name_error;
 use mortar_proto::registry::{
@@ -200,18 +200,12 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         ),
         What::SetVolumeStatus(command) => set_volume_status(view, command),
         What::DeleteVolume(command) => delete_volume(view, &command.volume),
-        What::SetOptions(command) => {
-            let volume = volume_mut(view, &command.volume)?;
-            volume.options.extend(command.options.clone());
-            Ok(())
-        }
-        What::ResetOptions(command) => {
-            let volume = volume_mut(view, &command.volume)?;
-            volume.options.retain(|key, _| {
-                !command.keys.is_empty() && !command.keys.iter().any(|reset| reset == key)
-            });
-            Ok(())
-        }
+        What::SetOptions(command) => change_options(view, &command.volume, |options| {
+            options.extend(command.options.clone())
+        }),
+        What::ResetOptions(command) => change_options(view, &command.volume, |options| {
+            options.retain(|key, _| !command.keys.is_empty() && !command.keys.contains(key))
+        }),
         What::ChangeEpoch(command) => change_epoch(view, command),
         What::SetBrickStatus(command) => set_brick_status(view, command),
         What::ReplaceBrick(command) => replace::replace_brick(view, command, SetData::Kept),
@@ -249,6 +243,20 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         }
         What::NewGeneration(command) => new_generation(view, command),
     }
+}
+
+fn change_options(
+    view: &mut View,
+    name: &str,
+    change: impl FnOnce(&mut HashMap<String, String>),
+) -> Result<(), String> {
+    let generation = view.generation;
+    let volume = volume_mut(view, name)?;
+    change(&mut volume.options);
+    if let Some(origin) = &mut volume.restored {
+        definition::raise_options_version(origin, generation);
+    }
+    Ok(())
 }
 
 fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String> {

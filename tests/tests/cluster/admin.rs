@@ -11,6 +11,6 @@ pub mod metrics;
 mod migrate_and_restore;
 mod registry_failures;
 mod service_locks;
-mod stale_registry_backup;
+pub mod stale_registry_backup;
 mod status_page;
 mod suggested_fixes;

@@ -13,7 +13,8 @@ use tests::cluster::{Cluster, VOLUME, signal_process, wait_until};
 use tests::scale;
 use tonic::Code;
 
-use crate::quota::errno;
+use crate::admin::stale_registry_backup::restore_registry;
+use crate::quota::{errno, quota, wait_for_usage};
 use kubelet::Kubelet;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -140,6 +141,54 @@ fn only_a_provisioned_directory_at_its_own_path_is_deleted() {
     kubelet.delete(&claim);
     kubelet.create("claim", 1 << 20).unwrap_err();
     assert!(mount.join("archive/file").exists() && mount.join("csi/claim/foreign").exists());
+    assert_eq!(
+        errno(fs::write(mount.join("archive/large"), vec![1; 2 << 20])),
+        libc::EDQUOT
+    );
+}
+
+#[test]
+fn claim_follows_a_quota_that_was_set_again() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    quota(&cluster, "remove /csi/claim").ok();
+    assert_eq!(kubelet.expand(&claim, 2 << 20), Err(Code::NotFound));
+    quota(&cluster, "limit-usage /csi/claim 1MB").ok();
+    assert_eq!(kubelet.expand(&claim, 2 << 20), Ok(2 << 20));
+    kubelet.delete(&claim);
+    let listed = quota(&cluster, "list /csi/claim --json").ok();
+    assert!(
+        listed.contains("2097152") && listed.contains("active"),
+        "{listed}"
+    );
+}
+
+#[test]
+fn quotas_cannot_be_disabled_under_a_claim() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    assert!(quota(&cluster, "disable").refused().contains("/csi/claim"));
+    quota(&cluster, "remove /csi/claim").ok();
+    quota(&cluster, "disable").ok();
+    assert_eq!(kubelet.is_valid(&claim), Err(Code::NotFound));
+}
+
+#[test]
+fn registry_backup_is_no_order_to_delete() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    mortar("volume stop v01");
+    kubelet.delete(&claim);
+    let backup = cluster.scratch_dir("backup").join("pool.json");
+    mortar(&format!("registry backup {}", backup.display()));
+    restore_registry(&cluster, &["gfs01", "gfs02", "gfs03"], &backup);
+    mortar("volume start v01");
+    cluster.wait_in_sync(VOLUME);
+    wait_for_usage(&cluster, "/csi/claim", [0, 0, 1]);
 }
 
 #[test]
@@ -202,12 +251,10 @@ fn rename_stops_a_deletion_and_a_rescan_does_not() {
     let left = std::thread::scope(|scope| {
         scope.spawn(|| kubelet.delete(&claim));
         wait_until(SOON, "the deletion is recorded", || {
-            crate::quota::quota(&cluster, "list")
-                .ok()
-                .contains("deleting")
+            quota(&cluster, "list").ok().contains("deleting")
         });
         assert!(
-            crate::quota::quota(&cluster, "rescan /csi/claim")
+            quota(&cluster, "rescan /csi/claim")
                 .refused()
                 .contains("being deleted")
         );
@@ -220,7 +267,7 @@ fn rename_stops_a_deletion_and_a_rescan_does_not() {
         count("rescued")
     });
     wait_until(SOON, "the deletion ends", || {
-        cluster.volume(VOLUME).quotas.unwrap().projects.is_empty()
+        quota(&cluster, "list").ok().contains("/rescued")
     });
     assert!(count("rescued") + 32 >= left);
 }

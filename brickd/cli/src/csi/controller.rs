@@ -1,6 +1,6 @@
 //! The CSI controller service. It mounts nothing: a peer creates and deletes the directories.
 //!
-//! The id of a claim is `VOLUME/PROJECT`. A delayed call cannot reach a later claim of the same name.
+//! The id of a claim is `VOLUME/PROJECT/NAME`. A delayed call cannot reach a later claim of the same name.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -23,6 +23,8 @@ use crate::grammar::Global;
 /// The parent of all claims in a volume.
 const CLAIMS_DIR: &str = "/csi";
 const DEFAULT_BYTES: u64 = 1 << 30;
+/// The limit of the CSI specification. A longer id omits the name.
+const ID_BYTES_MAX: usize = 128;
 /// How long one server may take before the next is tried.
 const SERVER_TIMEOUT_SECS: u64 = 20;
 
@@ -62,10 +64,9 @@ impl Provisioner {
         action: QuotaAction,
         limit: Option<Limit>,
     ) -> Result<Option<Quota>, Status> {
-        let parts = required(id, "the volume id")?.split_once('/');
-        let Some((volume, Ok(project))) =
-            parts.map(|it| (it.0.to_owned(), u32::from_str_radix(it.1, 16)))
-        else {
+        let mut parts = required(id, "the volume id")?.splitn(3, '/');
+        let volume = parts.next().unwrap_or_default().to_owned();
+        let Some(Ok(project)) = parts.next().map(|it| u32::from_str_radix(it, 16)) else {
             return Ok(None);
         };
         let quota = self
@@ -76,12 +77,23 @@ impl Provisioner {
                     project,
                     action: action.into(),
                     limit,
-                    path: String::new(),
+                    path: parts.next().map(claim_path).unwrap_or_default(),
                 },
             )
             .await?;
         Ok(quota.filter(|it| it.state() != QuotaState::QuotaDeleting))
     }
+}
+
+fn claim_path(name: &str) -> String {
+    format!("{CLAIMS_DIR}/{name}")
+}
+
+fn claim_id(volume: &str, quota: &Quota, name: &str) -> String {
+    let short = format!("{volume}/{:08x}", quota.id);
+    Some(format!("{short}/{name}"))
+        .filter(|it| it.len() <= ID_BYTES_MAX)
+        .unwrap_or(short)
 }
 
 fn limit_for(capacity: Capacity) -> Result<Limit, Status> {
@@ -112,7 +124,9 @@ fn size_within(quota: &Quota, capacity: Capacity) -> Option<i64> {
 }
 
 fn not_found(id: &str) -> Status {
-    Status::not_found(format!("the pool has no quota for the claim {id}"))
+    Status::not_found(format!(
+        "the claim {id} has no quota: set one on its directory with 'mortar volume quota VOLUME limit-usage'"
+    ))
 }
 
 #[tonic::async_trait]
@@ -158,7 +172,7 @@ impl Controller for Provisioner {
         }
         let (volume, path) = (
             entry(&parameters, VOLUME, "StorageClass")?.to_owned(),
-            format!("{CLAIMS_DIR}/{name}"),
+            claim_path(&name),
         );
         let capacity = capacity.unwrap_or_default();
         let request = VolumeQuotaRequest {
@@ -180,7 +194,7 @@ impl Controller for Provisioner {
                 bytes: bytes.ok_or_else(|| {
                     Status::already_exists(format!("{path} exists with another quota"))
                 })?,
-                id: format!("{volume}/{:08x}", quota.id),
+                id: claim_id(&volume, &quota, &name),
                 context: [(VOLUME.to_owned(), volume), (PATH.to_owned(), path)].into(),
             }),
         }))

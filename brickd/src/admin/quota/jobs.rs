@@ -125,21 +125,30 @@ impl AdminService {
             return Ok(());
         };
         let is_scan = state == QuotaState::QuotaScanning;
-        self.with_tree(&volume, &quota.path.clone(), move |tree| {
-            if is_scan {
-                tree.tag(&quota)
-            } else {
-                tree.delete(&quota)
-            }
-        })
-        .await?;
+        let renamed_to = self
+            .with_tree(&volume, &quota.path.clone(), move |tree| {
+                if is_scan {
+                    tree.tag(&quota).map(|()| None)
+                } else {
+                    tree.delete(&quota)
+                }
+            })
+            .await?;
         let Some(old) = find(&self.volume(name)?) else {
             return Ok(());
         };
-        let new = is_scan.then(|| Quota {
+        let active = Quota {
             state: QuotaState::QuotaActive.into(),
             ..old.clone()
-        });
+        };
+        let new = match renamed_to {
+            Some(path) => Some(Quota {
+                path,
+                is_provisioned: false,
+                ..active
+            }),
+            None => is_scan.then_some(active),
+        };
         self.swap_quota(name, Some(old), new).await
     }
 }

@@ -114,14 +114,17 @@ impl Tree {
         Ok(())
     }
 
-    /// Removes the directory of a provisioned quota with all its files. A directory that was renamed stays.
-    pub fn delete(&self, quota: &Quota) -> Result<(), FsError> {
+    /// Removes the directory of a provisioned quota with all its files.
+    ///
+    /// A directory that was renamed stays, and its new path is returned.
+    pub fn delete(&self, quota: &Quota) -> Result<Option<String>, FsError> {
         let is_in_place = || {
             self.path_of(quota.root(), &quota.path)
                 .map(|it| it.as_ref() == Some(&quota.path))
         };
-        if !is_in_place()? {
-            return Ok(());
+        match self.path_of(quota.root(), &quota.path)? {
+            Some(path) if path == quota.path => {}
+            other => return Ok(other),
         }
         let (above, name) = quota
             .path
@@ -133,15 +136,16 @@ impl Tree {
         let mut entries = 0;
         while let Some((parent, name, directory)) = pending.last().cloned() {
             let is_foreign = |it: &Quota| it.id != quota.id && it.root() == directory.gfid;
-            if !is_in_place()?
-                || self.with_volume(|it| {
-                    it.quotas
-                        .iter()
-                        .flat_map(|it| it.projects.values())
-                        .any(is_foreign)
-                })?
-            {
-                return Ok(());
+            if !is_in_place()? {
+                return Err(FsError::Interrupted);
+            }
+            if self.with_volume(|it| {
+                it.quotas
+                    .iter()
+                    .flat_map(|it| it.projects.values())
+                    .any(is_foreign)
+            })? {
+                return Ok(None);
             }
             let before = pending.len();
             if self.with_volume(|it| Options::of(it).access)? == Access::ReadOnly {
@@ -176,7 +180,7 @@ impl Tree {
                 pending.pop();
             }
         }
-        self.fsync(top)
+        self.fsync(top).map(|()| None)
     }
 
     /// Fails with EINTR once the quota has left its state, or the volume has stopped.

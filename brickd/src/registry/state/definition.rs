@@ -45,13 +45,32 @@ pub fn is_same(one: &View, other: &View) -> bool {
     lasting(one) == lasting(other)
 }
 
+/// Returns whether `stored` defines `volume` of this pool, with other options, quotas or rights.
+pub fn has_other_settings(stored: &View, view: &View, volume: &Volume) -> bool {
+    stored.volumes.get(&volume.name).is_some_and(|theirs| {
+        (stored.pool, &theirs.id) == (view.pool, &volume.id)
+            && (&theirs.options, &theirs.quotas, &stored.security)
+                != (&volume.options, &volume.quotas, &view.security)
+    })
+}
+
 /// Tags every volume in the registry backup `backup` as restored, so that a newer definition found
 /// later on one of its bricks can update it. The tag holds `id`, which identifies this restore, and
-/// the volume's version, bricks and options in the backup.
+/// the volume's version, bricks and options in the backup. Cancels the deletions of claims.
 pub fn mark_restored(backup: &mut View, id: u64) {
     let mut volumes = std::mem::take(&mut backup.volumes);
     for volume in volumes.values_mut() {
-        volume.restored = Some(origin(id, version_of(backup, volume), volume));
+        let mut origin = Restored {
+            id,
+            ..Restored::default()
+        };
+        record_bricks(&mut origin, backup, volume);
+        record_options(&mut origin, backup, volume);
+        volume.restored = Some(origin);
+        volume
+            .quotas
+            .iter_mut()
+            .for_each(super::quotas::cancel_deletions);
     }
     backup.volumes = volumes;
 }
@@ -94,7 +113,7 @@ fn has_later_layout(stored: &View, view: &View, volume: &Volume) -> bool {
 
 /// Returns whether a brick holds a newer definition of `volume` than the registry backup from which
 /// the volume was restored. The brick's definition, `stored`, is newer if it has a later version or
-/// records a rebalance or quotas that `volume` lacks.
+/// records a rebalance, options or quotas that `volume` lacks.
 ///
 /// Returns `false` if `volume` was never restored. A definition that was written after the restore,
 /// or for another volume, is ignored.
@@ -106,6 +125,7 @@ fn is_later_than_backup(stored: &View, volume: &Volume) -> bool {
     theirs.id == volume.id
         && theirs.restored.as_ref().map(|it| it.id) != Some(restored.id)
         && (version_of(stored, theirs) > (restored.generation, restored.index)
+            || has_later_options(stored, theirs, restored)
             || theirs.rebalance.is_some() && volume.rebalance.is_none()
             || has_later_quotas(stored, volume)
             || theirs.moves_directories && !volume.moves_directories)
@@ -122,6 +142,32 @@ fn version_of(stored: &View, volume: &Volume) -> (u64, u64) {
         Some(from) if from.bricks == brick_ids(volume) => (from.generation, from.index),
         Some(_) | None => (stored.generation, stored.index),
     }
+}
+
+/// Like [`version_of`], for the options. A changed option must not make stale bricks look current.
+fn options_version_of(stored: &View, volume: &Volume) -> (u64, u64) {
+    volume
+        .restored
+        .as_ref()
+        .map_or((stored.generation, stored.index), options_version)
+}
+
+fn options_version(origin: &Restored) -> (u64, u64) {
+    match (origin.options_generation, origin.options_index) {
+        (0, 0) => (origin.generation, origin.index),
+        recorded => recorded,
+    }
+}
+
+/// Records a change of the options. The registry's index cannot: each restore sets it back.
+pub(super) fn raise_options_version(origin: &mut Restored, generation: u64) {
+    let old = options_version(origin);
+    origin.options_generation = old.0.max(generation);
+    origin.options_index = old.1.saturating_add(1);
+}
+
+fn has_later_options(stored: &View, theirs: &Volume, restored: &Restored) -> bool {
+    options_version_of(stored, theirs) > options_version(restored)
 }
 
 /// Brings a volume that was restored from an outdated registry backup up to date in `view`. Takes
@@ -141,15 +187,14 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
         view.level = view.level.max(stored.level);
         view.volumes.insert(volume.name.clone(), volume.clone());
     }
-    let Some(restored) = volume
+    let Some(mut restored) = volume
         .restored
         .clone()
         .filter(|_| is_later_than_backup(stored, &volume))
     else {
         return adopt_after_rollback(view, stored, theirs, volume);
     };
-    let version = version_of(stored, theirs);
-    let is_newer = version > (restored.generation, restored.index);
+    let is_newer = version_of(stored, theirs) > (restored.generation, restored.index);
     if is_newer && brick_ids(theirs) != restored.bricks {
         if brick_ids(&volume) != restored.bricks {
             return Err(format!(
@@ -164,8 +209,13 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
         adopt_bricks(&mut volume, theirs, &peers);
         view.peers.extend(peers.into_values().map(|it| (it.id, it)));
     }
-    if is_newer && volume.options == restored.options {
-        volume.options.clone_from(&theirs.options);
+    if has_later_options(stored, theirs, &restored) {
+        let are_unchanged = volume.options == restored.options;
+        record_options(&mut restored, stored, theirs);
+        match are_unchanged {
+            true => volume.options.clone_from(&theirs.options),
+            false => raise_options_version(&mut restored, view.generation),
+        }
     }
     if theirs.moves_directories && (is_newer || !volume.moves_directories) {
         adopt_migration_state(&mut volume, theirs);
@@ -173,8 +223,9 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     volume.rebalance = volume.rebalance.or(theirs.rebalance);
     volume.layout_version = volume.layout_version.max(theirs.layout_version);
     if is_newer {
-        volume.restored = Some(origin(restored.id, version, theirs));
+        record_bricks(&mut restored, stored, theirs);
     }
+    volume.restored = Some(restored);
     view.level = view.level.max(stored.level);
     view.volumes.insert(volume.name.clone(), volume);
     Ok(())
@@ -277,14 +328,14 @@ fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>
     *volume = next;
 }
 
-fn origin(id: u64, (generation, index): (u64, u64), volume: &Volume) -> Restored {
-    Restored {
-        id,
-        generation,
-        index,
-        bricks: brick_ids(volume),
-        options: volume.options.clone(),
-    }
+fn record_bricks(origin: &mut Restored, stored: &View, volume: &Volume) {
+    (origin.generation, origin.index) = version_of(stored, volume);
+    origin.bricks = brick_ids(volume);
+}
+
+fn record_options(origin: &mut Restored, stored: &View, volume: &Volume) {
+    (origin.options_generation, origin.options_index) = options_version_of(stored, volume);
+    origin.options.clone_from(&volume.options);
 }
 
 fn brick_ids(volume: &Volume) -> Vec<u64> {
@@ -367,6 +418,35 @@ mod tests {
             adopt(&mut now, &stored).unwrap();
         }
         assert_eq!(brick_ids(volume(&mut now)), [1, 2]);
+    }
+
+    #[test]
+    fn a_second_restore_adopts_the_options_that_were_set_after_the_first() {
+        let mut first = view(10, &[1]);
+        mark_restored(&mut first, 6);
+        first.generation += 1;
+        let mut set = |value: &str| {
+            super::super::change_options(&mut first, "v", |it| {
+                it.extend([("index".to_owned(), value.to_owned())])
+            })
+            .unwrap();
+            first.clone()
+        };
+        // The last change returns to the value in the backup.
+        let stored = [set("3"), set("10"), view(20, &[1, 2])];
+        for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
+            let mut now = restored(10, &[1]);
+            for at in order {
+                adopt(&mut now, &stored[at]).unwrap();
+            }
+            assert_eq!(brick_ids(volume(&mut now)), [1, 2]);
+            assert_eq!(volume(&mut now).options["index"], "10");
+            assert!(
+                !stored
+                    .iter()
+                    .any(|it| is_later(it, &now, &now.volumes["v"]))
+            );
+        }
     }
 
     #[test]

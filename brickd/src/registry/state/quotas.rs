@@ -33,6 +33,12 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
             (quotas.is_enabled, quotas.default_soft_percent) = (true, DEFAULT_SOFT_PERCENT)
         }
         What::Enable(false) => {
+            let claims = old.projects.values().filter(|it| it.is_provisioned);
+            if let Some(path) = claims.map(|it| &it.path).min() {
+                return Err(format!(
+                    "Kubernetes claims such as {path} need their quotas: delete the claims first, or detach each with 'mortar volume quota {name} remove PATH'"
+                ));
+            }
             quotas = Quotas {
                 version: quotas.version,
                 ..Quotas::default()
@@ -43,6 +49,8 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
         }
         What::DefaultSoftPercent(percent) => quotas.default_soft_percent = *percent,
         What::Swap(command) => swap(&mut quotas, command)?,
+        What::Rescan(_) => in_state(&mut quotas, QuotaState::QuotaActive)
+            .for_each(|it| it.set_state(QuotaState::QuotaScanning)),
     }
     let clients = view.security.iter().flat_map(|it| it.clients.values());
     let confined =
@@ -66,6 +74,19 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
     Ok(())
 }
 
+/// A deletion in a backup may have been cancelled since, so it is no order to delete.
+pub(super) fn cancel_deletions(quotas: &mut Quotas) {
+    in_state(quotas, QuotaState::QuotaDeleting)
+        .for_each(|it| it.set_state(QuotaState::QuotaActive));
+}
+
+fn in_state(quotas: &mut Quotas, state: QuotaState) -> impl Iterator<Item = &mut Quota> {
+    quotas
+        .projects
+        .values_mut()
+        .filter(move |it| it.state() == state)
+}
+
 fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), String> {
     let id = new.as_ref().or(old.as_ref()).map_or(0, |it| it.id);
     // Two commands may record the same observation.
@@ -79,7 +100,9 @@ fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), S
     }
     match (old, new) {
         (Some(old), Some(new))
-            if old.state() == QuotaState::QuotaDeleting && new.state != old.state =>
+            if old.state() == QuotaState::QuotaDeleting
+                && new.state != old.state
+                && new.is_provisioned =>
         {
             return Err(format!(
                 "{} is being deleted: wait, or remove its limits to keep what is left",

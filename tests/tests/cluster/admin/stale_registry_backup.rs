@@ -12,21 +12,25 @@ const SOURCE: &str = "gfs01,gfs02:/v01";
 const FILES: usize = 40;
 const WITHIN: Duration = Duration::from_secs(60);
 
-fn restore(cluster: &Cluster, file: &Path) {
-    for host in PEERS.map(|host| cluster.host(host)) {
+/// Empties the data directories of `peers`, and restores the pool on the first.
+pub fn restore_registry(cluster: &Cluster, peers: &[&str], file: &Path) {
+    let hosts = peers.iter().map(|it| cluster.host(it));
+    for host in hosts.clone() {
         host.stop_brickd();
         fs::remove_dir_all(host.data_dir()).unwrap();
     }
-    PEERS
-        .into_iter()
-        .for_each(|it| cluster.host(it).start_brickd());
-    let mortar = |args: String| cluster.mortar("gfs01", &args).ok();
+    hosts.for_each(|it| it.start_brickd());
+    let mortar = |args: String| cluster.mortar(peers[0], &args).ok();
     mortar(format!("registry restore {}", file.display()));
-    for host in &PEERS[1..] {
+    for host in &peers[1..] {
         mortar(format!("peer probe {host}"));
     }
+}
+
+fn restore(cluster: &Cluster, file: &Path) {
+    restore_registry(cluster, &PEERS, file);
     cluster.wait_in_sync(VOLUME);
-    let info = mortar(format!("volume info {VOLUME}"));
+    let info = cluster.mortar("gfs01", "volume info").ok();
     assert!(info.contains("network.ping-timeout: 7"), "{info}");
     let mount = cluster.mount("client", SOURCE, "");
     for name in (0..FILES).map(|number| number.to_string()) {
@@ -206,6 +210,18 @@ fn a_replica_that_was_down_is_healed_after_a_restore_and_not_merged() {
     }
 }
 
+/// Waits until the first brick's definition has `text` in its current settings.
+fn wait_for_definition(cluster: &Cluster, text: &str) {
+    let file = cluster.brick("gfs01").join(".mortar/definition.json");
+    wait_until(WITHIN, &format!("the brick stores {text}"), || {
+        let stored: serde_json::Value =
+            serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
+        ["name", "options", "quotas"]
+            .iter()
+            .any(|it| stored["volumes"][VOLUME][it].to_string().contains(text))
+    });
+}
+
 #[test]
 fn quotas_survive_a_rollback_and_repeated_restores() {
     let cluster = Cluster::three_peers();
@@ -221,24 +237,11 @@ fn quotas_survive_a_rollback_and_repeated_restores() {
         );
         mortar(&format!("registry backup {}", backup.display()));
         mortar(&format!("volume quota v01 limit-objects / {limit}"));
-        let definition = cluster.brick("gfs01").join(".mortar/definition.json");
-        wait_until(WITHIN, "the brick stores the limit", || {
-            fs::read_to_string(&definition).is_ok_and(|it| it.contains(&limit))
-        });
+        wait_for_definition(&cluster, &limit);
         if round == 0 {
             restart_all(&cluster, roll_back);
         } else {
-            PEERS[..3].iter().for_each(|it| {
-                cluster.host(it).stop_brickd();
-                fs::remove_dir_all(cluster.host(it).data_dir()).unwrap();
-            });
-            PEERS[..3]
-                .iter()
-                .for_each(|it| cluster.host(it).start_brickd());
-            mortar(&format!("registry restore {}", backup.display()));
-            for host in &PEERS[1..3] {
-                mortar(&format!("peer probe {host}"));
-            }
+            restore_registry(&cluster, &PEERS[..3], &backup);
         }
         cluster.wait_in_sync(VOLUME);
         wait_until(
@@ -252,4 +255,37 @@ fn quotas_survive_a_rollback_and_repeated_restores() {
             },
         );
     }
+}
+
+/// Each round restores a backup that lacks the last change, which returns to an earlier value.
+fn assert_options_survive_restores(cluster: &Cluster) {
+    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
+    let backups = cluster.scratch_dir("backup");
+    let set = |hosts: &str| {
+        mortar(&format!("volume set v01 auth.reject {hosts}"));
+        wait_for_definition(cluster, hosts);
+    };
+    for round in 0..3 {
+        let backup = backups.join(round.to_string());
+        set("192.0.2.1");
+        mortar(&format!("registry backup {}", backup.display()));
+        set("192.0.2.2");
+        restore_registry(cluster, &PEERS[..3], &backup);
+        wait_until(WITHIN, "the option is back", || {
+            mortar("volume info").contains("192.0.2.2")
+        });
+    }
+}
+
+#[test]
+fn options_survive_repeated_restores() {
+    assert_options_survive_restores(&Cluster::three_peers());
+}
+
+#[test]
+fn options_of_a_stopped_volume_survive_repeated_restores() {
+    let cluster = Cluster::three_peers();
+    wait_for_definition(&cluster, VOLUME);
+    cluster.mortar("gfs01", "volume stop v01").ok();
+    assert_options_survive_restores(&cluster);
 }

@@ -155,6 +155,21 @@ fn quota_follows_its_directory_and_can_be_replaced() {
 }
 
 #[test]
+fn quota_can_be_removed_after_a_rename_to_a_long_path() {
+    let (cluster, mount) = volume(1);
+    quota(&cluster, "limit-usage /tenant 1MB").ok();
+    let long = vec!["x".repeat(250); 5].join("/");
+    fs::create_dir_all(mount.join(&long)).unwrap();
+    fs::rename(mount.join("tenant"), mount.join(&long)).unwrap();
+    quota(&cluster, &format!("remove /{long}")).ok();
+    assert!(
+        quota(&cluster, &format!("limit-usage /{long} 1MB"))
+            .refused()
+            .contains("longer than")
+    );
+}
+
+#[test]
 fn volume_check_finds_wrong_sums_and_missing_tags() {
     let (cluster, mount) = volume(1);
     fs::create_dir(mount.join("other")).unwrap();

@@ -3,6 +3,7 @@
 mod conflicts;
 mod merges;
 mod open_files;
+mod quotas;
 
 use std::fs;
 use std::path::{Path, PathBuf};

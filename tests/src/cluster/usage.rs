@@ -40,6 +40,19 @@ impl Host {
         }
     }
 
+    /// Returns the number of TCP connections that this host has tried to open.
+    #[track_caller]
+    pub fn connection_attempts(&self) -> u64 {
+        let counters = self.run("nstat -asz TcpActiveOpens", CLI_TIMEOUT).ok();
+        let mut words = counters
+            .split_whitespace()
+            .skip_while(|it| *it != "TcpActiveOpens");
+        words
+            .nth(1)
+            .and_then(|it| it.parse().ok())
+            .expect("parse the output of nstat")
+    }
+
     /// Returns the number of established TCP connections between this host and `other`.
     #[track_caller]
     pub fn connections_with(&self, other: &Host) -> usize {

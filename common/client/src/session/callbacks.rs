@@ -25,8 +25,8 @@ use crate::view::BrickAddress;
 const LONG_POLL_DURATION: Duration = Duration::from_secs(2);
 /// Timeout for the reply to a long poll.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retry delays: after the primary was unreachable, and after it turned out to run an older
-/// release.
+/// Retry delays: the longest after failed polls, and that after the primary turned out to run an
+/// older release.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const OLD_RELEASE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -156,7 +156,7 @@ impl Session {
 
 fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
     let (mut channel, mut answered) = (None, CallbackResponse::default());
-    let started = Instant::now();
+    let (started, mut backoff) = (Instant::now(), OPENING_POLL_INTERVAL);
     while let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) {
         if session.view.is_retired(session.set) || session.callbacks.stops() {
             return;
@@ -171,7 +171,7 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
             session.route.sleep(delay);
             continue;
         }
-        let began = Instant::now();
+        let (began, route_version) = (Instant::now(), session.route.version());
         let sent = session.lease_cache().ticket(now_ms()).request;
         let polled = poll_callback(&session, &mut channel, answered);
         session.complete_recalls(handler);
@@ -181,6 +181,7 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
             // After a failure, the next poll returns at once.
             let _ = session.register_local_opens(OpenFilter::Due, &waiting);
         }
+        let has_failed = polled.is_none();
         match polled {
             Some(Some(callback)) if callback.number > answered.number => {
                 handler.flush_closes();
@@ -191,12 +192,16 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
                 };
             }
             Some(Some(_)) => {}
-            Some(None) => pause(&session, began, OLD_RELEASE_RETRY_DELAY),
+            Some(None) => pause(&session, began + OLD_RELEASE_RETRY_DELAY, route_version),
             None => {
                 channel = None;
-                pause(&session, began, delay);
+                pause(&session, began + backoff, route_version);
             }
         }
+        backoff = match has_failed && session.route.version() == route_version {
+            true => RETRY_DELAY.min(backoff * 5 / 4),
+            false => OPENING_POLL_INTERVAL,
+        };
     }
 }
 
@@ -270,8 +275,14 @@ fn poll_callback(
     }
 }
 
-fn pause(session: &Session, began: Instant, time: Duration) {
-    while began.elapsed() < time && !session.is_closing() {
-        session.route.sleep(time.saturating_sub(began.elapsed()));
+/// Ends early if the primary changes.
+fn pause(session: &Session, until: Instant, route_version: u64) {
+    while Instant::now() < until
+        && !session.is_closing()
+        && session.route.version() == route_version
+    {
+        session
+            .route
+            .sleep(until.saturating_duration_since(Instant::now()));
     }
 }

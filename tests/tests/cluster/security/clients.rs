@@ -24,6 +24,9 @@ fn removal_ends_the_sessions_within_a_second() {
     report::measurement(&format!("the lock was free after {:?}", began.elapsed()));
     assert!(began.elapsed() < Duration::from_secs(1));
     held.write_all(b"late").unwrap_err();
+    let attempts = cluster.host("client").connection_attempts();
+    report::measurement(&format!("the client connected {attempts} times"));
+    assert!(attempts < 400);
     assert_eq!(fs::read(other.join("file")).unwrap(), b"");
     assert_contains(mount_refusal(&cluster, "client"), "not registered");
 }

@@ -67,9 +67,11 @@ impl BrickHost {
             // A change before the start could hide the later definition. The start reports a failure.
             let _ = self.reconcile_definition(view, volume, brick);
         }
-        self.store_definition(&volume.name, brick).inspect_err(|error| {
-debug!(brick.path, %error, "cannot store the volume definition in the brick; will retry")
-}).is_ok()
+        let outcome = self.store_definition(&volume.name, brick);
+        if let Err(error) = &outcome {
+            debug!(brick.path, %error, "cannot store the volume definition; will retry");
+        }
+        outcome.is_ok()
     }
 
     /// Saves the volume's configuration in `brick` before `replica` starts to use a new layout

@@ -256,7 +256,9 @@ fn continuous_writers_see_no_errors_across_split_brain_and_merge() {
             assert_eq!(read(dir.join("saved")).as_ref(), Some(&text));
             fs::create_dir(dir.join("passing")).unwrap();
             fs::write(dir.join("passing/file"), &text).unwrap();
-            fs::remove_dir_all(dir.join("passing")).unwrap();
+            // By path: a descriptor of a recreated directory does not survive the merge.
+            fs::remove_file(dir.join("passing/file")).unwrap();
+            fs::remove_dir(dir.join("passing")).unwrap();
             rounds.fetch_add(1, Ordering::Relaxed);
         }
     };

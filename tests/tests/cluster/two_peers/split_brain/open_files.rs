@@ -37,6 +37,34 @@ fn an_open_file_that_replaced_an_identical_one_stays_usable() {
     split.finish();
 }
 
+/// The merge puts the fenced side's files into the old directory.
+#[test]
+fn a_create_in_a_recreated_directory_is_visible_or_fails() {
+    let split = SplitBrain::new(|root| {
+        for side in SIDES {
+            fs::create_dir(root.join(side)).unwrap();
+        }
+    });
+    let (opened, directories) = std::sync::mpsc::channel();
+    let recreate = |path: PathBuf| {
+        fs::remove_dir(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        fs::write(path.join("file"), "kept").unwrap();
+        opened.send((File::open(&path).unwrap(), path)).unwrap();
+    };
+    split.diverge(
+        |root| recreate(root.join(SIDES[0])),
+        |root| recreate(root.join(SIDES[1])),
+    );
+    split.wait_merged();
+    for (directory, path) in directories.try_iter() {
+        let created = rustix::fs::mkdirat(&directory, "new", rustix::fs::Mode::RWXU);
+        assert_eq!(created.is_ok(), path.join("new").exists(), "{created:?}");
+        assert_eq!(read(path.join("file")).as_deref(), Some("kept"));
+    }
+    split.finish();
+}
+
 /// The merge keeps only one of the two files.
 #[test]
 fn a_write_to_a_file_that_both_sides_created_is_visible_or_fails() {

@@ -21,8 +21,9 @@ use super::{Failure, Report, print_status};
 const DISABLE_QUESTION: &str =
     "Disabling quota will delete all the quota configuration. Do you want to continue?";
 const SUCCESS: &str = "volume quota : success";
-const USAGE: &str = "expected enable, disable, limit-usage PATH SIZE [PERCENT], limit-objects PATH COUNT [PERCENT], \
-    list [PATH...], list-objects [PATH...], remove PATH, remove-objects PATH, default-soft-limit PERCENT or rescan PATH";
+const USAGE: &str = "expected enable, disable, limit-usage PATH SIZE [PERCENT], limit-objects \
+                     PATH COUNT [PERCENT], list [PATH...], list-objects [PATH...], remove PATH, \
+                     remove-objects PATH, default-soft-limit PERCENT or rescan PATH";
 
 fn failed(why: impl std::fmt::Display) -> Failure {
     Failure(format!("quota command failed : {why}"))
@@ -78,7 +79,8 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         ] if values::duration(time).is_some() => {
             query_status(Some(name), session).await?;
             print_status(&format!(
-                "{setting} has no effect: Mortar checks every change, and Prometheus raises the alerts"
+                "{setting} has no effect: Mortar checks every change, and Prometheus raises the \
+                 alerts"
             ));
             return Ok(Report::message(SUCCESS));
         }
@@ -97,7 +99,8 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         .is_some_and(|it| it.state() == QuotaState::QuotaScanning)
     {
         print_status(&format!(
-            "existing files are still being scanned: 'mortar volume quota {name} list' shows the progress"
+            "existing files are still being scanned: 'mortar volume quota {name} list' shows the \
+             progress"
         ));
     }
     Ok(Report::message(SUCCESS).with_xml(Element::new("volQuota")))
@@ -238,7 +241,8 @@ async fn list(
 
 fn line([path, hard, soft, used, available, over_soft, over_hard]: [&str; 7]) -> String {
     format!(
-        "{path:40} {hard:>10} {soft:>14} {used:>18} {available:>10} {over_soft:>21} {over_hard:>21}\n"
+        "{path:40} {hard:>10} {soft:>14} {used:>18} {available:>10} {over_soft:>21} \
+         {over_hard:>21}\n"
     )
 }
 

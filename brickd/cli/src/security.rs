@@ -102,7 +102,12 @@ fn parse_rights(words: &[String]) -> Result<HashMap<String, i32>, Failure> {
                     .find(|it| it.name().eq_ignore_ascii_case(name))?,
             ))
         });
-        let (volume, right) = parsed.ok_or_else(|| Failure(format!("'{word}' is not a right: write VOLUME=read-only, VOLUME=read-write, VOLUME=admin or VOLUME=none")))?;
+        let (volume, right) = parsed.ok_or_else(|| {
+            Failure(format!(
+                "'{word}' is not a right: write VOLUME=read-only, VOLUME=read-write, VOLUME=admin \
+                 or VOLUME=none"
+            ))
+        })?;
         if rights.insert(volume.to_owned(), right.into()).is_some() {
             return Err(Failure(format!(
                 "{volume} is named twice: give each volume one right"

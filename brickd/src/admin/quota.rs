@@ -396,13 +396,26 @@ impl AdminService {
         }
         let (tree, (send, outcome)) = (Tree::new(self, volume), tokio::sync::oneshot::channel());
         crate::workers::spawn(move || drop(send.send(work(&tree))));
-        outcome.await.unwrap_or(Err(FsError::Io)).map_err(|error| Refusal(match error {
-            FsError::NotFound | FsError::NotDirectory => format!("volume {name} has no directory {path}: give the path from the volume's root, without symlinks"),
-            FsError::TimedOut | FsError::SetDown => format!("a replica set that stores {path} is unavailable: see 'mortar volume status {name}'"),
-            FsError::Stale => format!("{path} or a parent was lost with its replica set: remove the dangling name with rmdir, and create it again"),
-            FsError::Io => format!("{path} has a split-brain conflict or an unreadable entry: see 'mortar doctor'"),
-            error => format!("{path} in volume {name}: {error}"),
-        }))
+        outcome.await.unwrap_or(Err(FsError::Io)).map_err(|error| {
+            Refusal(match error {
+                FsError::NotFound | FsError::NotDirectory => format!(
+                    "volume {name} has no directory {path}: give the path from the volume's root, \
+                     without symlinks"
+                ),
+                FsError::TimedOut | FsError::SetDown => format!(
+                    "a replica set that stores {path} is unavailable: see 'mortar volume status \
+                     {name}'"
+                ),
+                FsError::Stale => format!(
+                    "{path} or a parent was lost with its replica set: remove the dangling name \
+                     with rmdir, and create it again"
+                ),
+                FsError::Io => format!(
+                    "{path} has a split-brain conflict or an unreadable entry: see 'mortar doctor'"
+                ),
+                error => format!("{path} in volume {name}: {error}"),
+            })
+        })
     }
 }
 
@@ -416,7 +429,8 @@ fn quota_of_claim<'a>(quotas: &'a Quotas, request: &VolumeQuotaRequest) -> Optio
 /// The cause and cure of the state `missing`.
 fn missing_directory(volume: &str) -> String {
     format!(
-        "the directory of this quota was removed, so it limits nothing: set its limit again, or remove it, with 'mortar volume quota {volume}'"
+        "the directory of this quota was removed, so it limits nothing: set its limit again, or \
+         remove it, with 'mortar volume quota {volume}'"
     )
 }
 

@@ -10,8 +10,10 @@ use mortar_proto::security::ALL_VOLUMES;
 use crate::options::READ_ONLY;
 
 /// The denial of a caller whose key is not registered.
-pub const UNKNOWN_KEY: &str = "this host's key is not registered in the pool: run 'mortar token' here, and 'mortar client add' on a peer";
-const NO_KEY: &str = "this pool requires TLS: run 'mortar token' on this host, with Mortar 0.3 or later, and 'mortar client add' on a peer";
+pub const UNKNOWN_KEY: &str = "this host's key is not registered in the pool: run 'mortar token' \
+                               here, and 'mortar client add' on a peer";
+const NO_KEY: &str = "this pool requires TLS: run 'mortar token' on this host, with Mortar 0.3 or \
+                      later, and 'mortar client add' on a peer";
 
 /// The identity of a caller.
 #[derive(Clone, PartialEq, Debug)]
@@ -125,7 +127,8 @@ impl Principal {
     pub fn denial(&self, needed: &str) -> String {
         match self {
             Principal::Client(client) => format!(
-                "client {} lacks {needed}: see 'mortar client list' and 'mortar client set' on a peer",
+                "client {} lacks {needed}: see 'mortar client list' and 'mortar client set' on a \
+                 peer",
                 client.name
             ),
             Principal::Unchecked | Principal::Peer => {

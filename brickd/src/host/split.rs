@@ -125,7 +125,8 @@ impl BrickHost {
                             "split-brain merge complete: the changes that this brick made while \
                              partitioned were applied to the serving replica"
                         );
-                        lock(&host.merge_failures).remove(&me); host.rescan_quotas(&volume.name);
+                        lock(&host.merge_failures).remove(&me);
+                        host.rescan_quotas(&volume.name);
                     }
                     Err(error) => {
                         info!(volume = volume.name, %error, "split-brain merge failed and will be retried");

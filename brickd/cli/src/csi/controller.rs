@@ -125,7 +125,8 @@ fn size_within(quota: &Quota, capacity: Capacity) -> Option<i64> {
 
 fn not_found(id: &str) -> Status {
     Status::not_found(format!(
-        "the claim {id} has no quota: set one on its directory with 'mortar volume quota VOLUME limit-usage'"
+        "the claim {id} has no quota: set one on its directory with 'mortar volume quota VOLUME \
+         limit-usage'"
     ))
 }
 

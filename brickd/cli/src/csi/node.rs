@@ -58,19 +58,47 @@ impl NodePlugin {
             attribute(PATH)?.trim_matches('/')
         );
         let state_dir = self.state_dir.clone();
-        staging.run(move |staging| match live_mount(staging)? {
-            Some((mount, _)) if mount.source.trim_end_matches('/').ends_with(directory.trim_end_matches('/')) => Ok(()),
-            Some((mount, _)) => Err(Status::already_exists(format!("{} is staged at this path", mount.source))),
-            None => {
-                let pool = Pool::from_secret(&request.secrets, &state_dir)?;
-                let mut options = vec![format!("port={}", pool.port), format!("key-dir={}", pool.key_dir.display()), format!("log-file={}", log_file.display())];
-                options.extend(request.access.and_then(|it| it.mount).unwrap_or_default().flags);
-                let mount = MountRequest { source: pool.hosts.join(",") + &directory, target: request.staging_path, options };
-                tokio::runtime::Handle::current().block_on(call_mounter(&state_dir, mount))?;
-                mounted_at(staging)?.map(drop).ok_or_else(|| Status::failed_precondition("the mounter's mount is not visible here: both need mountPropagation Bidirectional"))
-            }
-        }).await
+        let is_claim = {
+            let directory = directory.trim_end_matches('/').to_owned();
+            move |source: &str| source.trim_end_matches('/').ends_with(&directory)
+        };
+        staging
+            .run(move |staging| match live_mount(staging)? {
+                Some((mount, _)) if is_claim(&mount.source) => Ok(()),
+                Some((mount, _)) => Err(Status::already_exists(format!(
+                    "{} is staged at this path",
+                    mount.source
+                ))),
+                None => {
+                    let mount = mount_request(request, &directory, &state_dir, &log_file)?;
+                    tokio::runtime::Handle::current().block_on(call_mounter(&state_dir, mount))?;
+                    mounted_at(staging)?.map(drop).ok_or_else(not_propagated)
+                }
+            })
+            .await
     }
+}
+
+/// Builds the client's arguments, and stores the Secret's keys in `state_dir`.
+fn mount_request(
+    request: StageRequest,
+    directory: &str,
+    state_dir: &Path,
+    log_file: &Path,
+) -> Result<MountRequest, Status> {
+    let pool = Pool::from_secret(&request.secrets, state_dir)?;
+    let mut options = vec![
+        format!("port={}", pool.port),
+        format!("key-dir={}", pool.key_dir.display()),
+        format!("log-file={}", log_file.display()),
+    ];
+    let mount = request.access.and_then(|it| it.mount);
+    options.extend(mount.unwrap_or_default().flags);
+    Ok(MountRequest {
+        source: pool.hosts.join(",") + directory,
+        target: request.staging_path,
+        options,
+    })
 }
 
 async fn call_mounter(state_dir: &Path, request: MountRequest) -> RpcResult<Empty> {
@@ -99,6 +127,12 @@ fn publish(staging: &Path, target: &Path, protection: Protection) -> Result<(), 
             .and_then(|()| mounts::bind(staging, target, protection))
             .map_err(|it| failure("publish at", target, it)),
     }
+}
+
+fn not_propagated() -> Status {
+    Status::failed_precondition(
+        "the mounter's mount is not visible here: both need mountPropagation Bidirectional",
+    )
 }
 
 fn not_staged() -> Status {

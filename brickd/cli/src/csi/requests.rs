@@ -96,7 +96,8 @@ impl Pool {
             && (files.len() < 2 || entry(secret, "host.key", "Secret")?.parse::<Key>().is_err())
         {
             return Err(Status::invalid_argument(
-                "the Secret needs a valid host.key, and token or ca.pem: copy them from the directory of 'mortar token'",
+                "the Secret needs a valid host.key, and token or ca.pem: copy them from the \
+                 directory of 'mortar token'",
             ));
         }
         let dir = KeyDir::new(&state_dir.join(format!(

@@ -36,7 +36,8 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
             let claims = old.projects.values().filter(|it| it.is_provisioned);
             if let Some(path) = claims.map(|it| &it.path).min() {
                 return Err(format!(
-                    "Kubernetes claims such as {path} need their quotas: delete the claims first, or detach each with 'mortar volume quota {name} remove PATH'"
+                    "Kubernetes claims such as {path} need their quotas: delete the claims first, \
+                     or detach each with 'mortar volume quota {name} remove PATH'"
                 ));
             }
             quotas = Quotas {
@@ -129,7 +130,8 @@ fn check_new(quotas: &Quotas, new: &Quota) -> Result<(), String> {
             new.path
         )),
         None if quotas.projects.len() >= QUOTAS_MAX => Err(format!(
-            "the volume has reached the limit of {QUOTAS_MAX} quotas: remove one, or use another volume"
+            "the volume has reached the limit of {QUOTAS_MAX} quotas: remove one, or use another \
+             volume"
         )),
         None => Ok(()),
     }

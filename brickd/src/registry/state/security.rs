@@ -101,7 +101,11 @@ fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Resu
         return Err("the token is from a peer, which has every right already".to_owned());
     }
     if security.used_tokens.contains(&client.token) {
-        return Err("the token was used for a client that has been removed: run 'mortar token' on the host again".to_owned());
+        return Err(
+            "the token was used for a client that has been removed: run 'mortar token' on the \
+             host again"
+                .to_owned(),
+        );
     }
     match security.clients.get(&command.key) {
         Some(old) if old.name != *name => Err(format!(
@@ -168,7 +172,8 @@ fn set_rights(
             .filter(|it| it.state() == QuotaState::QuotaActive);
         let missing = || {
             format!(
-                "{path} has no active quota, which confinement needs: see 'mortar volume quota {volume} list'"
+                "{path} has no active quota, which confinement needs: see 'mortar volume quota \
+                 {volume} list'"
             )
         };
         client

@@ -4,6 +4,10 @@
 set -eu
 sandbox=${0%/*}/sandbox.sh
 
+# Some tests run cargo. The build script of ring tracks these variables, so that cargo would
+# recompile the workspace and replace the programs under test.
+unset OUT_DIR $(env | grep -Eo '^CARGO_(MANIFEST|PKG)_[A-Z_]+')
+
 case $1 in
 */deps/cluster-*) exec "$@" ;; # It creates one sandbox per test.
 */deps/*) ;;

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -89,19 +90,17 @@ impl Mount {
 
     /// Returns the pid of the FUSE client, or `None` if it has exited.
     pub fn find_pid(&self) -> Option<u32> {
-        let point = self
-            .path
-            .to_str()
-            .expect("mount point is not UTF-8")
-            .as_bytes();
+        // The link /proc/PID/exe would change when a build replaces the program.
+        let is_client = |pid: &u32| {
+            let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let mut words = line
+                .split(|byte| *byte == 0)
+                .map(|word| Path::new(OsStr::from_bytes(word)));
+            words.next().is_some_and(|it| it.ends_with(CLIENT)) && words.any(|it| it == self.path)
+        };
         processes_in(std::slice::from_ref(&self.namespace))
             .into_iter()
-            .find(|pid| {
-                fs::read_link(format!("/proc/{pid}/exe"))
-                    .is_ok_and(|exe| exe.file_name() == Some(OsStr::new(CLIENT)))
-                    && fs::read(format!("/proc/{pid}/cmdline"))
-                        .is_ok_and(|line| line.split(|byte| *byte == 0).any(|word| word == point))
-            })
+            .find(is_client)
     }
 
     /// Unmounts with `umount` and waits for the FUSE client to exit.

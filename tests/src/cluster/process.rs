@@ -371,16 +371,6 @@ fn bin_dir() -> PathBuf {
                 .expect("the profile directory is inside the target directory"),
         )
         .current_dir(env!("CARGO_MANIFEST_DIR"));
-    // Cargo has set these for this test. The build script of ring tracks them, so they would make this
-    // build, and the next one outside, recompile the whole workspace.
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"]
-            .iter()
-            .any(|it| name.to_string_lossy().starts_with(it))
-        {
-            build.env_remove(name);
-        }
-    }
     run(build, Duration::from_secs(1800)).ok();
     dir
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use tests::cluster::{Cluster, run};
+use tests::cluster::{Cluster, program, run};
 
 /// Timeout for linking, and for a rebuild if the binaries are older than their sources.
 const BUILT_WITHIN: Duration = Duration::from_secs(1800);
@@ -76,5 +76,12 @@ fn build_into(dir: &Path) {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
     build.env("CARGO_TARGET_DIR", target.unwrap());
     build.arg(dir);
+    let built_at = || fs::metadata(program("mount-mortar")).unwrap().modified().unwrap();
+    let before = built_at();
     run(build, BUILT_WITHIN).ok();
+    assert_eq!(
+        built_at(),
+        before,
+        "the build has replaced the programs that other tests run"
+    );
 }

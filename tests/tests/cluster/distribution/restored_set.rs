@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use rustix::fs::{XattrFlags, setxattr};
 use tests::cluster::{CLI_TIMEOUT, Cluster, VOLUME, run, wait_until};
 
 use super::fixture::{HOSTS, SOURCE, cluster, contents, create_dir_in_set, drain, write_synced};
@@ -121,12 +122,15 @@ fn removing_a_name_that_a_restore_brought_back_keeps_the_renamed_file() {
     mount.unmount();
 
     // This backup claims to be current, so only the check can notice.
-    with_brick_stopped(
-        &cluster,
-        "gfs01",
-        "rm -r brick; mv again brick; \
-         setfattr -n trusted.mortar-generation -v 999 brick/.mortar-pointers",
-    );
+    let pointers = cluster.host("gfs01").brick("again/.mortar-pointers");
+    setxattr(
+        pointers,
+        "trusted.mortar-generation",
+        b"999",
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    with_brick_stopped(&cluster, "gfs01", "rm -r brick; mv again brick");
     cluster.wait_in_sync(VOLUME);
     let report = cluster
         .mortar("gfs03", &format!("volume check {VOLUME}"))

@@ -180,3 +180,20 @@ fn buffered_write_cannot_add_a_hole_beyond_the_limit() {
     file.write_all_at(b"x", 0).unwrap();
     assert_eq!(errno(file.write_at(b"x", 100 << 30)), libc::EDQUOT);
 }
+
+#[test]
+fn open_files_stop_buffering_when_the_quota_is_full() {
+    const FILES: usize = 100;
+    let (cluster, _) = volume(1);
+    cluster
+        .mortar("gfs01", "volume set v01 performance.write-behind on")
+        .ok();
+    quota(&cluster, "limit-usage /tenant 1GB").ok();
+    let mount = cluster.mount("client", super::SOURCE, "");
+    let create = |name: usize| File::create(mount.join(format!("tenant/{name}"))).unwrap();
+    let files = Vec::from_iter((0..FILES).map(create));
+    create(FILES).set_len(1 << 30).unwrap();
+    let is_accepted = |file: &&File| file.write_all_at(&[1; 4096], 0).is_ok();
+    let accepted = files.iter().filter(is_accepted).count();
+    assert!(accepted < FILES / 2, "{accepted} files have grown");
+}

@@ -1,24 +1,29 @@
 //! Decides which files may have a write lease, and makes requests wait for its recall.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mortar_common::ProjectId;
-use mortar_common::{Gfid, SessionId};
+use foldhash::HashSet;
+use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Presence, Request};
 
 use crate::options::WriteBehind;
 use crate::replica::clients::lease_table::{Author, Stamp};
-use crate::replica::{Replica, now_ms};
+use crate::replica::{Replica, lock, now_ms};
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
 const FREE_BYTES_MIN: u64 = 256 << 20;
+/// Maximum number of projects that are remembered. One more revokes all leases.
+const PROJECTS_MAX: usize = 8_192;
 
 #[derive(Default)]
 pub(super) struct WriteLeases {
     is_enabled: AtomicBool,
     was_enabled: AtomicBool,
+    /// The projects whose files may have a write lease.
+    projects: Mutex<HashSet<ProjectId>>,
 }
 
 impl WriteLeases {
@@ -75,13 +80,33 @@ impl Replica {
         Some((
             object.gfid?,
             is_enabled
+                && self.check_space_for_buffers(ProjectId(object.project))
                 && is_plain_op
                 && is_plain_file
                 && !self.is_standalone()
-                && self.space_left().bytes_left >= FREE_BYTES_MIN
-                && self.quota_bytes_left(ProjectId(object.project)) >= FREE_BYTES_MIN
                 && request.confined_to == 0,
         ))
+    }
+
+    /// Returns whether the disk and the quota of `project` have space for buffered writes. When that
+    /// ends, revokes the leases: each file that kept its own could add a buffer beyond the limit.
+    fn check_space_for_buffers(&self, project: ProjectId) -> bool {
+        let bytes_left = self.space_left().bytes_left;
+        let has_space = bytes_left.min(self.quota_bytes_left(project)) >= FREE_BYTES_MIN;
+        let mut projects = lock(&self.leases.writes.projects);
+        let must_revoke =
+            projects.len() > PROJECTS_MAX || !has_space && projects.contains(&project);
+        if must_revoke {
+            projects.clear();
+        }
+        if has_space {
+            projects.insert(project);
+        }
+        drop(projects);
+        if must_revoke {
+            self.revoke_leases();
+        }
+        has_space
     }
 
     /// Returns the lease table's time before a read, or `None` if there are no write leases.

@@ -107,7 +107,7 @@ fn check_host_spread(
         .collect();
     Err(Refusal(format!(
         "the replicas of set {} would be on fewer hosts than now, because no brick on {} is \
-         online: check 'mortar volume status {}'",
+         online: start it, or first replace its bricks with 'mortar volume replace-brick {}'",
         set.index,
         offline.join(" and "),
         volume.name

@@ -3,6 +3,7 @@
 //! A command only records a quota in the registry. [`jobs`] then tags or deletes its tree.
 
 mod audit;
+mod deletion;
 mod jobs;
 mod tree;
 mod walks;
@@ -105,6 +106,9 @@ impl AdminService {
             }
             (QuotaAction::QuotaProvision, _) => id = self.provision(volume, &path?, limit).await?,
             (QuotaAction::QuotaExpand, Some(old)) => {
+                let Some(old) = self.quota_in_force(&volume, &old, &request.path).await? else {
+                    return Ok(None);
+                };
                 let hard = limit.unwrap_or_default().hard;
                 id = self
                     .update_quota(name, old, |it| {
@@ -165,7 +169,13 @@ impl AdminService {
                     resource.name()
                 ))
             })?;
-            return self.update_quota(&volume.name, old, set).await;
+            let remove = |quota: &mut Quota| {
+                set(quota);
+                if quota.bytes.is_none() {
+                    detach_claim(quota);
+                }
+            };
+            return self.update_quota(&volume.name, old, remove).await;
         }
         let (quotas, owned) = (enabled(volume)?, path.to_owned());
         let root = self
@@ -288,6 +298,25 @@ impl AdminService {
                 volume.name
             ))
         })
+    }
+
+    /// Returns the quota that limits the bytes of a claim now. An empty `path` is that of `own`.
+    async fn quota_in_force(
+        &self,
+        volume: &Volume,
+        own: &Quota,
+        path: &str,
+    ) -> Result<Option<Quota>, Refusal> {
+        let path = if path.is_empty() { &own.path } else { path };
+        let is_in_force = |it: &Quota| {
+            it.path == path && it.bytes.is_some() && it.state() != QuotaState::QuotaMissing
+        };
+        let own = self.refresh(volume, own).await?;
+        if is_in_force(&own) {
+            return Ok(Some(own));
+        }
+        let mut all = self.refresh_all(&volume.name).await?.into_iter();
+        Ok(all.find(|it| is_in_force(it) && !it.is_provisioned))
     }
 
     async fn refresh_all(&self, name: &str) -> Result<Vec<Quota>, Refusal> {
@@ -424,6 +453,14 @@ fn quota_of_claim<'a>(quotas: &'a Quotas, request: &VolumeQuotaRequest) -> Optio
     let own = quotas.projects.get(&request.project);
     own.filter(|it| request.path.is_empty() || it.path == request.path)
         .or_else(|| quotas.at(&request.path).filter(|it| !it.is_provisioned))
+}
+
+/// Makes the directory outlive its claim, also if a deletion is in progress.
+fn detach_claim(quota: &mut Quota) {
+    quota.is_provisioned = false;
+    if quota.state() == QuotaState::QuotaDeleting {
+        quota.set_state(QuotaState::QuotaActive);
+    }
 }
 
 /// The cause and cure of the state `missing`.

@@ -271,6 +271,7 @@ fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String
         *view = start.clone();
     }
     view.generation = command.generation;
+    view.volumes.values_mut().for_each(quotas::cancel_deletions);
     Ok(())
 }
 

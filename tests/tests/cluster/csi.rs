@@ -1,6 +1,7 @@
 //! The CSI driver.
 
-mod kubelet;
+mod deletion;
+pub mod kubelet;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,8 +14,7 @@ use tests::cluster::{Cluster, VOLUME, signal_process, wait_until};
 use tests::scale;
 use tonic::Code;
 
-use crate::admin::stale_registry_backup::restore_registry;
-use crate::quota::{errno, quota, wait_for_usage};
+use crate::quota::{errno, quota};
 use kubelet::Kubelet;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -128,26 +128,6 @@ fn killed_plugins_disturb_no_mount() {
 }
 
 #[test]
-fn only_a_provisioned_directory_at_its_own_path_is_deleted() {
-    let cluster = Cluster::three_peers_and(2, &["node"]);
-    let (kubelet, mount) = (
-        Kubelet::start(&cluster, "node"),
-        cluster.mount("node", "gfs01:/v01", ""),
-    );
-    let claim = kubelet.create("claim", 1 << 20).unwrap();
-    fs::write(mount.join("csi/claim/file"), "kept").unwrap();
-    fs::rename(mount.join("csi/claim"), mount.join("archive")).unwrap();
-    fs::create_dir_all(mount.join("csi/claim/foreign")).unwrap();
-    kubelet.delete(&claim);
-    kubelet.create("claim", 1 << 20).unwrap_err();
-    assert!(mount.join("archive/file").exists() && mount.join("csi/claim/foreign").exists());
-    assert_eq!(
-        errno(fs::write(mount.join("archive/large"), vec![1; 2 << 20])),
-        libc::EDQUOT
-    );
-}
-
-#[test]
 fn claim_follows_a_quota_that_was_set_again() {
     let cluster = Cluster::three_peers_and(2, &["node"]);
     let kubelet = Kubelet::start(&cluster, "node");
@@ -165,6 +145,19 @@ fn claim_follows_a_quota_that_was_set_again() {
 }
 
 #[test]
+fn expansion_applies_to_the_directory_that_pods_mount() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let mount = cluster.mount("node", "gfs01:/v01", "");
+    let [old, new] = ["old", "new"].map(|it| kubelet.create(it, 1 << 20).unwrap());
+    fs::rename(mount.join("csi/old"), mount.join("csi/new")).unwrap();
+    fs::create_dir(mount.join("csi/old")).unwrap();
+    assert_eq!(kubelet.expand(&new, 2 << 20), Ok(2 << 20));
+    fs::write(mount.join("csi/new/file"), vec![1; 2 << 20]).unwrap();
+    assert_eq!(kubelet.expand(&old, 3 << 20), Err(Code::NotFound));
+}
+
+#[test]
 fn quotas_cannot_be_disabled_under_a_claim() {
     let cluster = Cluster::three_peers_and(2, &["node"]);
     let kubelet = Kubelet::start(&cluster, "node");
@@ -173,22 +166,6 @@ fn quotas_cannot_be_disabled_under_a_claim() {
     quota(&cluster, "remove /csi/claim").ok();
     quota(&cluster, "disable").ok();
     assert_eq!(kubelet.is_valid(&claim), Err(Code::NotFound));
-}
-
-#[test]
-fn registry_backup_is_no_order_to_delete() {
-    let cluster = Cluster::three_peers_and(2, &["node"]);
-    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
-    let kubelet = Kubelet::start(&cluster, "node");
-    let claim = kubelet.create("claim", 1 << 20).unwrap();
-    mortar("volume stop v01");
-    kubelet.delete(&claim);
-    let backup = cluster.scratch_dir("backup").join("pool.json");
-    mortar(&format!("registry backup {}", backup.display()));
-    restore_registry(&cluster, &["gfs01", "gfs02", "gfs03"], &backup);
-    mortar("volume start v01");
-    cluster.wait_in_sync(VOLUME);
-    wait_for_usage(&cluster, "/csi/claim", [0, 0, 1]);
 }
 
 #[test]
@@ -228,46 +205,4 @@ fn two_hundred_claims_leave_nothing_behind() {
             pending.extend(names(&path));
         }
     }
-}
-
-#[test]
-fn rename_stops_a_deletion_and_a_rescan_does_not() {
-    const FILES: usize = 1_500;
-    let cluster = Cluster::three_peers_and(1, &["node"]);
-    let (kubelet, mount) = (
-        Kubelet::start(&cluster, "node"),
-        cluster.mount("node", "gfs01:/v01", ""),
-    );
-    let claim = kubelet.create("claim", 1 << 20).unwrap();
-    (0..FILES).for_each(|it| drop(File::create(mount.join(format!("csi/claim/{it}"))).unwrap()));
-    let count = |dir| {
-        fs::read_dir(cluster.brick("gfs01").join(dir))
-            .unwrap()
-            .count()
-    };
-    cluster
-        .mortar("gfs01", "volume set v01 features.read-only on")
-        .ok();
-    let left = std::thread::scope(|scope| {
-        scope.spawn(|| kubelet.delete(&claim));
-        wait_until(SOON, "the deletion is recorded", || {
-            quota(&cluster, "list").ok().contains("deleting")
-        });
-        assert!(
-            quota(&cluster, "rescan /csi/claim")
-                .refused()
-                .contains("being deleted")
-        );
-        cluster
-            .mortar("gfs01", "volume set v01 features.read-only off")
-            .ok();
-
-        wait_until(SOON, "the deletion begins", || count("csi/claim") < FILES);
-        fs::rename(mount.join("csi/claim"), mount.join("rescued")).unwrap();
-        count("rescued")
-    });
-    wait_until(SOON, "the deletion ends", || {
-        quota(&cluster, "list").ok().contains("/rescued")
-    });
-    assert!(count("rescued") + 32 >= left);
 }

@@ -125,15 +125,13 @@ impl AdminService {
             return Ok(());
         };
         let is_scan = state == QuotaState::QuotaScanning;
-        let renamed_to = self
-            .with_tree(&volume, &quota.path.clone(), move |tree| {
-                if is_scan {
-                    tree.tag(&quota).map(|()| None)
-                } else {
-                    tree.delete(&quota)
-                }
-            })
-            .await?;
+        let renamed_to = if is_scan {
+            let path = quota.path.clone();
+            self.with_tree(&volume, &path, move |tree| tree.tag(&quota).map(|()| None))
+                .await?
+        } else {
+            self.delete_claim(&volume, quota).await?
+        };
         let Some(old) = find(&self.volume(name)?) else {
             return Ok(());
         };

@@ -1,30 +1,25 @@
-//! Walks over the tree of a quota: to tag it, to verify its tags, and to delete it.
+//! Walks over the tree of a quota: to tag it, and to verify its tags.
 //!
 //! A walk keeps no state on disk. After an interruption it starts over, and finds less to do.
 
-use bytes::Bytes;
-use mortar_common::{FsError, Gfid};
+use mortar_common::FsError;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{DirEntry, Object, RmDir, SetProject, SyncBricks, Unlink};
+use mortar_proto::data::{DirEntry, Object, SetProject, SyncBricks};
 use mortar_proto::registry::{Quota, VolumeStatus};
 
 use super::tree::{Node, Tree};
-use crate::options::{Access, Options};
 
 /// Maximum number of passes in one attempt. The second normally finds nothing.
 const PASSES_MAX: usize = 4;
 /// Maximum number of untagged objects that a verification reports.
 const UNTAGGED_MAX: usize = 20;
 
-/// A deletion notices a rename of its directory within this many entries.
-const ENTRIES_PER_CHECK: usize = 32;
-
-fn is_directory(entry: &DirEntry) -> bool {
+pub(super) fn is_directory(entry: &DirEntry) -> bool {
     entry.r#type << 12 == libc::S_IFDIR
 }
 
 /// Applications may remove an object during a walk.
-fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<T, FsError> {
+pub(super) fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<T, FsError> {
     match outcome {
         Err(FsError::Stale | FsError::NotFound) => Ok(T::default()),
         outcome => outcome,
@@ -114,77 +109,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Removes the directory of a provisioned quota with all its files.
-    ///
-    /// A directory that was renamed stays, and its new path is returned.
-    pub fn delete(&self, quota: &Quota) -> Result<Option<String>, FsError> {
-        let is_in_place = || {
-            self.path_of(quota.root(), &quota.path)
-                .map(|it| it.as_ref() == Some(&quota.path))
-        };
-        match self.path_of(quota.root(), &quota.path)? {
-            Some(path) if path == quota.path => {}
-            other => return Ok(other),
-        }
-        let (above, name) = quota
-            .path
-            .rsplit_once('/')
-            .filter(|_| quota.root() != Gfid::ROOT)
-            .ok_or(FsError::Invalid)?;
-        let top = self.resolve(above)?;
-        let mut pending = vec![(top, Bytes::from(name.to_owned()), Node::new(quota.root()))];
-        let mut entries = 0;
-        while let Some((parent, name, directory)) = pending.last().cloned() {
-            let is_foreign = |it: &Quota| it.id != quota.id && it.root() == directory.gfid;
-            if !is_in_place()? {
-                return Err(FsError::Interrupted);
-            }
-            if self.with_volume(|it| {
-                it.quotas
-                    .iter()
-                    .flat_map(|it| it.projects.values())
-                    .any(is_foreign)
-            })? {
-                return Ok(None);
-            }
-            let before = pending.len();
-            if self.with_volume(|it| Options::of(it).access)? == Access::ReadOnly {
-                return Err(FsError::ReadOnly);
-            }
-            unless_removed(self.each_entry(directory, |entry| {
-                self.check_wanted(quota)?;
-                entries += 1;
-                if entries % ENTRIES_PER_CHECK == 0 && !is_in_place()? {
-                    return Err(FsError::Interrupted);
-                }
-                if is_directory(entry) {
-                    pending.push((directory, entry.name.clone(), Node::of_entry(entry)));
-                    return Ok(());
-                }
-                let unlink = Unlink {
-                    parent: Some(directory.gfid),
-                    name: entry.name.clone(),
-                    gfid: entry.gfid,
-                };
-                unless_removed(self.call(directory, &Op::Unlink(unlink)).map(drop))
-            }))?;
-            if pending.len() == before {
-                self.call(
-                    parent,
-                    &Op::Rmdir(RmDir {
-                        parent: Some(parent.gfid),
-                        name,
-                        gfid: Some(directory.gfid),
-                    }),
-                )?;
-                pending.pop();
-            }
-        }
-        self.fsync(top).map(|()| None)
-    }
-
     /// Fails with EINTR once the quota has left its state, or the volume has stopped.
-    fn check_wanted(&self, quota: &Quota) -> Result<(), FsError> {
+    pub(super) fn check_wanted(&self, quota: &Quota) -> Result<(), FsError> {
         let state = self.with_volume(|volume| {
             let quotas = volume
                 .quotas

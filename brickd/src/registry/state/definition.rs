@@ -56,7 +56,7 @@ pub fn has_other_settings(stored: &View, view: &View, volume: &Volume) -> bool {
 
 /// Tags every volume in the registry backup `backup` as restored, so that a newer definition found
 /// later on one of its bricks can update it. The tag holds `id`, which identifies this restore, and
-/// the volume's version, bricks and options in the backup. Cancels the deletions of claims.
+/// the volume's version, bricks and options in the backup.
 pub fn mark_restored(backup: &mut View, id: u64) {
     let mut volumes = std::mem::take(&mut backup.volumes);
     for volume in volumes.values_mut() {
@@ -67,10 +67,6 @@ pub fn mark_restored(backup: &mut View, id: u64) {
         record_bricks(&mut origin, backup, volume);
         record_options(&mut origin, backup, volume);
         volume.restored = Some(origin);
-        volume
-            .quotas
-            .iter_mut()
-            .for_each(super::quotas::cancel_deletions);
     }
     backup.volumes = volumes;
 }
@@ -184,6 +180,7 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
     let mut volume = super::volume_mut(view, &theirs.name)?.clone();
     if has_later_quotas(stored, &volume) {
         volume.quotas.clone_from(&theirs.quotas);
+        super::quotas::cancel_deletions(&mut volume);
         view.level = view.level.max(stored.level);
         view.volumes.insert(volume.name.clone(), volume.clone());
     }

@@ -1,7 +1,7 @@
 //! The commands that change a volume's quotas.
 
 use mortar_proto::registry::change_quotas::What;
-use mortar_proto::registry::{ChangeQuotas, Quota, QuotaState, Quotas, SwapQuota, View};
+use mortar_proto::registry::{ChangeQuotas, Quota, QuotaState, Quotas, SwapQuota, View, Volume};
 
 /// Maximum number of quotas in one volume.
 const QUOTAS_MAX: usize = 4096;
@@ -75,9 +75,12 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
     Ok(())
 }
 
-/// A deletion in a backup may have been cancelled since, so it is no order to delete.
-pub(super) fn cancel_deletions(quotas: &mut Quotas) {
-    in_state(quotas, QuotaState::QuotaDeleting)
+/// A deletion in a backup, a brick or a minority's view may have been cancelled since, so it is no
+/// order to delete.
+pub(super) fn cancel_deletions(volume: &mut Volume) {
+    let quotas = volume.quotas.iter_mut();
+    quotas
+        .flat_map(|it| in_state(it, QuotaState::QuotaDeleting))
         .for_each(|it| it.set_state(QuotaState::QuotaActive));
 }
 
@@ -106,7 +109,7 @@ fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), S
                 && new.is_provisioned =>
         {
             return Err(format!(
-                "{} is being deleted: wait, or remove its limits to keep what is left",
+                "{} is being deleted: wait, or remove its quota to keep what is left",
                 old.path
             ));
         }

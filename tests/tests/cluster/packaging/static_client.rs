@@ -76,7 +76,12 @@ fn build_into(dir: &Path) {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
     build.env("CARGO_TARGET_DIR", target.unwrap());
     build.arg(dir);
-    let built_at = || fs::metadata(program("mount-mortar")).unwrap().modified().unwrap();
+    let built_at = || {
+        fs::metadata(program("mount-mortar"))
+            .unwrap()
+            .modified()
+            .unwrap()
+    };
     let before = built_at();
     run(build, BUILT_WITHIN).ok();
     assert_eq!(

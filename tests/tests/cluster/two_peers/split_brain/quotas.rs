@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::SplitBrain;
+use crate::csi::kubelet::Kubelet;
 use crate::quota::{errno, quota, wait_for_usage};
 
 #[test]
@@ -77,4 +78,43 @@ fn files_of_a_directory_that_one_side_created_anew_are_counted() {
     split.wait_merged();
     wait_for_usage(&split.cluster, "/tenant", [8192, 2, 2]);
     split.finish();
+}
+
+#[test]
+fn deletion_waits_for_the_merge_of_a_rename() {
+    let split = SplitBrain::new(|_| {});
+    let (cluster, mount) = (&split.cluster, &split.mounts[0]);
+    let kubelet = Kubelet::start(cluster, "client");
+    let claims = ["a", "b"].map(|name| {
+        let claim = kubelet.create(name, 1 << 20).unwrap();
+        fs::write(mount.join(format!("csi/{name}/file")), name).unwrap();
+        claim
+    });
+    let set_unit = |unit| {
+        let command = format!("volume set v01 cluster.split-unit {unit}");
+        cluster.mortar("gfs01", &command).ok()
+    };
+    set_unit("volume");
+    let keep =
+        |root: &Path, name| fs::rename(root.join("csi").join(name), root.join(name)).unwrap();
+    split.diverge(|root| keep(root, "a"), |root| keep(root, "b"));
+    tests::cluster::wait_until(super::MERGE_TIMEOUT, "one side is fenced", || {
+        let status = cluster.mortar("gfs01", "volume status").combined_output();
+        status.contains("fenced") && !status.contains("stale")
+    });
+    std::thread::scope(|scope| {
+        for claim in &claims {
+            scope.spawn(|| kubelet.delete(claim));
+        }
+    });
+    set_unit("file");
+    split.wait_merged();
+    tests::cluster::wait_until(super::MERGE_TIMEOUT, "the deletions end", || {
+        !quota(cluster, "list").ok().contains("deleting")
+    });
+    for name in ["a", "b"] {
+        let kept = super::read(mount.join(name).join("file"));
+        assert_eq!(kept.as_deref(), Some(name));
+        wait_for_usage(cluster, &format!("/{name}"), [4096, 1, 1]);
+    }
 }

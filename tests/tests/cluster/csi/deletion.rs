@@ -1,0 +1,183 @@
+//! The deletion of a claim, and the ways to cancel it.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use tests::cluster::{Cluster, VOLUME, wait_until};
+
+use super::{Kubelet, SOON};
+use crate::admin::stale_registry_backup::restore_registry;
+use crate::quota::{errno, quota, wait_for_usage};
+
+const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
+/// Enough files to act before their deletion ends.
+const FILES: usize = 1_500;
+/// The number of files that a cancelled deletion may still remove.
+const OVERRUN: usize = 32;
+
+fn files_in(cluster: &Cluster, dir: &str) -> usize {
+    fs::read_dir(cluster.brick("gfs01").join(dir)).map_or(0, Iterator::count)
+}
+
+#[test]
+fn only_a_provisioned_directory_at_its_own_path_is_deleted() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let (kubelet, mount) = (
+        Kubelet::start(&cluster, "node"),
+        cluster.mount("node", "gfs01:/v01", ""),
+    );
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    fs::write(mount.join("csi/claim/file"), "kept").unwrap();
+    fs::rename(mount.join("csi/claim"), mount.join("archive")).unwrap();
+    fs::create_dir_all(mount.join("csi/claim/foreign")).unwrap();
+    kubelet.delete(&claim);
+    kubelet.create("claim", 1 << 20).unwrap_err();
+    assert!(mount.join("archive/file").exists() && mount.join("csi/claim/foreign").exists());
+    assert_eq!(
+        errno(fs::write(mount.join("archive/large"), vec![1; 2 << 20])),
+        libc::EDQUOT
+    );
+}
+
+#[test]
+fn removing_the_byte_limit_detaches_a_claim_that_has_an_object_limit() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    quota(&cluster, "limit-objects /csi/claim 10").ok();
+    quota(&cluster, "remove /csi/claim").ok();
+    kubelet.delete(&claim);
+    assert!(cluster.brick("gfs01").join("csi/claim").exists());
+    quota(&cluster, "disable").ok();
+}
+
+/// Orders a deletion while the volume is stopped, runs `rebuild`, and starts the volume.
+fn assert_deletion_is_cancelled_by(rebuild: impl FnOnce(&Cluster, &Path)) {
+    let cluster = Cluster::three_peers_and(1, &["node"]);
+    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    let backup = cluster.scratch_dir("backup").join("pool.json");
+    mortar(&format!("registry backup {}", backup.display()));
+    mortar("volume stop v01");
+    kubelet.delete(&claim);
+    rebuild(&cluster, &backup);
+    mortar("volume start v01 force");
+    cluster.wait_in_sync(VOLUME);
+    wait_for_usage(&cluster, "/csi/claim", [0, 0, 1]);
+}
+
+#[test]
+fn registry_backup_is_no_order_to_delete() {
+    assert_deletion_is_cancelled_by(|cluster, earlier| {
+        let backup = earlier.with_extension("later");
+        let command = format!("registry backup {}", backup.display());
+        cluster.mortar("gfs01", &command).ok();
+        restore_registry(cluster, &PEERS, &backup);
+    });
+}
+
+#[test]
+fn definition_in_a_brick_is_no_order_to_delete() {
+    assert_deletion_is_cancelled_by(|cluster, earlier| restore_registry(cluster, &PEERS, earlier));
+}
+
+#[test]
+fn recovered_registry_is_no_order_to_delete() {
+    assert_deletion_is_cancelled_by(|cluster, _| {
+        PEERS[1..]
+            .iter()
+            .for_each(|it| cluster.host(it).kill_brickd());
+        wait_until(SOON, "the registry is recovered", || {
+            cluster
+                .mortar("gfs01", "registry recover --force")
+                .status
+                .success()
+        });
+    });
+}
+
+#[test]
+fn deletion_pauses_on_a_read_only_volume_and_without_a_quorum() {
+    let cluster = Cluster::three_peers_and(1, &["node"]);
+    let mut kubelet = Kubelet::start(&cluster, "node");
+    kubelet
+        .secret
+        .insert("servers".to_owned(), "gfs02".to_owned());
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    let mount = cluster.mount("node", "gfs01:/v01", "");
+    (0..FILES).for_each(|it| drop(File::create(mount.join(format!("csi/claim/{it}"))).unwrap()));
+    mount.unmount();
+    let (host, count) = (cluster.host("gfs01"), || files_in(&cluster, "csi/claim"));
+    let pauses = || {
+        fs::read_to_string(host.log())
+            .unwrap()
+            .matches("QuotaDeleting")
+            .count()
+    };
+    let assert_paused_by = |event: &dyn Fn()| {
+        let before = count();
+        wait_until(SOON, "the deletion runs", || count() < before);
+        host.freeze_brickd();
+        let (left, earlier) = (count(), pauses());
+        event();
+        host.thaw_brickd();
+        wait_until(SOON, "the deletion pauses", || {
+            pauses() > earlier || count() == 0
+        });
+        assert!(
+            count() > 0 && count() + OVERRUN >= left,
+            "{} of {left}",
+            count()
+        );
+    };
+    let set_read_only = |value: &str| {
+        let command = format!("volume set v01 features.read-only {value}");
+        cluster.mortar("gfs02", &command).ok();
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| kubelet.delete(&claim));
+        assert_paused_by(&|| set_read_only("on"));
+    });
+    set_read_only("off");
+    assert_paused_by(&|| host.cut_link());
+    host.restore_link();
+    wait_until(SOON, "the deletion ends", || count() == 0);
+}
+
+#[test]
+fn rename_stops_a_deletion_and_a_rescan_does_not() {
+    let cluster = Cluster::three_peers_and(1, &["node"]);
+    let (kubelet, mount) = (
+        Kubelet::start(&cluster, "node"),
+        cluster.mount("node", "gfs01:/v01", ""),
+    );
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    (0..FILES).for_each(|it| drop(File::create(mount.join(format!("csi/claim/{it}"))).unwrap()));
+    let count = |dir| files_in(&cluster, dir);
+    cluster
+        .mortar("gfs01", "volume set v01 features.read-only on")
+        .ok();
+    let left = std::thread::scope(|scope| {
+        scope.spawn(|| kubelet.delete(&claim));
+        wait_until(SOON, "the deletion is recorded", || {
+            quota(&cluster, "list").ok().contains("deleting")
+        });
+        assert!(
+            quota(&cluster, "rescan /csi/claim")
+                .refused()
+                .contains("being deleted")
+        );
+        cluster
+            .mortar("gfs01", "volume set v01 features.read-only off")
+            .ok();
+
+        wait_until(SOON, "the deletion begins", || count("csi/claim") < FILES);
+        fs::rename(mount.join("csi/claim"), mount.join("rescued")).unwrap();
+        count("rescued")
+    });
+    wait_until(SOON, "the deletion ends", || {
+        quota(&cluster, "list").ok().contains("/rescued")
+    });
+    assert!(count("rescued") + OVERRUN >= left);
+}

@@ -17,6 +17,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .extern_path(".mortar.Gfid", "::mortar_common::Gfid")
         .bytes(".mortar.data")
+        // Every change under a quota looks up its project in these, mostly among a few.
+        .btree_map(".mortar.data.UsageTable.projects")
+        .btree_map(".mortar.registry.Quotas.projects")
         // Registry messages are also serialized for `--json` output and for the Raft log.
         .type_attribute(
             ".mortar.registry",

@@ -17,7 +17,7 @@ use mortar_proto::data::{
 };
 
 pub use blocks::{BLOCK_BYTES, partial_blocks};
-pub use projects::{assigned_project, charged_objects};
+pub use projects::{PerObject, assigned_project, charged_objects};
 
 /// Range end that stands for the end of the file, whatever its size.
 pub const END_OF_FILE: u64 = u64::MAX;

@@ -20,7 +20,7 @@ use super::Brick;
 use super::ballast::BallastUse;
 use super::inner::Inner;
 use super::inode_cache::lock;
-use crate::steps::{assigned_project, charged_objects};
+use crate::steps::{PerObject, assigned_project, charged_objects};
 use ledger::{Charge, Ledger, RecountStep};
 
 /// The pause before a recount, which lets a restarted brick join its set first.
@@ -60,26 +60,50 @@ impl Accounting {
     }
 
     /// Returns the charge of `object` after `step` has succeeded, if that needs no system call.
-    fn predict(&self, step: &Step, object: Gfid, before: Charge) -> Option<Charge> {
-        if let (Step::Write(write), Some((project, usage))) = (step, before)
-            && write.len > 0
-        {
-            let end = write.offset.saturating_add(write.len.into());
-            return Some(Some((project, Usage::of_file(end.max(usage.bytes)))));
+    fn predict(&self, step: &Step, object: Gfid, before: Measured) -> Option<Charge> {
+        match (step, before) {
+            (Step::Create(create), Measured::Absent) => {
+                let (project, usage) = (ProjectId(create.project), usage_of(create.mode, 0));
+                Some(Measured::Present(project, usage).charge())
+            }
+            (Step::Write(write), Measured::Present(project, usage)) if write.len > 0 => {
+                let end = write.offset.saturating_add(write.len.into());
+                Some(Measured::Present(project, Usage::of_file(end.max(usage.bytes))).charge())
+            }
+            // Other steps may create the object anew.
+            (Step::Unlink(_) | Step::Rmdir(_) | Step::Free(_), _) => {
+                lock(&self.ledger).was_freed(object).then_some(None)
+            }
+            _ => None,
         }
-        // Other steps may create the object anew.
-        let only_removes = matches!(step, Step::Unlink(_) | Step::Rmdir(_) | Step::Free(_));
-        (only_removes && lock(&self.ledger).was_freed(object)).then_some(None)
     }
 
     fn has_projects(&self) -> bool {
         self.has_projects.load(Ordering::Acquire)
     }
 
-    fn begin(&self, objects: &[Gfid]) {
+    /// Waits until `objects` have no other change in flight, and returns their cached charges.
+    fn begin(&self, objects: &[Gfid]) -> PerObject<Charge> {
         let mut ledger = lock(&self.ledger);
         while !ledger.try_begin(objects) {
             ledger = self.change_ended.wait(ledger);
+        }
+        objects.iter().map(|it| ledger.cached_charge(*it)).collect()
+    }
+}
+
+/// The state of an object on disk.
+#[derive(Clone, Copy)]
+enum Measured {
+    Absent,
+    Present(ProjectId, Usage),
+}
+
+impl Measured {
+    fn charge(self) -> Charge {
+        match self {
+            Measured::Absent | Measured::Present(ProjectId::NONE, _) => None,
+            Measured::Present(project, usage) => Some((project, usage)),
         }
     }
 }
@@ -136,10 +160,12 @@ impl Inner {
         if objects.is_empty() || !self.accounting.has_projects() {
             return change();
         }
-        self.accounting.begin(objects);
-        let before = Vec::from_iter(objects.iter().map(|it| {
-            let cached = lock(&self.accounting.ledger).cached_charge(*it);
-            cached.map_or_else(|| self.measure(*it), |_| Ok(cached))
+        let cached = self.accounting.begin(objects);
+        let before = PerObject::from_iter(objects.iter().zip(cached).map(|(object, cached)| {
+            cached.map_or_else(
+                || self.measure(*object),
+                |(project, usage)| Ok(Measured::Present(project, usage)),
+            )
         }));
         let outcome = change();
         let applied = step.filter(|_| outcome.is_ok());
@@ -147,11 +173,11 @@ impl Inner {
             let after = |before| {
                 applied
                     .and_then(|it| self.accounting.predict(it, *object, before))
-                    .map_or_else(|| self.measure(*object), Ok)
+                    .map_or_else(|| self.measure(*object).map(Measured::charge), Ok)
             };
             self.end_accounting(
                 *object,
-                before.and_then(|before| Ok((before, after(before)?))),
+                before.and_then(|before| Ok((before.charge(), after(before)?))),
             );
         }
         outcome
@@ -187,7 +213,10 @@ impl Inner {
         lock(ledger).add_buckets(&buckets);
         let visit = |object| {
             self.accounting.begin(&[object]);
-            self.end_accounting(object, self.measure(object).map(|it| (it, it)));
+            self.end_accounting(
+                object,
+                self.measure(object).map(|it| (it.charge(), it.charge())),
+            );
         };
         while !self.is_stopped() {
             let step = lock(ledger).advance_recount().ok_or(Errno::AGAIN)?;
@@ -213,9 +242,9 @@ impl Inner {
     }
 
     /// Does not fill the inode cache, which a recount would flush.
-    fn measure(&self, gfid: Gfid) -> Result<Charge, Errno> {
+    fn measure(&self, gfid: Gfid) -> Result<Measured, Errno> {
         if gfid.is_in_every_set() || gfid.is_pointer() {
-            return Ok(None);
+            return Ok(Measured::Present(ProjectId::NONE, Usage::default()));
         }
         let measured = match self.inode_cache.find(gfid) {
             Ok(inode) => {
@@ -232,16 +261,21 @@ impl Inner {
                 .map(|it| (it.stored.project, charge_for(&it.stat))),
         };
         match measured {
-            Ok((ProjectId::NONE, _)) | Err(Errno::NOENT) => Ok(None),
-            measured => measured.map(Some),
+            Ok((project, usage)) => Ok(Measured::Present(project, usage)),
+            Err(Errno::NOENT) => Ok(Measured::Absent),
+            Err(error) => Err(error),
         }
     }
 }
 
 fn charge_for(stat: &Stat) -> Usage {
-    match stat.st_mode & libc::S_IFMT {
+    usage_of(stat.st_mode, stat.st_size.max(0).cast_unsigned())
+}
+
+fn usage_of(mode: u32, size: u64) -> Usage {
+    match mode & libc::S_IFMT {
         libc::S_IFDIR => Usage::DIRECTORY,
-        libc::S_IFREG => Usage::of_file(stat.st_size.max(0).cast_unsigned()),
+        libc::S_IFREG => Usage::of_file(size),
         _ => Usage::of_file(0),
     }
 }

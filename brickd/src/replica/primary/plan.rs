@@ -56,7 +56,7 @@ use mortar_common::ProjectId;
 use mortar_common::{FsError, Gfid, Pointer, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitWork, Time, result};
+use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitWork, Time, Usage, result};
 use mortar_proto::registry::Limits;
 use mortar_proto::registry::Quotas;
 
@@ -215,6 +215,8 @@ pub struct Planned {
     /// Objects reported by other replica sets or located in them. The reply lists them before the
     /// touched objects.
     pub remote_objects: Vec<Object>,
+    /// What the step adds to a quota project by extending a file.
+    extension: Option<(ProjectId, Usage)>,
     /// The last attributes of the object that the step frees, if any.
     freed: Option<Object>,
     stamp: Stamp,
@@ -322,6 +324,7 @@ impl Planned {
             removed_pointers: Vec::new(),
             renamed: Vec::new(),
             remote_objects: Vec::new(),
+            extension: None,
             freed: None,
             stamp: Stamp::default(),
         }

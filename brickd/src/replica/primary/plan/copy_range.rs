@@ -51,6 +51,8 @@ pub(super) fn copy_range(op: &CopyRange, context: &Context<'_>) -> Result<Planne
         new_mode,
         drop_capability,
     };
-    let planned = Planned::disk(Step::CopyRange(step), touched).using_bytes(bytes);
+    let planned = Planned::disk(Step::CopyRange(step), touched)
+        .using_bytes(bytes)
+        .extending(&target, op.to_offset + len);
     Ok(planned.with_result(result::Ok::Count(len)))
 }

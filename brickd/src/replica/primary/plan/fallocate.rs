@@ -50,5 +50,9 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         drop_capability,
         lose: false,
     };
-    Ok(Planned::disk(Step::Fallocate(step), vec![gfid]).using_bytes(bytes))
+    let planned = Planned::disk(Step::Fallocate(step), vec![gfid]).using_bytes(bytes);
+    Ok(match op.mode & KEEP_SIZE {
+        0 => planned.extending(&object, end),
+        _ => planned,
+    })
 }

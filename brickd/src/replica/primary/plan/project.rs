@@ -74,50 +74,21 @@ pub fn growth_of(
         return Ok(Some((ProjectId(parent.project), Usage::of_file(0)))
             .filter(|_| planned.space_objects > 0 && planned.recorded_as.is_none()));
     }
-    let (file, offset, len) = match planned.step() {
-        Some(Step::Create(step)) => {
-            let is_new = matches!(op, Op::Create(_) | Op::MakeAway(_));
-            return Ok(is_new.then(|| (ProjectId(step.project), Usage::of_file(0))));
+    Ok(match (op, planned.step()) {
+        (Op::Create(_) | Op::MakeAway(_), Some(Step::Create(step))) => {
+            Some((ProjectId(step.project), Usage::of_file(0)))
         }
-        Some(Step::Write(step)) => (step.gfid, step.offset, step.len.into()),
-        Some(Step::CopyRange(step)) => (step.to, step.to_offset, step.len),
-        Some(Step::Fallocate(step)) if step.mode & libc::FALLOC_FL_KEEP_SIZE as u32 == 0 => {
-            (step.gfid, step.offset, step.len)
-        }
-        Some(Step::Setattr(SetAttrStep {
-            gfid,
-            size: Some(size),
-            ..
-        })) => (*gfid, 0, *size),
-        None
-        | Some(
-            Step::Fallocate(_)
-            | Step::Setattr(_)
-            | Step::Link(_)
-            | Step::Unlink(_)
-            | Step::Rmdir(_)
-            | Step::Rename(_)
-            | Step::Setxattr(_)
-            | Step::Removexattr(_)
-            | Step::Fsync(_)
-            | Step::Free(_)
-            | Step::TakeOver(_)
-            | Step::SessionOpen(_)
-            | Step::SessionEnd(_)
-            | Step::Open(_)
-            | Step::Release(_)
-            | Step::Lock(_)
-            | Step::Settled(_)
-            | Step::HealObject(_)
-            | Step::HealData(_)
-            | Step::HealName(_)
-            | Step::HealFile(_)
-            | Step::Sync(_),
-        ) => return Ok(None),
-    };
-    let file = context.store.object(file.unwrap_or_default())?;
-    let growth = Usage::of_file(offset.saturating_add(len)).minus(Usage::of_file(file.size));
-    Ok((growth.bytes > 0).then_some((ProjectId(file.project), growth)))
+        _ => planned.extension,
+    })
+}
+
+impl Planned {
+    /// Records that the step makes `file` at least `size` bytes long.
+    pub(super) fn extending(mut self, file: &Object, size: u64) -> Self {
+        let growth = Usage::of_file(size).minus(Usage::of_file(file.size));
+        self.extension = (growth.bytes > 0).then_some((ProjectId(file.project), growth));
+        self
+    }
 }
 
 impl Context<'_> {

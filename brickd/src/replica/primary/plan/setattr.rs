@@ -68,7 +68,7 @@ pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, Pl
     }
     let mut planned = Planned::disk(Step::Setattr(step), vec![gfid]);
     planned.stamp = stamp;
-    Ok(planned)
+    Ok(planned.extending(&object, op.size.unwrap_or(0)))
 }
 
 /// Plans an open with `O_TRUNC` as one step that truncates the file, updates its mtime and

@@ -60,7 +60,9 @@ pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanEr
     } else {
         u64::from(len)
     };
-    let mut planned = Planned::disk(Step::Write(step), vec![gfid]).using_bytes(bytes);
+    let mut planned = Planned::disk(Step::Write(step), vec![gfid])
+        .using_bytes(bytes)
+        .extending(&object, offset + u64::from(len));
     planned.payload_bytes = len;
     Ok(planned.with_result(result_of(count)))
 }

@@ -134,6 +134,12 @@ impl Quota {
         }
     }
 
+    /// Orders a complete scan. One in progress may have passed the objects in question.
+    pub fn rescan(&mut self) {
+        self.set_state(QuotaState::QuotaScanning);
+        self.rescans = self.rescans.wrapping_add(1);
+    }
+
     /// Returns whether `path` is above, at or below the recorded path.
     pub fn overlaps(&self, path: &str) -> bool {
         Path::new(path).starts_with(&self.path) || Path::new(&self.path).starts_with(path)

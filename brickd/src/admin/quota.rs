@@ -100,9 +100,7 @@ impl AdminService {
                         missing_directory(name)
                     )));
                 }
-                id = self
-                    .update_quota(name, old, |it| it.set_state(QuotaState::QuotaScanning))
-                    .await?;
+                id = self.update_quota(name, old, Quota::rescan).await?;
             }
             (QuotaAction::QuotaProvision, _) => id = self.provision(volume, &path?, limit).await?,
             (QuotaAction::QuotaExpand, Some(old)) => {

@@ -124,7 +124,7 @@ impl AdminService {
         let Some(quota) = find(&volume) else {
             return Ok(());
         };
-        let is_scan = state == QuotaState::QuotaScanning;
+        let (is_scan, rescans) = (state == QuotaState::QuotaScanning, quota.rescans);
         let renamed_to = if is_scan {
             let path = quota.path.clone();
             self.with_tree(&volume, &path, move |tree| tree.tag(&quota).map(|()| None))
@@ -132,7 +132,7 @@ impl AdminService {
         } else {
             self.delete_claim(&volume, quota).await?
         };
-        let Some(old) = find(&self.volume(name)?) else {
+        let Some(old) = find(&self.volume(name)?).filter(|it| it.rescans == rescans) else {
             return Ok(());
         };
         let active = Quota {

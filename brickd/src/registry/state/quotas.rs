@@ -50,8 +50,14 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
         }
         What::DefaultSoftPercent(percent) => quotas.default_soft_percent = *percent,
         What::Swap(command) => swap(&mut quotas, command)?,
-        What::Rescan(_) => in_state(&mut quotas, QuotaState::QuotaActive)
-            .for_each(|it| it.set_state(QuotaState::QuotaScanning)),
+        What::Rescan(_) => {
+            for quota in quotas.projects.values_mut() {
+                match quota.state() {
+                    QuotaState::QuotaActive | QuotaState::QuotaScanning => quota.rescan(),
+                    QuotaState::QuotaDeleting | QuotaState::QuotaMissing => {}
+                }
+            }
+        }
     }
     let clients = view.security.iter().flat_map(|it| it.clients.values());
     let confined =
@@ -80,15 +86,9 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
 pub(super) fn cancel_deletions(volume: &mut Volume) {
     let quotas = volume.quotas.iter_mut();
     quotas
-        .flat_map(|it| in_state(it, QuotaState::QuotaDeleting))
+        .flat_map(|it| it.projects.values_mut())
+        .filter(|it| it.state() == QuotaState::QuotaDeleting)
         .for_each(|it| it.set_state(QuotaState::QuotaActive));
-}
-
-fn in_state(quotas: &mut Quotas, state: QuotaState) -> impl Iterator<Item = &mut Quota> {
-    quotas
-        .projects
-        .values_mut()
-        .filter(move |it| it.state() == state)
 }
 
 fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), String> {
@@ -137,5 +137,38 @@ fn check_new(quotas: &Quotas, new: &Quota) -> Result<(), String> {
              volume"
         )),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::registry::RescanQuotas;
+
+    use super::*;
+
+    #[test]
+    fn scan_that_began_before_a_merge_cannot_end_the_rescan() {
+        let mut view = View::default();
+        view.volumes.insert(String::new(), Volume::default());
+        let mut run = |what| {
+            let command = ChangeQuotas {
+                volume: String::new(),
+                what: Some(what),
+            };
+            change(&mut view, &command)
+        };
+        let in_state = |state: QuotaState| {
+            Some(Quota {
+                id: 1,
+                state: state.into(),
+                ..Quota::default()
+            })
+        };
+        let scanning = in_state(QuotaState::QuotaScanning);
+        let swap = |old, new| What::Swap(SwapQuota { old, new });
+        run(What::Enable(true)).unwrap();
+        run(swap(None, scanning.clone())).unwrap();
+        run(What::Rescan(RescanQuotas {})).unwrap();
+        run(swap(scanning, in_state(QuotaState::QuotaActive))).unwrap_err();
     }
 }

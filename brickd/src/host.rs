@@ -88,6 +88,8 @@ pub struct BrickHost {
     preferred_primaries: primaries::PreferredPrimaries,
     scrubs: Mutex<scrub::Schedule>,
     storing_definition: Mutex<()>,
+    /// Bricks that run although the registry has yet to adopt their later quotas.
+    with_later_quotas: Mutex<HashSet<BrickId>>,
     peer_addresses: PeerAddresses,
     /// Set while a thread is disconnecting clients that are no longer allowed to mount their
     /// volume.
@@ -149,6 +151,7 @@ impl BrickHost {
             preferred_primaries: Default::default(),
             scrubs: Mutex::default(),
             storing_definition: Mutex::default(),
+            with_later_quotas: Mutex::default(),
             peer_addresses: PeerAddresses::default(),
             disconnecting_clients: AtomicBool::new(false),
             merging: Mutex::default(),

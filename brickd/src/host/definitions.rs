@@ -63,6 +63,7 @@ impl BrickHost {
             let _ = self.reconcile_definition(view, volume, brick);
             return false;
         }
+        lock(&self.with_later_quotas).remove(&BrickId(brick.id));
         if is_stopped {
             // A change before the start could hide the later definition. The start reports a failure.
             let _ = self.reconcile_definition(view, volume, brick);
@@ -152,6 +153,7 @@ impl BrickHost {
         // This peer's view may merely lag behind the registry.
         let current = self.control.block_on(self.registry.barrier());
         if current.is_err() && definition::has_lost_quotas(&stored, view, volume) {
+            lock(&self.with_later_quotas).insert(BrickId(brick.id));
             return Ok(DefinitionStatus::Current);
         }
         if let Ok(current) = current

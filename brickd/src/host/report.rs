@@ -11,7 +11,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::{self as reg, View, Volume};
 
-use super::{BrickHost, reserve_from_options};
+use super::{BrickHost, lock, reserve_from_options};
 use crate::distribute::Distributor;
 use crate::distribute::core::generation;
 use crate::options::Options;
@@ -46,6 +46,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
         port: me.port,
         pid: std::process::id(),
         reason: CopyReason::ReasonOther.into(),
+        has_later_quotas: lock(&host.with_later_quotas).contains(&BrickId(brick.id)),
         ..BrickState::default()
     };
     describe_disk(&mut state, Path::new(&brick.path));

@@ -44,7 +44,7 @@ impl AdminService {
         volume: &Volume,
         quota: Quota,
     ) -> Result<Option<String>, Refusal> {
-        self.check_not_diverged(&volume.name).await?;
+        self.check_bricks_agree(&volume.name).await?;
         let (admin, name) = (self.clone(), volume.name.clone());
         let runtime = tokio::runtime::Handle::current();
         let update_view = move || {
@@ -52,7 +52,7 @@ impl AdminService {
             let update = runtime.spawn(async move {
                 admin.registry_barrier().await?;
                 match can_split(&admin.registry.view()) {
-                    true => admin.check_not_diverged(&name).await,
+                    true => admin.check_bricks_agree(&name).await,
                     false => Ok(()),
                 }
             });
@@ -67,9 +67,15 @@ impl AdminService {
         .await
     }
 
-    async fn check_not_diverged(&self, name: &str) -> Result<(), Refusal> {
+    /// Fails if a brick may know of a cancellation that the primaries or the registry lack.
+    async fn check_bricks_agree(&self, name: &str) -> Result<(), Refusal> {
         let (view, volume) = (self.registry.view(), self.volume(name)?);
         let states = Vec::from_iter(self.brick_states(&view, name).await.into_values());
+        if states.iter().any(|it| it.online && it.has_later_quotas) {
+            return Err(Refusal::new(
+                "a deletion waits until the registry has adopted the later quotas of a brick",
+            ));
+        }
         match may_have_diverged(&view, &volume, &states) {
             true => Err(Refusal::new(
                 "a deletion waits until the replicas are in sync, because they may have diverged",

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
+use mortar_proto::registry::{QuotaState, View};
 use tests::cluster::{Cluster, VOLUME, wait_until};
 
 use super::{Kubelet, SOON};
@@ -180,4 +181,47 @@ fn rename_stops_a_deletion_and_a_rescan_does_not() {
         quota(&cluster, "list").ok().contains("/rescued")
     });
     assert!(count("rescued") + OVERRUN >= left);
+}
+
+#[test]
+fn rolled_back_registry_is_no_order_to_delete() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "node"]);
+    let hosts = PEERS.map(|it| cluster.host(it));
+    // A sole brick serves as soon as the registry has a quorum.
+    cluster.bootstrap_with_bricks(&PEERS, &[hosts[0].brick_spec("sole")], 1);
+    let (kubelet, brick) = (Kubelet::start(&cluster, "node"), hosts[0].brick("sole"));
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    let mount = cluster.mount("node", "gfs01:/v01", "");
+    (0..FILES).for_each(|it| drop(File::create(mount.join(format!("csi/claim/{it}"))).unwrap()));
+    mount.unmount();
+    let count = || fs::read_dir(brick.join("csi/claim")).map_or(0, Iterator::count);
+    cluster.mortar("gfs01", "volume stop v01").ok();
+    kubelet.delete(&claim);
+    cluster.mortar("gfs01", "volume start v01").ok();
+    wait_until(SOON, "the deletion begins", || count() < FILES);
+    hosts.iter().for_each(|it| it.kill_brickd());
+    let left = count();
+
+    // Only the brick knows of the later cancellation.
+    let file = brick.join(".mortar/definition.json");
+    let mut definition: View = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let volume = definition.volumes.get_mut(VOLUME).unwrap();
+    let quotas = volume.quotas.as_mut().unwrap();
+    quotas.version += 10;
+    for quota in quotas.projects.values_mut() {
+        quota.is_provisioned = false;
+        quota.set_state(QuotaState::QuotaActive);
+    }
+    fs::write(file, serde_json::to_vec(&definition).unwrap()).unwrap();
+    hosts[0].start_brickd();
+    wait_until(SOON, "the brick runs without a quorum", || {
+        let log = fs::read_to_string(hosts[0].log()).unwrap();
+        log.matches("starting brick").count() == 3
+    });
+    hosts[1..].iter().for_each(|it| it.start_brickd());
+    wait_until(SOON, "the deletion ends", || {
+        let quotas = cluster.volume(VOLUME).quotas.unwrap();
+        quotas.projects.values().all(|it| !it.needs_walk())
+    });
+    assert!(left > 0 && count() == left, "{} of {left}", count());
 }

@@ -32,7 +32,7 @@ fn text(reply: &DoctorReply) -> String {
         count => format!("{count} faults:\n"),
     };
     list(&mut text, &faults);
-    if !faults.is_empty() && !hints.is_empty() {
+    if !hints.is_empty() {
         text.push_str("Hints (not faults):\n");
     }
     list(&mut text, &hints);

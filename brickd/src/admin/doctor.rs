@@ -221,7 +221,8 @@ fn suggested_fix(volume: &str, brick: &BrickState, issue: &str) -> String {
     match brick.role() {
         _ if is_of_disk => format!(
             "remove files, or expand the volume with 'mortar volume add-brick {volume} \
-             HOST:/PATH...' and 'mortar volume rebalance {volume} start'"
+             HOST:/PATH...' and 'mortar volume rebalance {volume} start'; the space of \
+             storage.reserve does not count as free"
         ),
         _ if issue.contains("'mortar ") => String::new(),
         CopyRole::CopySyncing | CopyRole::CopyOut | CopyRole::CopyStarting => {

@@ -34,7 +34,7 @@ enum Position {
 }
 
 /// Keys, separated by spaces. A trailing `*` matches any rest, and the first match applies.
-const OPTIONS: [(&str, Treatment); 11] = [
+const OPTIONS: [(&str, Treatment); 12] = [
     (
         "nfs.disable",
         Treatment::Fixed(Position::On, "Mortar has no built-in NFS server"),
@@ -63,6 +63,10 @@ const OPTIONS: [(&str, Treatment); 11] = [
     (
         "features.worm features.worm-file-level",
         Treatment::Fixed(Position::Off, "Mortar has only the mount option 'worm'"),
+    ),
+    (
+        "features.quota-deem-statfs",
+        Treatment::Fixed(Position::On, "df shows the limit of every quota"),
     ),
     ("user.*", Treatment::Annotation),
     (

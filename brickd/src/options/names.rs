@@ -7,6 +7,8 @@ use super::{InvalidOption, Spec, TABLE, gluster};
 
 /// Maximum edit distance at which a name counts as a misspelling of one of Mortar's options.
 const TYPO_DISTANCE_MAX: usize = 2;
+/// GlusterFS lists these among the options, but only `volume quota` changes them.
+const QUOTA_SWITCHES: [&str; 2] = ["features.quota", "features.inode-quota"];
 
 /// The effect of one `KEY VALUE` pair of `volume set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,6 +64,11 @@ pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
     let mut short = TABLE.iter().filter(|spec| spec.short() == key);
     if let (Some(spec), None) = (short.next(), short.next()) {
         return Ok(spec);
+    }
+    if QUOTA_SWITCHES.contains(&key.as_str()) {
+        return Err(InvalidOption(format!(
+            "{key} is not a settable option: use 'mortar volume quota NAME enable' or 'disable'"
+        )));
     }
     let guess = nearest(key).map_or_else(
         || "See 'mortar volume set help'.".to_owned(),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use mortar_proto::control::BrickState;
 use mortar_proto::quota::Resource;
-use mortar_proto::registry::Volume;
+use mortar_proto::registry::{QuotaState, Volume};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
@@ -37,7 +37,9 @@ impl QuotaMetrics {
         if bricks.iter().all(|it| it.usage.is_none()) {
             return;
         }
-        for report in volume.quota_reports(bricks) {
+        let reports = volume.quota_reports(bricks).into_iter();
+        // A quota without a directory limits nothing.
+        for report in reports.filter(|it| it.quota.state() != QuotaState::QuotaMissing) {
             let path = &report.quota.path;
             self.0
                 .extend(Resource::ALL.into_iter().filter_map(|resource| {

@@ -202,9 +202,20 @@ fn examine(path: &Path) -> Result<Statistics, Status> {
         ));
     };
     // A statfs succeeds without the claim's directory.
-    fs::metadata(path)
-        .map_err(|it| failure("read", path, it))
-        .map(|_| healthy(&sizes))
+    match fs::metadata(path) {
+        Ok(_) => Ok(healthy(&sizes)),
+        Err(it)
+            if matches!(
+                it.kind(),
+                ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle
+            ) =>
+        {
+            Ok(abnormal(
+                "the claim's directory was removed: see 'mortar volume quota VOLUME list'",
+            ))
+        }
+        Err(error) => Err(failure("read", path, error)),
+    }
 }
 
 #[tonic::async_trait]

@@ -3,9 +3,9 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use tests::cluster::VOLUME;
+use tests::cluster::{VOLUME, wait_until};
 
-use super::{PEERS, listed, quota, recount, volume, wait_for_usage};
+use super::{PEERS, SOON, listed, quota, recount, volume, wait_for_usage};
 use crate::admin::metrics::get;
 
 #[test]
@@ -108,6 +108,8 @@ fn bad_input_changes_nothing() {
             "{words}: {refusal}"
         );
     }
+    let switch = cluster.mortar("gfs01", "volume set v01 features.quota off");
+    assert!(switch.refused().contains("volume quota NAME"));
     assert_eq!(cluster.volume(VOLUME).quotas, before);
     quota(&cluster, "disable").ok();
     assert!(quota(&cluster, "list").refused().contains("enable"));
@@ -130,6 +132,11 @@ fn quota_follows_its_directory_and_can_be_replaced() {
     fs::remove_dir_all(mount.join("a/b/moved")).unwrap();
     fs::create_dir(mount.join("a/b/moved")).unwrap();
     assert_eq!(listed(&cluster, "/a/b/moved").0, "missing");
+    wait_until(SOON, "no host exports the limit", || {
+        PEERS
+            .iter()
+            .all(|it| !get(cluster.host(it), "/metrics").1.contains("/a/b/moved"))
+    });
     assert!(
         quota(&cluster, "rescan /a/b/moved")
             .refused()

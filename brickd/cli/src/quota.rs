@@ -227,9 +227,12 @@ async fn list(
                 "The directory {} is in the state '{}', so {}.",
                 escape_controls(&report.quota.path),
                 report.state,
-                match report.quota.state() == QuotaState::QuotaMissing {
-                    true => "nothing is limited: set its limit again, or remove it",
-                    false => "its usage is not exact",
+                match report.quota.state() {
+                    QuotaState::QuotaMissing =>
+                        "nothing is limited: create it and set its limit again, or remove the quota",
+                    QuotaState::QuotaDeleting =>
+                        "its files will be removed: to keep what is left, remove its quota",
+                    QuotaState::QuotaActive | QuotaState::QuotaScanning => "its usage is not exact",
                 }
             ),
         );

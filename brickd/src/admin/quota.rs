@@ -434,8 +434,9 @@ impl AdminService {
                      {name}'"
                 ),
                 FsError::Stale => format!(
-                    "{path} or a parent was lost with its replica set: remove the dangling name \
-                     with rmdir, and create it again"
+                    "{path} or a parent was lost with its replica set: if it appears in quarantine \
+                     within a minute, move it back; otherwise remove the dangling name with rmdir, \
+                     and create it again"
                 ),
                 FsError::Io => format!(
                     "{path} has a split-brain conflict or an unreadable entry: see 'mortar doctor'"
@@ -464,8 +465,8 @@ fn detach_claim(quota: &mut Quota) {
 /// The cause and cure of the state `missing`.
 fn missing_directory(volume: &str) -> String {
     format!(
-        "the directory of this quota was removed, so it limits nothing: set its limit again, or \
-         remove it, with 'mortar volume quota {volume}'"
+        "the directory of this quota was removed, so it limits nothing: create it and set its limit \
+         again, or remove the quota, with 'mortar volume quota {volume}'"
     )
 }
 

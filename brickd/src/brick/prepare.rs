@@ -405,7 +405,8 @@ pub(super) fn open(path: &Path, identity: &BrickIdentity) -> Result<OpenedBrick,
     }
     if !Inner::is_root(&root) {
         return Err(not_here(
-            "the directory lacks the xattr trusted.mortar, or its value is invalid",
+            "the directory lacks the xattr trusted.mortar, or its value is invalid, as in a copy \
+             that was made without xattrs",
         ));
     }
     lock_brick(path, &private)?;

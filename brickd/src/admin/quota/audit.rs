@@ -4,12 +4,20 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use mortar_proto::control::{BrickState, CheckAsk, CheckFinding, CheckRequest};
-use mortar_proto::registry::{Brick, QuotaState, View, Volume};
+use mortar_proto::registry::{Brick, Quota, QuotaState, View, Volume};
 
 use crate::admin::health::brick_name;
 use crate::admin::{AdminService, Refusal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+fn finding(path: &str, what: String) -> CheckFinding {
+    CheckFinding {
+        path: path.to_owned(),
+        what,
+        ..CheckFinding::default()
+    }
+}
 
 impl AdminService {
     pub(in crate::admin) async fn audit_quotas(
@@ -28,45 +36,59 @@ impl AdminService {
         let mut findings = try_join_all(online.map(|it| self.recount(view, volume, it)))
             .await?
             .concat();
-        let quotas = self.refresh_all(&volume.name).await?;
-        findings.extend(
-            quotas
-                .iter()
-                .filter(|it| it.state() == QuotaState::QuotaMissing)
-                .map(|it| CheckFinding {
-                    path: it.path.clone(),
-                    what: super::missing_directory(&volume.name),
-                    ..CheckFinding::default()
-                }),
-        );
-        for quota in quotas
-            .iter()
-            .filter(|it| it.state() == QuotaState::QuotaActive)
-        {
-            let what = format!(
-                "not counted towards its quota: run 'mortar volume quota {} rescan {}'",
-                volume.name, quota.path
-            );
-            let walked = quota.clone();
-            let untagged = self.with_tree(volume, &quota.path, move |tree| {
-                match tree.find_untagged(&walked) {
-                    Err(mortar_common::FsError::Interrupted) => Ok(Vec::new()),
-                    found => found,
+        // A quota that cannot be examined, as after the loss of a set, must not void the report.
+        let unverified = |quota: &Quota, why: Refusal| {
+            finding(&quota.path, format!("its quota was not verified: {why}"))
+        };
+        let (volume, mut quotas) = (self.current_volume(&volume.name).await?, Vec::new());
+        for quota in volume.quotas.iter().flat_map(|it| it.projects.values()) {
+            match self.refresh(&volume, quota).await {
+                Ok(refreshed) => quotas.push(refreshed),
+                Err(why) => findings.push(unverified(quota, why)),
+            }
+        }
+        for quota in &quotas {
+            match quota.state() {
+                QuotaState::QuotaMissing => {
+                    findings.push(finding(&quota.path, super::missing_directory(&volume.name)))
                 }
-            });
-            findings.extend(untagged.await?.into_iter().map(|path| CheckFinding {
-                what: match quotas.iter().any(|it| it.path == path && it.id != quota.id) {
-                    true => format!(
-                        "its quota is nested in that of {}: remove one of them",
-                        quota.path
-                    ),
-                    false => what.clone(),
+                QuotaState::QuotaActive => match self.audit_tags(&volume, quota, &quotas).await {
+                    Ok(found) => findings.extend(found),
+                    Err(why) => findings.push(unverified(quota, why)),
                 },
-                path,
-                ..CheckFinding::default()
-            }));
+                QuotaState::QuotaScanning | QuotaState::QuotaDeleting => {}
+            }
         }
         Ok(findings)
+    }
+
+    async fn audit_tags(
+        &self,
+        volume: &Volume,
+        quota: &Quota,
+        all: &[Quota],
+    ) -> Result<Vec<CheckFinding>, Refusal> {
+        let walked = quota.clone();
+        let untagged = self.with_tree(volume, &quota.path, move |tree| {
+            match tree.find_untagged(&walked) {
+                Err(mortar_common::FsError::Interrupted) => Ok(Vec::new()),
+                found => found,
+            }
+        });
+        let describe = |path: &str| match all.iter().any(|it| it.path == path && it.id != quota.id)
+        {
+            true => format!(
+                "its quota is nested in that of {}: remove one of them",
+                quota.path
+            ),
+            false => format!(
+                "not counted towards its quota: run 'mortar volume quota {} rescan {}'",
+                volume.name, quota.path
+            ),
+        };
+        Ok(Vec::from_iter(
+            untagged.await?.iter().map(|it| finding(it, describe(it))),
+        ))
     }
 
     async fn recount(

@@ -1,9 +1,12 @@
 //! The deletion of a claim, and the ways to cancel it.
 
 use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use mortar_proto::registry::{QuotaState, View};
+use rustix::fs::{CWD, Mode};
 use tests::cluster::{Cluster, VOLUME, wait_until};
 
 use super::{Kubelet, SOON};
@@ -212,13 +215,32 @@ fn rolled_back_registry_is_no_order_to_delete() {
         quota.is_provisioned = false;
         quota.set_state(QuotaState::QuotaActive);
     }
-    fs::write(file, serde_json::to_vec(&definition).unwrap()).unwrap();
+    let definition = serde_json::to_vec(&definition).unwrap();
+    fs::write(&file, &definition).unwrap();
+    let log = || fs::read_to_string(hosts[0].log()).unwrap();
     hosts[0].start_brickd();
     wait_until(SOON, "the brick runs without a quorum", || {
-        let log = fs::read_to_string(hosts[0].log()).unwrap();
-        log.matches("starting brick").count() == 3
+        log().matches("starting brick").count() == 3
     });
+
+    // A FIFO stalls the next read of the definition, as a slow disk would.
+    let spare = brick.join(".mortar/spare-definition");
+    rustix::fs::mkfifoat(CWD, &spare, Mode::RWXU).unwrap();
+    fs::rename(&spare, &file).unwrap();
+    let mut stalled = None;
+    wait_until(SOON, "the definition is being read", || {
+        let mut options = File::options();
+        options.write(true).custom_flags(libc::O_NONBLOCK);
+        stalled = options.open(&file).ok();
+        stalled.is_some()
+    });
+    fs::write(&spare, &definition).unwrap();
+    fs::rename(&spare, &file).unwrap();
     hosts[1..].iter().for_each(|it| it.start_brickd());
+    wait_until(SOON, "the deletion waits or resumes", || {
+        log().contains("adopted the later quotas") || count() < left
+    });
+    stalled.unwrap().write_all(&definition).unwrap();
     wait_until(SOON, "the deletion ends", || {
         let quotas = cluster.volume(VOLUME).quotas.unwrap();
         quotas.projects.values().all(|it| !it.needs_walk())

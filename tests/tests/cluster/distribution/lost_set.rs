@@ -81,6 +81,33 @@ fn entries_pointing_to_a_lost_set_return_eio_and_can_be_removed() {
 }
 
 #[test]
+fn check_lists_lost_entries_although_a_quota_has_lost_its_parent() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let tenant = create_dir_in_set(&cluster, &mount, 0, "tenant");
+    let lost = create_dir_in_set(&cluster, &mount, 1, "lost");
+    write_synced(
+        &create_dir_in_set(&cluster, &mount, 1, "other").join("file"),
+        "lost",
+    );
+    fs::rename(tenant, lost.join("tenant")).unwrap();
+    for words in ["enable", "limit-usage /lost/tenant 1MB"] {
+        crate::quota::quota(&cluster, words).ok();
+    }
+    let host = cluster.host("gfs02");
+    let brick = host.brick_spec("brick");
+    host.kill_brickd();
+    fs::remove_dir_all(host.brick("brick")).unwrap();
+    host.start_brickd();
+    for step in ["start", &format!("{brick} commit force")] {
+        host.mortar(&format!("volume reset-brick {VOLUME} {brick} {step}"))
+            .ok();
+    }
+    let listed = host.mortar(&format!("volume check {VOLUME}")).refused();
+    assert!(listed.contains("/other"), "{listed}");
+}
+
+#[test]
 fn remove_brick_force_abandons_only_a_lost_set() {
     let peers = ["gfs01", "gfs02", "gfs03", "gfs04", "gfs05"];
     let cluster = Cluster::new(&[&peers[..], &["client"]].concat());

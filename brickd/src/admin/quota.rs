@@ -173,7 +173,11 @@ impl AdminService {
                     detach_claim(quota);
                 }
             };
-            return self.update_quota(&volume.name, old, remove).await;
+            let id = self.update_quota(&volume.name, old.clone(), remove).await?;
+            if old.is_provisioned && resource == Resource::Bytes {
+                self.unmark_claim(volume, &old).await;
+            }
+            return Ok(id);
         }
         let (quotas, owned) = (enabled(volume)?, path.to_owned());
         let root = self
@@ -221,9 +225,10 @@ impl AdminService {
                     .or_else(|_| components(above).try_fold(Node::new(Gfid::ROOT), ensure))?;
                 let root = tree.ensure_directory(parent, name, PROVISIONED_MODE)?;
                 // Its files belong to someone else, and would be deleted with the quota.
-                tree.is_empty(root)?
-                    .then_some(root)
-                    .ok_or(FsError::NotEmpty)
+                if !tree.is_empty(root)? {
+                    return Err(FsError::NotEmpty);
+                }
+                tree.mark_claim(root).map(|()| root)
             })
             .await?;
         self.add_quota(&volume, root, path, |it| {

@@ -2,12 +2,15 @@
 //!
 //! The administrator can cancel a deletion through the registry, or by renaming the directory. So the
 //! walk confirms its order at short intervals, and stops if it cannot.
+//!
+//! A rollback of the registry can revive a cancelled order. So the directory must also carry a mark,
+//! which is replicated with its files, and which a cancellation removes.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::{BrickState, CopyReason, CopyRole};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{RmDir, Unlink};
+use mortar_proto::data::{GetXattr, RemoveXattr, RmDir, SetXattr, Unlink};
 use mortar_proto::registry::{Quota, View, Volume};
 
 use super::tree::{Node, Tree};
@@ -17,6 +20,8 @@ use crate::options::{Access, Options};
 
 /// A deletion notices its cancellation within this many entries.
 const ENTRIES_PER_CHECK: usize = 32;
+/// Marks a directory that may be deleted with its claim.
+const CLAIM_XATTR: Bytes = Bytes::from_static(b"trusted.mortar-claim");
 
 /// Only in a pool of two peers do both sides of a partition serve.
 fn can_split(view: &View) -> bool {
@@ -38,7 +43,7 @@ fn may_have_diverged(view: &View, volume: &Volume, states: &[BrickState]) -> boo
 impl AdminService {
     /// Removes the directory of a provisioned quota with all its files.
     ///
-    /// A directory that was renamed stays, and its new path is returned.
+    /// A directory that was renamed or has lost its mark stays, and its path is returned.
     pub(super) async fn delete_claim(
         &self,
         volume: &Volume,
@@ -67,6 +72,16 @@ impl AdminService {
         .await
     }
 
+    /// Records a committed cancellation in the directory, if its replica set is available.
+    pub(super) async fn unmark_claim(&self, volume: &Volume, quota: &Quota) {
+        let root = Node::new(quota.root());
+        let unmarked = self.with_tree(volume, &quota.path, move |tree| tree.unmark_claim(root));
+        if let Err(why) = unmarked.await {
+            tracing::warn!(volume = volume.name, quota.path, %why, "a detached directory keeps its \
+                claim mark, so a rollback of the registry could delete it: rename it");
+        }
+    }
+
     /// Fails if a brick may know of a cancellation that the primaries or the registry lack.
     async fn check_bricks_agree(&self, name: &str) -> Result<(), Refusal> {
         let (view, volume) = (self.registry.view(), self.volume(name)?);
@@ -86,15 +101,54 @@ impl AdminService {
 }
 
 impl Tree {
+    /// The scan of the new quota makes the mark durable.
+    pub(super) fn mark_claim(&self, root: Node) -> Result<(), FsError> {
+        let mark = SetXattr {
+            gfid: Some(root.gfid),
+            name: CLAIM_XATTR,
+            value: Bytes::from_static(b"1"),
+            ..SetXattr::default()
+        };
+        self.call(root, &Op::Setxattr(mark)).map(drop)
+    }
+
+    fn unmark_claim(&self, root: Node) -> Result<(), FsError> {
+        let unmark = RemoveXattr {
+            gfid: Some(root.gfid),
+            name: CLAIM_XATTR,
+            ..RemoveXattr::default()
+        };
+        unless_removed(match self.call(root, &Op::Removexattr(unmark)) {
+            Ok(_) | Err(FsError::NoAttribute) => self.fsync(root),
+            Err(error) => Err(error),
+        })
+    }
+
+    /// Returns whether the directory is marked, and has not passed to a later claim.
+    fn belongs_to_claim(&self, quota: &Quota) -> Result<bool, FsError> {
+        let read = GetXattr {
+            gfid: Some(quota.root()),
+            name: CLAIM_XATTR,
+        };
+        match self.call_for_object(Node::new(quota.root()), &Op::Getxattr(read)) {
+            Ok(root) => Ok([0, quota.id].contains(&root.project)),
+            Err(FsError::NoAttribute) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     fn delete(
         &self,
         quota: &Quota,
         update_view: impl Fn() -> Result<(), FsError>,
     ) -> Result<Option<String>, FsError> {
+        let is_deletable = |path: &Option<String>| {
+            Ok::<_, FsError>(path.as_ref() == Some(&quota.path) && self.belongs_to_claim(quota)?)
+        };
         let current_path = || self.path_of(quota.root(), &quota.path);
-        match current_path()? {
-            Some(path) if path == quota.path => {}
-            other => return Ok(other),
+        let path = current_path()?;
+        if !is_deletable(&path)? {
+            return Ok(path);
         }
         let confirm = || {
             update_view()?;
@@ -102,7 +156,7 @@ impl Tree {
             if self.with_volume(|it| Options::of(it).access)? == Access::ReadOnly {
                 return Err(FsError::ReadOnly);
             }
-            (current_path()?.as_ref() == Some(&quota.path))
+            is_deletable(&current_path()?)?
                 .then_some(())
                 .ok_or(FsError::Interrupted)
         };

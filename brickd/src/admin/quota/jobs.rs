@@ -125,7 +125,7 @@ impl AdminService {
             return Ok(());
         };
         let (is_scan, rescans) = (state == QuotaState::QuotaScanning, quota.rescans);
-        let renamed_to = if is_scan {
+        let kept_at = if is_scan {
             let path = quota.path.clone();
             self.with_tree(&volume, &path, move |tree| tree.tag(&quota).map(|()| None))
                 .await?
@@ -135,11 +135,18 @@ impl AdminService {
         let Some(old) = find(&self.volume(name)?).filter(|it| it.rescans == rescans) else {
             return Ok(());
         };
+        if let Some(path) = &kept_at {
+            tracing::info!(
+                volume = name,
+                path,
+                "kept the directory of a deleted claim, because it was renamed or detached"
+            );
+        }
         let active = Quota {
             state: QuotaState::QuotaActive.into(),
             ..old.clone()
         };
-        let new = match renamed_to {
+        let new = match kept_at {
             Some(path) => Some(Quota {
                 path,
                 is_provisioned: false,

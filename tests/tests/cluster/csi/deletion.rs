@@ -87,6 +87,30 @@ fn definition_in_a_brick_is_no_order_to_delete() {
 }
 
 #[test]
+fn detached_directory_outlives_its_claim_in_a_restored_registry() {
+    let cluster = Cluster::three_peers_and(1, &["node"]);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    let backup = cluster.scratch_dir("backup").join("pool.json");
+    cluster
+        .mortar("gfs01", &format!("registry backup {}", backup.display()))
+        .ok();
+    quota(&cluster, "remove /csi/claim").ok();
+    cluster.mortar("gfs01", "volume stop v01").ok();
+    // No definition tells the restored registry of the removal.
+    for host in &PEERS[..2] {
+        cluster.host(host).stop_brickd();
+        let _ = fs::remove_file(cluster.brick(host).join(".mortar/definition.json"));
+        cluster.host(host).start_brickd();
+    }
+    restore_registry(&cluster, &PEERS, &backup);
+    cluster.wait_in_sync(VOLUME);
+    assert!(quota(&cluster, "list").ok().contains("/csi/claim"));
+    kubelet.delete(&claim);
+    wait_for_usage(&cluster, "/csi/claim", [0, 0, 1]);
+}
+
+#[test]
 fn recovered_registry_is_no_order_to_delete() {
     assert_deletion_is_cancelled_by(|cluster, _| {
         PEERS[1..]

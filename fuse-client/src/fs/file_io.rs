@@ -1,6 +1,7 @@
 //! Open handles and the operations on file data.
 
 pub(super) mod deferred_release;
+mod fsync;
 pub(super) mod handles;
 pub(super) mod open;
 pub(super) mod range_ops;

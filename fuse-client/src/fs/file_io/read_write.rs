@@ -1,12 +1,12 @@
-//! READ, WRITE, FSYNC, FSYNCDIR.
+//! READ, WRITE.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid};
+use mortar_common::FsError;
 use mortar_proto::UPDATE_BYTES_MAX;
-use mortar_proto::data::{Caller, Fsync, Read, Write, op, result};
+use mortar_proto::data::{Caller, Read, Write, op, result};
 
 use super::handles::File;
 use super::write_behind::Change;
@@ -329,56 +329,5 @@ impl Fs {
             Some(result::Ok::Count(count)) => Ok(u32::try_from(count).unwrap_or(len).min(len)),
             _ => Ok(len),
         }
-    }
-
-    /// Flushes a file or directory to stable storage on every in-sync replica.
-    pub fn fsync(&self, caller: Caller, gfid: Gfid, data_only: bool) -> FsResult<()> {
-        self.change_op(
-            caller,
-            op::Op::Fsync(fsync_op(gfid, data_only)),
-            Idempotency::Repeatable,
-        )
-        .map(|_| ())
-    }
-
-    /// Flushes an open file to stable storage on every in-sync replica. Fails once with EIO if
-    /// unsynced data may have been lost since the file was opened.
-    pub fn fsync_file(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
-        let file = self.handles.file(handle)?;
-        let fsync = fsync_op(file.gfid, data_only);
-        let outcome = match self.flush_and_sync(caller, file.gfid, fsync)? {
-            true => file.check_locks(),
-            false => self
-                .send_ops_for_files(
-                    &[&file],
-                    caller,
-                    vec![op::Op::Fsync(fsync)],
-                    &[],
-                    Idempotency::Repeatable,
-                )
-                .and_then(|mut reply| reply.take(0).map(drop)),
-        };
-        // Checked after the sync, which covers only the data that survived a concurrent loss.
-        file.loss_tracker
-            .check(self.session_of(file.gfid)?.loss_count())?;
-        file.check_writes()?;
-        outcome
-    }
-
-    /// Flushes an open directory to stable storage on every in-sync replica. Fails once with EIO if
-    /// unsynced changes may have been lost since the directory was opened.
-    pub fn fsync_dir(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
-        let dir = self.handles.dir(handle)?;
-        let synced = self.fsync(caller, dir.gfid, data_only);
-        dir.loss_tracker
-            .check(self.session_of(dir.gfid)?.loss_count())?;
-        synced
-    }
-}
-
-fn fsync_op(gfid: Gfid, data_only: bool) -> Fsync {
-    Fsync {
-        gfid: Some(gfid),
-        data_only,
     }
 }

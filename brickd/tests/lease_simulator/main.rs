@@ -1,9 +1,9 @@
 //! Runs the product's lease table and lease caches against a model of one directory.
 //!
 //! Three mounts look up, list, stat, open, create, chmod and unlink. Messages are delayed and
-//! reordered, clients stall while their kernels keep answering, and the primary fails over. Every
-//! cache hit must equal the primary's state, unless the mount's own change is in flight. No file may
-//! be freed while it is open. No read may pass a buffered write.
+//! reordered, clients stall while their kernels keep answering, and the primary fails over. A mount
+//! may find the new primary late. Every cache hit must equal the primary's state, unless the mount's
+//! own change is in flight. No file may be freed while it is open. No read may pass a buffered write.
 
 mod mount;
 mod primary;
@@ -34,6 +34,7 @@ enum Bug {
     FreeBeforeOpensAreReported,
     ReadPassesBuffer,
     AcknowledgeBeforeFlush,
+    NoGraceForWritersAfterFailover,
 }
 
 type Event = Box<dyn FnOnce(&mut World)>;
@@ -131,6 +132,7 @@ fn planted_bugs_are_found() {
         Bug::FreeBeforeOpensAreReported,
         Bug::ReadPassesBuffer,
         Bug::AcknowledgeBeforeFlush,
+        Bug::NoGraceForWritersAfterFailover,
     ];
     bugs.retain(|bug| (1..=200).all(|seed| simulate(seed, Some(*bug)).is_ok()));
     assert_eq!(bugs, [], "these bugs were not found");

@@ -19,6 +19,8 @@ use crate::{Bug, World};
 pub struct Mount {
     cache: LeaseCache,
     stalled_until_ms: u64,
+    /// Until then, its requests and flushes go to a former primary.
+    pub finds_primary_ms: u64,
     changes_in_flight: u32,
     /// When each buffered write returned.
     buffered: BTreeMap<Gfid, u64>,
@@ -128,9 +130,22 @@ impl World {
             state.cache.mark_clean(file);
         }
         self.after(TERM_MS / 10, move |world| {
-            world.mounts[mount].buffered.remove(&file);
-            world.mounts[mount].cache.mark_clean(file);
+            world.at_primary(mount, move |world| {
+                world.mounts[mount].buffered.remove(&file);
+                world.mounts[mount].cache.mark_clean(file);
+            });
         });
+    }
+
+    /// Runs `event` once `mount` knows the current primary.
+    fn at_primary(&mut self, mount: usize, event: impl FnOnce(&mut World) + 'static) {
+        match self.mounts[mount]
+            .finds_primary_ms
+            .saturating_sub(self.now_ms)
+        {
+            0 => event(self),
+            left_ms => self.after(left_ms, move |world| world.at_primary(mount, event)),
+        }
     }
 
     fn check_kernel(&mut self, mount: usize) {
@@ -254,7 +269,11 @@ impl World {
 
     pub fn send(&mut self, request: Request) {
         let ticket = self.mounts[request.mount].cache.ticket(self.now_ms);
-        self.soon(move |world| world.receive(Request { ticket, ..request }));
+        self.soon(move |world| {
+            world.at_primary(request.mount, move |world| {
+                world.receive(Request { ticket, ..request })
+            })
+        });
     }
 
     /// Stands for the callback channel.

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use brickd::replica::clients::lease_table::{
-    Author, BrokenKey, LEASE_WAIT_MS, LeaseTable, RecallStage, Served, Stamp, Takeover, broken_by,
+    Author, BrokenKey, LEASE_WAIT_MS, LeaseTable, RecallStage, Served, Stamp, Takeover,
+    WRITER_GRACE_MS, broken_by,
 };
 use bytes::Bytes;
 use mortar_client::lease::Ticket;
@@ -19,6 +20,9 @@ use mortar_proto::data::{
 use rand::RngExt;
 
 use crate::{Bug, MOUNTS, World};
+
+/// The longest time that a mount needs to find the successor of a hung primary.
+const SEARCH_MS_MAX: u64 = 2_000;
 
 #[derive(Default)]
 pub struct Primary {
@@ -167,6 +171,15 @@ impl World {
                 } else {
                     LEASE_WAIT_MS
                 };
+                let grace_ms = match self.has(Bug::NoGraceForWritersAfterFailover) {
+                    true => 0,
+                    false => WRITER_GRACE_MS,
+                };
+                for mount in &mut self.mounts {
+                    let search_ms = self.random.random_range(0..SEARCH_MS_MAX);
+                    mount.finds_primary_ms =
+                        self.now_ms + search_ms * self.random.random_range(0..2);
+                }
                 self.primary.tenure += 1;
                 self.primary.locked.clear();
                 self.primary.table = LeaseTable::default();
@@ -175,6 +188,7 @@ impl World {
                     sessions: (0..MOUNTS).map(session_of).collect(),
                     known_until_ms: self.now_ms + wait_ms,
                     unknown_until_ms: 0,
+                    writers_until_ms: self.now_ms + grace_ms,
                     writers: self.primary.last_writers.clone().into_iter().collect(),
                 });
             }
@@ -186,6 +200,7 @@ impl World {
 
     pub fn receive(&mut self, request: Request) {
         let session = session_of(request.mount);
+        self.primary.table.record_contact(session, self.now_ms);
         let serving = Serving {
             author: Author {
                 session,

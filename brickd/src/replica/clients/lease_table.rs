@@ -26,6 +26,7 @@ use changes::Changes;
 pub use changes::{Author, Stamp};
 pub use grants::Served;
 use holders::HolderSet;
+pub use writers::WRITER_GRACE_MS;
 
 /// How long a primary assumes that a lease runs. The margin covers clock drift and kernel timeouts.
 pub const LEASE_WAIT_MS: u64 = TERM_MS + TERM_MS / 10;
@@ -49,6 +50,8 @@ pub struct Takeover {
     pub known_until_ms: u64,
     /// The time by which the leases of any other sessions have ended.
     pub unknown_until_ms: u64,
+    /// The time by which healthy writers have found this primary.
+    pub writers_until_ms: u64,
 }
 
 /// How far a holder must have processed a recall. See `LeaseRequest` in `data.proto`.
@@ -73,6 +76,8 @@ struct Holder {
     lease_ms: u64,
     /// At some moment after this time, the session had no unregistered open and no buffered write.
     settled_ms: u64,
+    /// When its last request arrived.
+    heard_ms: u64,
     keys: usize,
     last_recall: u64,
     acked: LeaseRequest,
@@ -108,6 +113,8 @@ pub struct LeaseTable {
     indexes: HashMap<SessionId, usize>,
     changes: Changes,
     writers: HashMap<Gfid, writers::Writer>,
+    /// No writer is passed over before this time.
+    writers_until_ms: u64,
     last_id: u64,
     unknown_until_ms: u64,
     to_notify: Vec<SessionId>,
@@ -120,6 +127,7 @@ impl LeaseTable {
             changes: std::mem::take(&mut self.changes),
             last_id: takeover.seed,
             unknown_until_ms: takeover.unknown_until_ms,
+            writers_until_ms: takeover.writers_until_ms,
             ..LeaseTable::default()
         };
         // Requests that began earlier may have missed the changes of another primary.

@@ -33,6 +33,14 @@ impl Core {
         }
     }
 
+    /// Returns whether this primary may be cut off from its clients: a backup has missed a heartbeat,
+    /// or a handover is undecided. This is known long before the read lease ends.
+    pub fn may_be_cut_off(&self, now_ms: u64) -> bool {
+        let is_late = |link: &Link| now_ms >= link.heard_ms + 2 * self.timing.heartbeat_ms;
+        self.role == Role::Primary
+            && (self.has_proposed_handover() || self.links.values().any(is_late))
+    }
+
     /// Returns whether another replica may be serving as primary, as far as this backup can tell.
     /// With two voters it may be serving standalone.
     pub fn may_have_primary(&self, now_ms: u64) -> bool {

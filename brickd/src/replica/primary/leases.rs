@@ -16,7 +16,8 @@ use mortar_proto::data::{self, LeaseReply, LeaseStatus, Request};
 use mortar_proto::wire::LEVEL_LEASES;
 
 use crate::replica::clients::lease_table::{
-    Author, BrokenKey, LEASE_WAIT_MS, RecallStage, Served, Stamp, Takeover, broken_by_migration,
+    Author, BrokenKey, LEASE_WAIT_MS, RecallStage, Served, Stamp, Takeover, WRITER_GRACE_MS,
+    broken_by_migration,
 };
 use crate::replica::clients::session_state::{SessionStatus, SessionTable};
 use crate::replica::core::Predecessor;
@@ -93,6 +94,12 @@ impl Replica {
                 Predecessor::DeadSince(died_ms) => (died_ms, self.leases.started_ms),
                 Predecessor::Unknown => (now_ms(), now_ms()),
             };
+            // A dead process resets its connections, so clients with buffers retry at once.
+            let writers_until_ms = match tenure.predecessor {
+                Predecessor::None | Predecessor::DeadSince(_) => 0,
+                Predecessor::Unknown => now_ms() + WRITER_GRACE_MS,
+            };
+            self.leases.writes.start_tenure(now_ms());
             let mut sessions = state.sessions();
             sessions.retain(|it| !state.is_inter_set_session(*it));
             let writers = self.leases.writes.may_exist().then(|| state.last_writers());
@@ -102,6 +109,7 @@ impl Replica {
                 sessions,
                 known_until_ms: known_ms + LEASE_WAIT_MS,
                 unknown_until_ms: unknown_ms + LEASE_WAIT_MS,
+                writers_until_ms,
             });
         }
         state
@@ -119,17 +127,17 @@ impl Replica {
         self.leases
             .is_supported
             .store(is_supported, Ordering::Relaxed);
-        let mut state = self.lock_leases();
-        state.leases.forget_old_changes(now_ms());
+        let (mut state, now_ms) = self.lock_leases_checked(None);
+        state.leases.forget_old_changes(now_ms);
         self.notify_holders(state);
     }
 
     /// Records the acknowledgements in `request`, which is about to be executed.
     pub(super) fn receive_lease(&self, request: &Request) -> Stamp {
-        let began = self
-            .lock_leases()
-            .leases
-            .receive(SessionId(request.session), request.lease.as_ref());
+        let (session, mut state) = (SessionId(request.session), self.lock_leases());
+        state.leases.record_contact(session, now_ms());
+        let began = state.leases.receive(session, request.lease.as_ref());
+        drop(state);
         self.leases.acknowledged.notify_all();
         began
     }

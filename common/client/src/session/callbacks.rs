@@ -216,7 +216,8 @@ fn poll_callback(
     channel: &mut Option<CallbackConnection>,
     answered: CallbackResponse,
 ) -> Option<Option<Callback>> {
-    let set = session.set_view()?;
+    // An idle session has sent no request that would have followed a new primary.
+    let set = session.refresh_set_view().ok()?;
     let (primary, heard_ms_ago) = session.route.primary_and_silence();
     let to = set
         .bricks

@@ -1,5 +1,8 @@
 //! Write leases. One session may buffer changes to a file that no other session caches or has open.
 //! Any use by another session, even a read, waits until the holder has flushed them.
+//!
+//! A silent holder is passed over, and may lose its buffers. So silence counts only while a healthy
+//! client could have reached this primary.
 
 use mortar_client::lease::LeaseKey;
 use mortar_common::{Gfid, SessionId};
@@ -7,8 +10,12 @@ use mortar_proto::data::{Recall, RecallCause};
 
 use super::{Author, LEASE_WAIT_MS, LeaseTable, RecallStage, Stamp};
 
-/// Maximum wait for a holder that keeps renewing its lease, but does not complete its flush.
+/// Maximum wait for a holder that keeps sending requests, but does not complete its flush.
 const FLUSH_WAIT_MAX_MS: u64 = 30_000;
+/// How long a healthy client may need to reach the primary after an outage: it waits for a heartbeat,
+/// a probe or a TCP retransmission. With the default ping timeout, a failover stays below 10 s even if
+/// the writer has failed too.
+pub const WRITER_GRACE_MS: u64 = 3_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writer {
@@ -87,6 +94,18 @@ impl LeaseTable {
         self.writers.keys().copied().collect()
     }
 
+    /// Records that clients may be unable to reach this primary, or to have their changes accepted.
+    pub fn record_outage(&mut self, now_ms: u64) {
+        self.writers_until_ms = now_ms + WRITER_GRACE_MS;
+    }
+
+    /// Records the arrival of a request of `session`, even one that renews no lease.
+    pub fn record_contact(&mut self, session: SessionId, now_ms: u64) {
+        if let Some(index) = self.indexes.get(&session) {
+            self.holders[*index].heard_ms = now_ms;
+        }
+    }
+
     /// Returns the table's logical time.
     pub fn stamp(&self) -> Stamp {
         self.changes.now()
@@ -127,10 +146,12 @@ impl LeaseTable {
         let active_ms = self
             .changes
             .last_change_ms(LeaseKey::object(file), now_ms)
+            .max(holder.heard_ms)
             .max(recalled_ms);
         let until_ms = holder
             .lease_ms
             .max(active_ms + LEASE_WAIT_MS)
+            .max(self.writers_until_ms)
             .min(recalled_ms + FLUSH_WAIT_MAX_MS);
         if holder.acked.dropped < number && !holder.is_idle() && now_ms < until_ms {
             return Some(until_ms);

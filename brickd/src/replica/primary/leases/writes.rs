@@ -1,7 +1,7 @@
 //! Decides which files may have a write lease, and makes requests wait for its recall.
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use foldhash::HashSet;
@@ -11,17 +11,26 @@ use mortar_proto::data::{self, Presence, Request};
 
 use crate::options::WriteBehind;
 use crate::replica::clients::lease_table::{Author, Stamp};
+use crate::replica::clients::session_state::SessionTable;
 use crate::replica::{Replica, lock, now_ms};
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 /// Maximum number of projects that are remembered. One more revokes all leases.
 const PROJECTS_MAX: usize = 8_192;
+/// A longer gap between two periodic checks means that this host was stalled.
+const CHECK_GAP_MAX_MS: u64 = 1_500;
+/// Interval at which a request that waits for a writer checks for an outage.
+const WAIT_STEP_MS: u64 = 100;
+/// If such a request wakes up this much too late, this host was stalled.
+const OVERSLEEP_MAX_MS: u64 = 200;
 
 #[derive(Default)]
 pub(super) struct WriteLeases {
     is_enabled: AtomicBool,
     was_enabled: AtomicBool,
+    /// When this primary last checked for an outage.
+    checked_ms: AtomicU64,
     /// The projects whose files may have a write lease.
     projects: Mutex<HashSet<ProjectId>>,
 }
@@ -29,6 +38,10 @@ pub(super) struct WriteLeases {
 impl WriteLeases {
     pub fn may_exist(&self) -> bool {
         self.was_enabled.load(Ordering::SeqCst)
+    }
+
+    pub fn start_tenure(&self, now_ms: u64) {
+        self.checked_ms.store(now_ms, Ordering::Relaxed);
     }
 }
 
@@ -127,11 +140,33 @@ impl Replica {
         })
     }
 
-    /// Blocks until all sessions but `session` have flushed `files`, or have been silent for one term.
+    /// Like [`Replica::lock_leases`], but records an outage if this primary is cut off or was stalled.
+    /// `due_ms` is when the caller should have woken up. Also returns the time of the check.
+    pub(super) fn lock_leases_checked(
+        &self,
+        due_ms: Option<u64>,
+    ) -> (MutexGuard<'_, SessionTable>, u64) {
+        let is_cut_off = self.lock_core().may_be_cut_off(now_ms());
+        let (mut state, now_ms) = (self.lock_leases(), now_ms());
+        let checked_ms = self
+            .leases
+            .writes
+            .checked_ms
+            .swap(now_ms, Ordering::Relaxed);
+        let was_stalled = now_ms > checked_ms + CHECK_GAP_MAX_MS
+            || due_ms.is_some_and(|it| now_ms > it + OVERSLEEP_MAX_MS);
+        if is_cut_off || was_stalled {
+            state.leases.record_outage(now_ms);
+        }
+        (state, now_ms)
+    }
+
+    /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
     /// The caller must not hold the files' conflict keys.
     pub(in crate::replica) fn recall_writes(&self, files: &[Gfid], session: SessionId) {
+        let mut due_ms = None;
         while !self.is_stopped() {
-            let (mut state, now_ms) = (self.lock_leases(), now_ms());
+            let (mut state, now_ms) = self.lock_leases_checked(due_ms);
             let Some(until_ms) = files
                 .iter()
                 .filter_map(|it| state.leases.recall_write(*it, session, now_ms))
@@ -139,12 +174,14 @@ impl Replica {
             else {
                 return;
             };
+            let wait_ms = WAIT_STEP_MS.min(until_ms - now_ms);
+            due_ms = Some(now_ms + wait_ms);
             let holders = state.leases.take_notifications();
             if holders.is_empty() {
                 state = self
                     .leases
                     .acknowledged
-                    .wait_timeout(state, Duration::from_millis(until_ms - now_ms));
+                    .wait_timeout(state, Duration::from_millis(wait_ms));
             }
             drop(state);
             holders.into_iter().for_each(|it| self.callbacks.wake(it));

@@ -1,7 +1,7 @@
 //! Buffered writes, on a volume with `performance.write-behind on`.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::time::UNIX_EPOCH;
+use std::time::{Instant, UNIX_EPOCH};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
@@ -135,6 +135,83 @@ fn overlapping_batches_survive_a_failover() {
 
     primary.start_brickd();
     pair.cluster.assert_healed_and_equal();
+}
+
+/// How much later than other clients a writer reaches the primary after an outage. It exceeds the
+/// silence for which a writer is otherwise passed over.
+const LATENESS: Duration = Duration::from_secs(1);
+
+/// Returns a file with a buffered write, whose client is stopped.
+fn file_of_stopped_client(pair: &Pair, client: u32) -> File {
+    let signal = |signal| signal_process(client, signal);
+    buffered_file(
+        pair,
+        "file",
+        || signal(Signal::STOP),
+        || signal(Signal::CONT),
+    )
+}
+
+/// Starts to fetch the size of that file on the second mount.
+fn spawn_reader(pair: &Pair) -> JoinHandle<u64> {
+    let path = pair.two.join("file");
+    std::thread::spawn(move || fs::metadata(path).unwrap().len())
+}
+
+#[test(timed)]
+fn a_writer_that_finds_the_new_primary_late_keeps_its_writes() {
+    let pair = pair_with_write_behind();
+    let (client, primary) = (pair.one.pid(), pair.cluster.primary(VOLUME));
+    let file = file_of_stopped_client(&pair, client);
+    let began = Instant::now();
+    primary.freeze_brickd();
+    let reader = spawn_reader(&pair);
+    // This returns when the new primary serves.
+    assert!(!pair.two.join("absent").exists());
+    std::thread::sleep(LATENESS);
+    signal_process(client, Signal::CONT);
+    assert_eq!(reader.join().unwrap(), 3, "the reader passed the buffer");
+    assert!(began.elapsed() < Duration::from_secs(10));
+    file.sync_all().unwrap();
+    drop(file);
+    primary.thaw_brickd();
+    pair.cluster.assert_healed_and_equal();
+}
+
+#[test(timed)]
+fn a_writer_that_fails_with_the_primary_does_not_break_the_pause_limit() {
+    let pair = pair_with_write_behind();
+    let (client, primary) = (pair.one.pid(), pair.cluster.primary(VOLUME));
+    let _file = file_of_stopped_client(&pair, client);
+    let began = Instant::now();
+    primary.freeze_brickd();
+    spawn_reader(&pair).join().unwrap();
+    let pause = began.elapsed();
+    signal_process(client, Signal::CONT);
+    primary.thaw_brickd();
+    assert!(pause < Duration::from_secs(10), "paused for {pause:?}");
+}
+
+/// A frozen backup looks like a partition to the primary, whose read lease is still running.
+#[test(timed)]
+fn a_primary_that_is_cut_off_or_stalled_in_a_recall_passes_over_no_writer() {
+    const RECALL_BEGINS_WITHIN: Duration = Duration::from_millis(100);
+    for victim in [Cluster::backup, Cluster::primary] {
+        let pair = pair_with_write_behind();
+        let (client, victim) = (pair.one.pid(), victim(&pair.cluster, VOLUME));
+        let file = file_of_stopped_client(&pair, client);
+        // The second mount needs no new connection during the fault.
+        assert!(!pair.two.join("absent").exists());
+        let reader = spawn_reader(&pair);
+        std::thread::sleep(RECALL_BEGINS_WITHIN);
+        victim.freeze_brickd();
+        std::thread::sleep(LATENESS);
+        victim.thaw_brickd();
+        std::thread::sleep(LATENESS);
+        signal_process(client, Signal::CONT);
+        assert_eq!(reader.join().unwrap(), 3, "the reader passed the buffer");
+        file.sync_all().unwrap();
+    }
 }
 
 #[test]

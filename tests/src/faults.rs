@@ -7,6 +7,8 @@
 //! - [`plan`] derives the fault schedule from the seed.
 //! - `nemesis` injects the faults, `workload` runs the workloads, and [`Rig::round`] drives one
 //!   round.
+//! - With [`Features::Combined`], the volume has write-behind and a quota, `maintenance` scrubs and
+//!   drains it, and clients are evicted while they hold locks and open files (`holds`).
 //! - [`split_brain`] covers two hosts without a witness, where each may continue standalone.
 //! - [`sets`] covers faults between replica sets, and disasters that hit a whole set.
 
@@ -17,10 +19,17 @@ pub mod sets;
 pub mod split_brain;
 
 mod clients;
+mod counts;
+mod holds;
+mod maintenance;
 mod nemesis;
+mod quota;
 mod round;
+mod stall_watch;
 mod summary;
 mod workload;
 
-pub use round::{Rig, RoundFailed};
+pub use counts::Counts;
+pub use round::{Features, Rig, RoundFailed};
 pub use summary::Summary;
+pub(crate) use workload::holder_process;

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 
 use crate::cluster::program;
+use crate::faults::holder_process;
 use crate::report;
 use prerequisites::{Machine, Verdict, sandbox_script};
 use schedule::Schedule;
@@ -33,8 +34,11 @@ const SLOWEST_LISTED: usize = 10;
 
 /// Runs the registered tests selected by the command line.
 pub fn main() -> ExitCode {
-    let mut cases = test::cases();
     let args: Vec<String> = std::env::args().skip(1).collect();
+    if args == [holder_process::FLAG] {
+        return holder_process::main();
+    }
+    let mut cases = test::cases();
     if let [flag, name] = args.as_slice()
         && flag == RUN_ONE
     {

@@ -5,8 +5,10 @@
 //! just after a pause, and errors are allowed where the design permits them. A failed operation may
 //! have taken effect at most once, at any time after its call.
 
+mod buffered;
 mod cells;
 mod errors;
+mod holders;
 mod journal;
 mod names;
 mod rows;
@@ -16,6 +18,8 @@ use std::fmt;
 use std::time::Duration;
 
 use super::history::{ClientId, Entry, LockHold, Time};
+
+pub(super) use holders::count_late_writes;
 
 /// Maximum number of operations shown as context for a violation.
 const SHOWN_MAX: usize = 40;
@@ -29,6 +33,9 @@ pub struct Rules {
     pub pauses: Vec<ClientInterval>,
     /// Intervals in which a client may see errors.
     pub error_windows: Vec<ErrorWindow>,
+    /// Intervals in which a client may have lost a lock without knowing it. Its processes can then
+    /// still change files in other replica sets.
+    pub unaware: Vec<ClientInterval>,
 }
 
 /// A time interval that applies to one client.
@@ -50,6 +57,9 @@ pub enum ErrorCause {
     /// The client may have been evicted after a timeout, or all replicas restarted. An in-flight
     /// change then returns EIO, and so does a file whose lock was lost.
     SessionLost,
+    /// The client may have been silent for a lease term, on a volume with write-behind. Other mounts
+    /// may miss its buffered writes, and those writes may be refused with EIO.
+    Stalled,
 }
 
 /// A time window in which a client may see errors.
@@ -119,8 +129,9 @@ pub fn check_history(entries: &[Entry], rules: &Rules) -> Verdict {
     let mut verdict = names::check_names(entries, rules);
     for found in [
         errors::check_errors(entries, rules),
-        cells::check_cells(entries),
-        journal::check_journal(entries),
+        cells::check_cells(&buffered::as_plain_writes(entries, rules)),
+        holders::check_holders(entries, rules),
+        journal::check_journal(entries, rules),
         sections::check_locks(entries, rules),
         rows::check_rows(entries),
     ] {
@@ -156,15 +167,18 @@ impl Rules {
         from.unwrap_or(held.until)
     }
 
-    fn allows_error(&self, entry: &Entry) -> bool {
-        let end = entry.end.unwrap_or(Time::NEVER);
-        self.error_windows
-            .iter()
-            .any(|ErrorWindow { span, cause: why }| {
-                let within =
-                    span.client == entry.client && span.from <= end && entry.start <= span.to;
-                within && (*why == ErrorCause::ClientKilled || errors::is_lost_session_error(entry))
-            })
+    /// Returns the causes of the error windows that `client` had between `from` and `to`.
+    fn causes(&self, client: ClientId, from: Time, to: Time) -> impl Iterator<Item = ErrorCause> {
+        let windows = self.error_windows.iter();
+        windows
+            .filter(move |it| it.span.overlaps(client, from, to))
+            .map(|it| it.cause)
+    }
+}
+
+impl ClientInterval {
+    fn overlaps(&self, client: ClientId, from: Time, to: Time) -> bool {
+        self.client == client && self.from <= to && from <= self.to
     }
 }
 

@@ -6,15 +6,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::Counts;
 use super::history::{ClientId, EntryId, History, Op, OpResult, Outcome};
+use super::holds::Holds;
 use crate::cluster::{Cluster, Mount};
 use crate::simulator::Random;
 
 /// Timeout for mounting once all faults are cleared.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const REST_INTERVAL: Duration = Duration::from_millis(40);
 /// Range of the delay between two operations of one worker, in ms.
 const PACE_MS: (u64, u64) = (2, 25);
+
+/// With [`Pacing::Adaptive`], a worker also sleeps this many times as long as it has worked.
+const BACKOFF_FACTOR: u32 = 12;
+const BACKOFF_MAX: Duration = Duration::from_millis(1_500);
 
 /// A mount that can be killed and mounted again.
 pub(super) struct Client {
@@ -25,6 +32,9 @@ pub(super) struct Client {
     generation: AtomicU64,
     /// Number of completed operations.
     completed: AtomicU64,
+    pub holds: Holds,
+    /// Events that the workloads have counted in this round.
+    counts: Mutex<Counts>,
 }
 
 /// A mount point, and the mount generation in which a worker obtained it.
@@ -42,6 +52,8 @@ impl Client {
             mount: Mutex::new(None),
             generation: AtomicU64::new(1),
             completed: AtomicU64::new(0),
+            holds: Holds::default(),
+            counts: Mutex::default(),
         }
     }
 
@@ -99,6 +111,17 @@ impl Client {
         self.completed.load(Ordering::Relaxed)
     }
 
+    /// Counts one occurrence of the event `what`.
+    pub fn count(&self, what: &'static str) {
+        let counts = self.counts.lock();
+        counts.unwrap_or_else(PoisonError::into_inner).add(what, 1);
+    }
+
+    /// Returns the events counted since the last call.
+    pub fn take_counts(&self) -> Counts {
+        std::mem::take(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     fn lock(&self) -> MutexGuard<'_, Option<Mount>> {
         self.mount.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -112,6 +135,17 @@ pub(super) struct WorkerContext {
     /// The round's directory, relative to the mount point.
     pub directory: String,
     pub stop: Arc<AtomicBool>,
+    pub pacing: Pacing,
+}
+
+/// How the delay between two operations of a worker is chosen.
+#[derive(Clone, Copy)]
+pub(super) enum Pacing {
+    /// It does not depend on the machine.
+    Fixed,
+    /// It grows with the time spent working since the last delay, which ended at this instant. So many
+    /// workers still leave a slow machine enough CPU for heals, drains and the registry.
+    Adaptive(Instant),
 }
 
 impl WorkerContext {
@@ -119,7 +153,7 @@ impl WorkerContext {
     /// is stopped.
     pub fn root(&self) -> Option<MountRoot> {
         loop {
-            if self.stop.load(Ordering::Relaxed) {
+            if self.is_stopped() {
                 return None;
             }
             if let Some(root) = self.client.root() {
@@ -127,6 +161,20 @@ impl WorkerContext {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps for a random time in the range `ms`. Returns early if the round is stopped, or if
+    /// `is_due` holds for the client.
+    pub fn rest(&mut self, ms: (u64, u64), is_due: impl Fn(&Client) -> bool) {
+        let until = Instant::now() + self.delay(ms);
+        while Instant::now() < until && !self.is_stopped() && !is_due(&self.client) {
+            std::thread::sleep(REST_INTERVAL);
+        }
+        self.resume();
     }
 
     /// Runs `work` and records it in the history as `op`. Returns its result, or `None` if it
@@ -168,7 +216,21 @@ impl WorkerContext {
 
     /// Sleeps for a short random time between two operations.
     pub fn pace(&mut self) {
-        let ms = self.random.between(PACE_MS.0, PACE_MS.1);
-        std::thread::sleep(Duration::from_millis(ms));
+        std::thread::sleep(self.delay(PACE_MS));
+        self.resume();
+    }
+
+    fn delay(&mut self, ms: (u64, u64)) -> Duration {
+        let backoff = match self.pacing {
+            Pacing::Fixed => Duration::ZERO,
+            Pacing::Adaptive(since) => (since.elapsed() * BACKOFF_FACTOR).min(BACKOFF_MAX),
+        };
+        Duration::from_millis(self.random.between(ms.0, ms.1)) + backoff
+    }
+
+    fn resume(&mut self) {
+        if let Pacing::Adaptive(since) = &mut self.pacing {
+            *since = Instant::now();
+        }
     }
 }

@@ -47,6 +47,31 @@ pub enum Lock {
     Fcntl,
 }
 
+/// A locked file, and the other files that its lock protects.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Guard(pub u8);
+
+/// One acquisition of a guard's lock by a separate process, until it closes its descriptors.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Hold(pub Guard, pub Token);
+
+/// The way in which a lock holder writes a record.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Access {
+    /// Appends to the locked file.
+    Locked,
+    /// Appends to the guard's second file, which it opened before it took the lock.
+    SecondOpen,
+    /// Opens the second file and appends to it.
+    SecondByPath,
+    /// Overwrites and syncs a file that only this client uses, so the write can be buffered.
+    Private,
+}
+
+/// The writes through one descriptor up to its next fsync or close.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Batch(pub Token);
+
 /// An operation issued by a workload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
@@ -79,6 +104,20 @@ pub enum Op {
     Insert(Token),
     /// Reads the whole database.
     ReadRows,
+    /// Reads the journal's new records through a descriptor that stays open.
+    FollowJournal,
+    /// Overwrites a cell through a descriptor that stays open. The mount may buffer the write.
+    BufferedWrite(Batch, Cell, Token),
+    /// Ends a batch with fsync or close.
+    Flush(Batch),
+    /// Takes a lock, and counts the records in the locked file.
+    Acquire(Hold),
+    /// Writes a record, and relies on the lock to do so.
+    Guarded(Hold, Access, Token),
+    /// Reads all records of a guard's locked file.
+    ReadLocked(Guard),
+    /// Reads all records of a guard's second file.
+    ReadSecond(Guard),
     /// Any other operation. The checker only requires that it does not fail.
     Other(&'static str),
 }
@@ -105,11 +144,11 @@ pub enum OpResult {
         /// Checksum of the records read.
         sum: u64,
     },
-    /// All records of the journal.
+    /// All records of a file.
     Records(Vec<Token>),
     /// A critical section ran at least until its write was acknowledged.
     Section(LockHold),
-    /// The counter value that the transaction produced.
+    /// The counter value that the transaction produced, or the number of records in a locked file.
     Number(u64),
     /// All rows, and the value of the row counter.
     Rows(Vec<Token>, u64),

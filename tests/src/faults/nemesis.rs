@@ -1,15 +1,19 @@
 //! The nemesis: injects the faults of a plan into a cluster and records what it did and when.
 
+mod eviction;
 mod injection;
 mod roles;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::Counts;
 use super::check::{ClientInterval, ErrorCause, ErrorWindow};
 use super::clients::Client;
 use super::history::{History, Time};
+use super::maintenance::Drains;
 use super::plan::{AfterGroup, Fault, FaultGroup, PeerRole, Plan, TimedFault};
 use crate::cluster::{Cluster, VOLUME};
 
@@ -31,6 +35,9 @@ const LONG_FAULT: Duration = Duration::from_secs(6);
 const EVICTION_SILENCE: Duration = Duration::from_secs(5);
 /// How long a client may still see errors after a fault is cleared.
 const AFTERMATH: Duration = Duration::from_secs(30);
+/// A mount learns of a lost lock within a second after the volume serves again. The rest is a margin
+/// for a slow machine.
+const LEARNING_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The record of an executed fault group.
@@ -54,6 +61,12 @@ pub(super) struct Report {
     pub error_windows: Vec<ErrorWindow>,
     /// Intervals in which clients were frozen.
     pub pauses: Vec<ClientInterval>,
+    /// Intervals in which clients were frozen or partitioned, however briefly.
+    pub silences: Vec<ClientInterval>,
+    /// Intervals in which clients may not have known of a lost lock.
+    pub unaware: Vec<ClientInterval>,
+    /// The evictions, drains and other events of the round, by kind.
+    pub counts: Counts,
     /// Number of heals that finished before a fault could interrupt them.
     pub heals_missed: u64,
     /// Liveness guarantees that were violated.
@@ -62,10 +75,43 @@ pub(super) struct Report {
     pub log: Vec<String>,
 }
 
+impl Report {
+    /// Records the intervals in which the whole machine stalled, as if every client had been frozen.
+    pub fn add_machine_stalls(&mut self, stalls: &[(Time, Time)], clients: &[Arc<Client>]) {
+        self.counts
+            .add("stalls of the machine", stalls.len() as u64);
+        for &(from, to) in stalls {
+            self.log
+                .push(format!("{from} the machine stalled until {to}"));
+            for client in clients {
+                let span = ClientInterval {
+                    client: client.id,
+                    from,
+                    to,
+                };
+                self.pauses.push(span);
+                self.silences.push(span);
+                if to.since(from) > EVICTION_SILENCE {
+                    let span = ClientInterval {
+                        to: to.after(AFTERMATH),
+                        ..span
+                    };
+                    self.unaware.push(span);
+                    self.error_windows.push(ErrorWindow {
+                        span,
+                        cause: ErrorCause::SessionLost,
+                    });
+                }
+            }
+        }
+    }
+}
+
 pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,
     clients: &'a [Arc<Client>],
     history: &'a History,
+    drains: &'a Drains,
     report: Report,
     replicas: usize,
     disrupted: DisruptedReplicas,
@@ -78,12 +124,14 @@ impl<'a> Nemesis<'a> {
         cluster: &'a Cluster,
         clients: &'a [Arc<Client>],
         history: &'a History,
+        drains: &'a Drains,
         replicas: usize,
     ) -> Self {
         Nemesis {
             cluster,
             clients,
             history,
+            drains,
             report: Report::default(),
             replicas,
             disrupted: DisruptedReplicas::default(),
@@ -91,22 +139,36 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Injects the fault groups of `plan` in order, stopping at the first liveness violation.
+    /// Injects the fault groups and evictions of `plan` in order, stopping at the first liveness violation.
     pub fn execute(mut self, plan: &Plan) -> Report {
         self.wait_for_progress("at the start", &[]);
-        for group in &plan.groups {
-            if !self.report.violations.is_empty() {
-                break;
+        for at in 0..=plan.groups.len() {
+            for eviction in plan.evictions.iter().filter(|it| it.before_group == at) {
+                if self.report.violations.is_empty() {
+                    self.evict(*eviction);
+                }
             }
-            self.cluster.reset_watchdog();
-            self.run_group(group);
+            if let Some(group) = plan
+                .groups
+                .get(at)
+                .filter(|_| self.report.violations.is_empty())
+            {
+                self.run_group(group);
+            }
         }
         self.report
     }
 
-    fn run_group(&mut self, group: &FaultGroup) {
+    /// Starts a group of faults, and returns the time.
+    fn begin_group(&mut self) -> Time {
+        self.cluster.reset_watchdog();
         let from = self.history.now();
         self.degraded_since.get_or_insert(from);
+        from
+    }
+
+    fn run_group(&mut self, group: &FaultGroup) {
+        let from = self.begin_group();
         let mut label = String::new();
         let mut hit = Vec::new();
         for (number, phase) in group.phases.iter().enumerate() {
@@ -122,11 +184,23 @@ impl<'a> Nemesis<'a> {
             let single = group.single().filter(|_| self.is_in_sync());
             self.run_phase(phase, &roles, single);
         }
+        self.end_group(label, from, hit, group.then);
+    }
+
+    /// Waits for the cluster to recover from the faults since `from`, and records what they excuse.
+    fn end_group(&mut self, label: String, from: Time, hit: Vec<usize>, then: AfterGroup) {
         self.wait_for_progress(&label, &[]);
-        if group.then == AfterGroup::WaitForHeal {
+        if then == AfterGroup::WaitForHeal {
             self.wait_until_healed(&label);
         }
         let to = self.history.now();
+        self.report
+            .unaware
+            .extend(self.clients.iter().map(|client| ClientInterval {
+                client: client.id,
+                from,
+                to: to.after(LEARNING_TIME),
+            }));
         if self.disrupted.may_have_lost_sessions() {
             let since = self.degraded_since.unwrap_or(from);
             for client in self.clients {
@@ -141,7 +215,7 @@ impl<'a> Nemesis<'a> {
                 });
             }
         }
-        if group.then == AfterGroup::WaitForHeal {
+        if then == AfterGroup::WaitForHeal {
             self.disrupted = DisruptedReplicas::default();
             self.degraded_since = None;
         }
@@ -185,6 +259,7 @@ impl<'a> Nemesis<'a> {
     fn inject(&mut self, fault: Fault, roles: &Roles) -> Option<ActiveFault> {
         let from = self.history.now();
         let hold = injection::inject(self.cluster, self.clients, fault, roles, from);
+        self.drains.may_start.store(true, Ordering::Relaxed);
         match &hold {
             Some(hold) => {
                 let bricks = hold.hosts.iter().filter(|host| self.has_brick(host));
@@ -217,6 +292,14 @@ impl<'a> Nemesis<'a> {
         }
         let to = self.history.now();
         self.report.log.push(format!("{to} … cleared"));
+        if let Fault::FreezeClient(at) | Fault::CutClient(at, _) | Fault::CutClientFromPrimary(at) =
+            fault
+        {
+            let client = self.clients[at].id;
+            self.report
+                .silences
+                .push(ClientInterval { client, from, to });
+        }
         let silenced = self
             .disrupted
             .silenced_client(fault, roles.host(PeerRole::Primary));

@@ -94,10 +94,38 @@ pub enum AfterGroup {
 pub struct Plan {
     /// The fault groups, in execution order.
     pub groups: Vec<FaultGroup>,
+    /// The evictions, in execution order.
+    pub evictions: Vec<Eviction>,
+}
+
+/// Silences a client until another has taken over the locks that it holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Eviction {
+    /// The index of the fault group that it precedes.
+    pub before_group: usize,
+    /// The index of the client.
+    pub client: usize,
+    /// The partition that silences the client. Without one, the client is frozen.
+    pub cut: Option<Direction>,
+    /// What the client finds when it returns.
+    pub absence: Absence,
+    /// A host fault that begins just before the client returns.
+    pub at_return: Option<TimedFault>,
+}
+
+/// How long an evicted client stays silent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Absence {
+    /// Until its locks are taken.
+    UntilTakeover,
+    /// Until its locks are taken, and a replica set has been drained and removed without it.
+    UntilSetRemoved,
 }
 
 /// Range of the number of groups per round, not counting the one that isolates the primary.
 const GROUPS: (u64, u64) = (2, 3);
+/// Range of the number of evictions per round.
+const EVICTIONS: (u64, u64) = (1, 2);
 /// Shorter than the 5 s after which a silent host is evicted.
 const SHORT_MS: (u64, u64) = (200, 4_000);
 const LONG_MS: (u64, u64) = (6_000, 11_000);
@@ -115,7 +143,78 @@ impl Plan {
         if let Some(last) = groups.last_mut() {
             last.then = AfterGroup::WaitForHeal;
         }
-        Plan { groups }
+        Plan {
+            groups,
+            evictions: Vec::new(),
+        }
+    }
+
+    /// Like [`Plan::new`], with evictions. They all hit one client, so that the other stays healthy.
+    ///
+    /// Round 0 is short. It has the two faults that involve the most features: a frozen primary, and
+    /// an eviction during which a replica set is removed.
+    pub fn with_evictions(seed: u64, round: u64, clients: usize) -> Self {
+        let mut random = Random::new(seed ^ round.wrapping_mul(0x85eb_ca6b));
+        let client = random.below(clients);
+        if round == 0 {
+            let freeze = TimedFault {
+                fault: Fault::Freeze(PeerRole::Primary),
+                after_ms: 0,
+                for_ms: LONG_MS.0,
+            };
+            return Plan {
+                groups: vec![FaultGroup {
+                    phases: vec![vec![freeze]],
+                    then: AfterGroup::WaitForHeal,
+                }],
+                evictions: vec![Eviction {
+                    before_group: 0,
+                    client,
+                    cut: Some(Direction::Both),
+                    absence: Absence::UntilSetRemoved,
+                    at_return: None,
+                }],
+            };
+        }
+        let mut plan = Plan::new(seed, round, clients);
+        for _ in 0..random.between(EVICTIONS.0, EVICTIONS.1) {
+            let before_group = random.below(plan.groups.len() + 1);
+            plan.evictions
+                .push(eviction(&mut random, before_group, client));
+        }
+        plan.evictions.sort_by_key(|it| it.before_group);
+        plan
+    }
+}
+
+fn eviction(random: &mut Random, before_group: usize, client: usize) -> Eviction {
+    let fault = [
+        Fault::Kill(PeerRole::Primary),
+        Fault::Freeze(PeerRole::Primary),
+        Fault::CutClientFromPrimary(client),
+        Fault::KillAll,
+    ][random.below(4)];
+    let at_return = TimedFault {
+        fault,
+        after_ms: 0,
+        for_ms: random.between(SHORT_MS.0, SHORT_MS.1),
+    };
+    Eviction {
+        before_group,
+        client,
+        cut: [None, None, Some(Direction::Both), Some(Direction::Out)][random.below(4)],
+        absence: [Absence::UntilTakeover, Absence::UntilSetRemoved][random.below(2)],
+        at_return: random.chance(30).then_some(at_return),
+    }
+}
+
+impl Eviction {
+    /// Returns the fault that silences the client.
+    pub fn silence(self) -> Fault {
+        self.cut
+            .map_or(Fault::FreezeClient(self.client), |direction| {
+                Fault::CutClient(self.client, direction)
+            })
     }
 }
 
@@ -361,7 +460,9 @@ impl fmt::Display for Plan {
             }
             writeln!(f, " then {:?}", group.then)?;
         }
-        Ok(())
+        self.evictions
+            .iter()
+            .try_for_each(|it| writeln!(f, "  {it:?}"))
     }
 }
 

@@ -9,14 +9,17 @@ use std::time::{Duration, Instant};
 
 use mortar_proto::control::VolumeHealReply;
 
-use super::check::{self, Rules, Violation};
+use super::check::{self, ClientInterval, ErrorCause, ErrorWindow, Rules, Violation};
 use super::clients::Client;
 use super::history::{Entry, History};
+use super::maintenance::{Drains, Maintenance};
 use super::nemesis::{Nemesis, Report};
 use super::plan::Plan;
+use super::stall_watch::StallWatch;
 use super::summary::Summary;
 use super::workload::{self, Workers};
-use crate::cluster::{AllowedLogLine, Cluster, Host, VOLUME, brick_differences};
+use super::{Counts, quota};
+use crate::cluster::{AllowedLogLine, Cluster, VOLUME, brick_differences};
 use crate::simulator::Random;
 
 const CLIENTS: usize = 2;
@@ -27,6 +30,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the final heal.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(240);
+/// How long after a silence a client's buffered writes may still be missed or refused. TCP's
+/// retransmission backoff prolongs a partition.
+const SILENCE_AFTERMATH: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SHOWN_MAX: usize = 5;
 
@@ -54,11 +60,28 @@ const ALLOWED: [AllowedLogLine<'static>; 5] = [
     },
 ];
 
+/// Further log messages that are expected with [`Features::Combined`].
+const ALLOWED_COMBINED: [AllowedLogLine<'static>; 1] = [AllowedLogLine {
+    text: "buffered writes are lost",
+    why: "the application gets EIO, which the checker verifies",
+}];
+
+/// The features that are active while the faults are injected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Features {
+    /// Those of a new volume.
+    Plain,
+    /// Write-behind, a quota, scrubs and drains, with clients that hold locks and open files through
+    /// evictions.
+    Combined,
+}
+
 /// A cluster with a volume and two mounts, on which rounds run one after another.
 pub struct Rig {
     cluster: Cluster,
     clients: Vec<Arc<Client>>,
     replicas: usize,
+    features: Features,
 }
 
 /// The plan, fault log and violations of a failed round.
@@ -75,8 +98,20 @@ impl Rig {
     ///
     /// # Panics
     /// Panics if the volume cannot be created or mounted.
-    pub fn new(replicas: usize) -> Self {
+    pub fn new(replicas: usize, features: Features) -> Self {
         let cluster = Cluster::three_peers_and(replicas, &["client1", "client2"]);
+        if features == Features::Combined {
+            for option in [
+                "performance.write-behind on",
+                "cluster.placement file",
+                "features.scrub-freq minute",
+            ] {
+                cluster
+                    .any_peer()
+                    .mortar(&format!("volume set {VOLUME} {option}"))
+                    .ok();
+            }
+        }
         let clients = vec![
             Arc::new(Client::new(0, "client1")),
             Arc::new(Client::new(1, "client2")),
@@ -84,10 +119,14 @@ impl Rig {
         for client in &clients {
             client.mount(&cluster).unwrap_or_else(|why| panic!("{why}"));
         }
+        if features == Features::Combined {
+            quota::create(&cluster, &clients[0]);
+        }
         Rig {
             cluster,
             clients,
             replicas,
+            features,
         }
     }
 
@@ -96,25 +135,39 @@ impl Rig {
     /// # Errors
     /// Returns the violations if a consistency or liveness guarantee was broken.
     pub fn round(&self, seed: u64, round: u64) -> Result<Summary, Box<RoundFailed>> {
-        let plan = Plan::new(seed, round, CLIENTS);
+        let (plan, directory) = match self.features {
+            Features::Plain => (Plan::new(seed, round, CLIENTS), format!("round-{round}")),
+            Features::Combined => (
+                Plan::with_evictions(seed, round, CLIENTS),
+                format!("{}/round-{round}", quota::DIRECTORY),
+            ),
+        };
         let mut random = Random::new(seed ^ round);
         self.cluster.reset_watchdog();
         let history = Arc::new(History::default());
-        let directory = format!("round-{round}");
-        let workers = Workers::start(&self.clients, &history, &directory, &mut random);
-        let nemesis = Nemesis::new(&self.cluster, &self.clients, &history, self.replicas);
-        let report = nemesis.execute(&plan);
-        workers.stop();
+        let stall_watch = StallWatch::start(&history);
+        let workers = Workers::start(
+            &self.clients,
+            &history,
+            &directory,
+            self.features,
+            &mut random,
+        );
+        let mut report = self.inject(&plan, &history, &workers, &mut random);
         let mut violations: Vec<Violation> = report.violations.iter().map(violation).collect();
         if join_workers(workers) {
-            violations.extend(self.final_checks(&history, &directory));
+            violations.extend(self.final_checks(&history, &directory, &mut report.counts));
         } else {
             violations.push(violation(format!(
                 "the workloads did not exit within {EXIT_TIMEOUT:?}"
             )));
         }
+        let stalls = stall_watch.finish();
+        if self.features == Features::Combined {
+            report.add_machine_stalls(&stalls, &self.clients);
+        }
         let entries = history.entries();
-        let rules = rules_of(&report);
+        let rules = self.rules_of(&report);
         let verdict = check::check_history(&entries, &rules);
         violations.extend(verdict.violations);
         if !violations.is_empty() {
@@ -137,23 +190,84 @@ impl Rig {
                 violations,
             }));
         }
+        let mut counts = check::count_late_writes(&entries);
+        counts.add_all(&report.counts);
+        self.clients
+            .iter()
+            .for_each(|it| counts.add_all(&it.take_counts()));
         Ok(Summary::of(
             self.replicas,
             &entries,
             &report,
             verdict.undecided,
+            counts,
         ))
     }
 
+    /// Executes `plan`, beside the maintenance if the features are combined, and stops `workers`.
+    fn inject(
+        &self,
+        plan: &Plan,
+        history: &History,
+        workers: &Workers,
+        random: &mut Random,
+    ) -> Report {
+        let drains = Drains::default();
+        std::thread::scope(|scope| {
+            let maintenance = (self.features == Features::Combined)
+                .then(|| Maintenance::start(scope, &self.cluster, history, &drains, random));
+            let nemesis = Nemesis::new(
+                &self.cluster,
+                &self.clients,
+                history,
+                &drains,
+                self.replicas,
+            );
+            let mut report = nemesis.execute(plan);
+            workers.stop();
+            if let Some(maintenance) = maintenance {
+                maintenance.finish(&mut report);
+            }
+            report
+        })
+    }
+
+    fn rules_of(&self, report: &Report) -> Rules {
+        let mut error_windows = report.error_windows.clone();
+        if self.features == Features::Combined {
+            error_windows.extend(report.silences.iter().map(|silence| ErrorWindow {
+                span: ClientInterval {
+                    to: silence.to.after(SILENCE_AFTERMATH),
+                    ..*silence
+                },
+                cause: ErrorCause::Stalled,
+            }));
+        }
+        Rules {
+            pauses: report.pauses.clone(),
+            error_windows,
+            unaware: report.unaware.clone(),
+        }
+    }
+
     /// Runs the final checks after the workloads have exited: waits for the heal, reads all data
-    /// into `history`, and compares the bricks.
-    fn final_checks(&self, history: &Arc<History>, directory: &str) -> Vec<Violation> {
+    /// into `history`, verifies the quota, and compares the bricks.
+    fn final_checks(
+        &self,
+        history: &Arc<History>,
+        directory: &str,
+        counts: &mut Counts,
+    ) -> Vec<Violation> {
         self.cluster.reset_watchdog();
         if let Err(why) = self.wait_until_healed() {
             return vec![violation(why)];
         }
-        workload::read_all(&self.clients, history, directory);
+        workload::read_all(&self.clients, history, directory, self.features);
         let mut found = Vec::new();
+        if self.features == Features::Combined {
+            let verified = quota::verify(&self.cluster, &self.clients[0], counts);
+            found.extend(verified.err().map(violation));
+        }
         for (first, other) in self.bricks_to_compare() {
             let start = Instant::now();
             let mut differences = brick_differences(&first, &other);
@@ -200,13 +314,21 @@ impl Rig {
     /// Returns the pairs of brick paths to compare: the first brick of each replica set with every
     /// other brick of that set.
     fn bricks_to_compare(&self) -> Vec<(PathBuf, PathBuf)> {
-        let hosts = &self.cluster.hosts()[..self.replicas];
-        let bricks_of = |host: &Host| self.cluster.bricks(&host.name);
-        let firsts = bricks_of(&hosts[0]);
-        let others = hosts[1..].iter().map(bricks_of);
-        others
-            .flat_map(|others| firsts.clone().into_iter().zip(others))
-            .collect()
+        let volume = self.cluster.volume(VOLUME);
+        let mut pairs = Vec::new();
+        for set in &volume.sets {
+            let bricks = volume
+                .bricks
+                .iter()
+                .filter(|it| set.bricks.contains(&it.id));
+            let paths: Vec<PathBuf> = bricks.map(|it| PathBuf::from(&it.path)).collect();
+            pairs.extend(
+                paths[1..]
+                    .iter()
+                    .map(|other| (paths[0].clone(), other.clone())),
+            );
+        }
+        pairs
     }
 
     /// Unmounts the clients, checks the logs, and returns the failover and heal counts found in
@@ -216,7 +338,11 @@ impl Rig {
     /// Panics if a log has an unexpected message that needs attention.
     pub fn finish(self) -> Summary {
         self.clients.iter().for_each(|client| client.unmount());
-        self.cluster.assert_logs_clean(&ALLOWED);
+        let mut allowed = ALLOWED.to_vec();
+        if self.features == Features::Combined {
+            allowed.extend(ALLOWED_COMBINED);
+        }
+        self.cluster.assert_logs_clean(&allowed);
         Summary::of_logs(
             self.cluster
                 .hosts()
@@ -247,13 +373,6 @@ fn join_workers(workers: Workers) -> bool {
     true
 }
 
-fn rules_of(report: &Report) -> Rules {
-    Rules {
-        pauses: report.pauses.clone(),
-        error_windows: report.error_windows.clone(),
-    }
-}
-
 impl fmt::Display for RoundFailed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "planned:\n{}done:", self.plan)?;
@@ -275,6 +394,6 @@ pub(super) fn counts_as_stall(entry: &Entry) -> bool {
     use super::history::Op;
     !matches!(
         entry.op,
-        Op::CriticalSection(..) | Op::Insert(_) | Op::ReadRows
+        Op::CriticalSection(..) | Op::Acquire(_) | Op::Insert(_) | Op::ReadRows
     )
 }

@@ -9,11 +9,10 @@ mod events;
 mod ledger;
 mod worker;
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::Counts;
 use crate::cluster::{Cluster, Mount};
 use crate::simulator::Random;
 use events::{Event, Pool};
@@ -27,39 +26,6 @@ const SKEWS: [&str; 5] = ["", "+2m", "-2m", "+3h", "-3h"];
 /// Timeout for an interrupted operation or a heal to complete.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Named counters of the operations and events in one or more histories.
-#[derive(Default, Debug)]
-pub struct Counts(BTreeMap<&'static str, u64>);
-
-impl Counts {
-    /// Returns the value of the counter `what`, or 0 if it was never incremented.
-    pub fn of(&self, what: &str) -> u64 {
-        self.0.get(what).copied().unwrap_or(0)
-    }
-
-    /// Adds every counter of `other` to the counter of the same name.
-    pub fn add_all(&mut self, other: &Counts) {
-        other
-            .0
-            .iter()
-            .for_each(|(what, count)| self.add(what, *count));
-    }
-
-    fn add(&mut self, what: &'static str, count: u64) {
-        *self.0.entry(what).or_default() += count;
-    }
-}
-
-impl fmt::Display for Counts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = self
-            .0
-            .iter()
-            .map(|(what, count)| format!("{what}: {count}"));
-        f.write_str(&counts.collect::<Vec<_>>().join("; "))
-    }
-}
 
 /// Runs history number `round` of `seed` on a fresh cluster and returns its counters.
 ///

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::Counts;
 use super::history::{Entry, Op, Outcome};
 use super::nemesis::{GroupRecord, Report};
 use super::round::counts_as_stall;
@@ -27,6 +28,8 @@ pub struct Summary {
     heals_interrupted: u64,
     heals_missed: u64,
     undecided: usize,
+    /// What the features of [`super::Features::Combined`] did.
+    features: Counts,
 }
 
 impl Summary {
@@ -36,12 +39,14 @@ impl Summary {
         entries: &[Entry],
         report: &Report,
         undecided: usize,
+        features: Counts,
     ) -> Self {
         let mut summary = Summary {
             rounds: 1,
             three_replica_rounds: u64::from(replicas == 3),
             heals_missed: report.heals_missed,
             undecided,
+            features,
             ..Summary::default()
         };
         for (fault, _) in &report.faults {
@@ -70,7 +75,7 @@ impl Summary {
         summary
     }
 
-    /// Counts the failovers and the finished and interrupted heals in the given log files.
+    /// Counts the failovers, the scrubs, and the finished and interrupted heals in the given log files.
     pub(super) fn of_logs(logs: impl Iterator<Item = PathBuf>) -> Self {
         let mut summary = Summary::default();
         for log in logs {
@@ -80,6 +85,10 @@ impl Summary {
             summary.failovers += count("all received changes are applied");
             summary.heals += count("heal ended");
             summary.heals_interrupted += count("heal interrupted");
+            let is_scrub =
+                |line: &&str| line.contains("scrub finished") && !line.contains("compared=0");
+            let scrubs = text.lines().filter(is_scrub).count();
+            summary.features.add("scrubs", scrubs as u64);
         }
         summary
     }
@@ -103,6 +112,7 @@ impl Summary {
         self.heals_interrupted += other.heals_interrupted;
         self.heals_missed += other.heals_missed;
         self.undecided += other.undecided;
+        self.features.add_all(&other.features);
     }
 
     fn record_stall(&mut self, label: &str, longest: Duration, count: u64) {
@@ -154,6 +164,11 @@ impl Summary {
         lines
     }
 
+    /// Returns the counters that show what the combined features did.
+    pub fn features(&self) -> &Counts {
+        &self.features
+    }
+
     /// Returns the total number of injected faults.
     pub fn faults(&self) -> u64 {
         self.faults.values().sum()
@@ -181,6 +196,12 @@ fn kind_of(op: &Op) -> &'static str {
         Op::CriticalSection(..) => "locked section",
         Op::Insert(_) => "transaction",
         Op::ReadRows => "read the database",
+        Op::FollowJournal => "follow the journal",
+        Op::BufferedWrite(..) => "write to an open file",
+        Op::Flush(_) => "fsync or close",
+        Op::Acquire(_) => "take a lock",
+        Op::Guarded(..) => "write under a lock",
+        Op::ReadLocked(_) | Op::ReadSecond(_) => "read a guarded file",
         Op::Other(what) => what,
     }
 }

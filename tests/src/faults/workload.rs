@@ -1,21 +1,29 @@
 //! The workloads of the fault suite. Each runs in one thread per mount.
 
+mod buffered;
+mod bystander;
 mod cells;
+pub(crate) mod holder_process;
+mod holders;
 mod journal;
 mod names;
 mod rows;
 mod sections;
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::IntoRawFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use rustix::thread::UnshareFlags;
 
-use super::clients::{Client, MountRoot, WorkerContext};
-use super::history::{ClientId, History, OpResult, Token};
+use super::Features;
+use super::clients::{Client, MountRoot, Pacing, WorkerContext};
+use super::history::{ClientId, History, Op, OpResult, Token};
 use crate::runner::Variant;
 use crate::simulator::Random;
 
@@ -26,13 +34,22 @@ trait Workload: Send {
 }
 
 /// Returns a new instance of each workload that a client runs.
-fn workloads() -> Vec<Box<dyn Workload>> {
+fn workloads(features: Features) -> Vec<Box<dyn Workload>> {
     let mut workloads: Vec<Box<dyn Workload>> = vec![
         Box::new(names::Names::default()),
         Box::new(cells::Cells::default()),
         Box::new(journal::Journal::default()),
-        Box::new(sections::Sections::default()),
     ];
+    match features {
+        Features::Plain => workloads.push(Box::new(sections::Sections::default())),
+        // This process takes no lock, because a lost one would fence all of its workloads.
+        Features::Combined => {
+            workloads.push(Box::new(journal::Follower::default()));
+            workloads.push(Box::new(bystander::Bystander::default()));
+            workloads.extend(buffered::workloads());
+            workloads.extend(holders::workloads());
+        }
+    }
     if Variant::Sqlite.is_active() {
         workloads.push(Box::new(rows::Rows::default()));
     }
@@ -55,6 +72,7 @@ impl Workers {
         clients: &[Arc<Client>],
         history: &Arc<History>,
         directory: &str,
+        features: Features,
         random: &mut Random,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
@@ -64,16 +82,21 @@ impl Workers {
             random: Random::new(random.id()),
             directory: directory.to_owned(),
             stop: Arc::clone(&stop),
+            pacing: match features {
+                Features::Plain => Pacing::Fixed,
+                Features::Combined => Pacing::Adaptive(Instant::now()),
+            },
         };
         // A spawned process closes the descriptors it inherits, and close blocks on a mount that a
         // fault has stalled. The nemesis spawns brickds, so it must not share the workers'
         // descriptors.
-        let unshared = Arc::new(Barrier::new(clients.len() * workloads().len() + 1));
+        let unshared = Arc::new(Barrier::new(clients.len() * workloads(features).len() + 1));
         let first = clients[0].root().expect("the first client is mounted");
-        prepare(&context(&clients[0], random), &first.path.join(directory));
+        let (preparer, path) = (context(&clients[0], random), first.path.join(directory));
+        prepare(&preparer, &path, features);
         let mut threads = Vec::new();
         for client in clients {
-            for mut workload in workloads() {
+            for mut workload in workloads(features) {
                 let mut context = context(client, random);
                 let unshared = Arc::clone(&unshared);
                 threads.push(std::thread::spawn(move || {
@@ -121,20 +144,32 @@ fn unshare_descriptors() {
     unshared.expect("unshare the descriptor table");
 }
 
-fn prepare(context: &WorkerContext, directory: &Path) {
+fn prepare(context: &WorkerContext, directory: &Path, features: Features) {
     fs::create_dir(directory).expect("create the round's directory");
     names::prepare(directory);
     cells::prepare(context, directory);
     journal::prepare(directory);
-    sections::prepare(directory);
+    match features {
+        Features::Plain => sections::prepare(directory),
+        Features::Combined => {
+            buffered::prepare(context, directory);
+            bystander::prepare(context, directory);
+            holders::prepare(directory);
+        }
+    }
     if Variant::Sqlite.is_active() {
         rows::prepare(directory);
     }
 }
 
-/// Reads the names, cells, journal and database through every mount, and records the reads as the
-/// end of `history`.
-pub(super) fn read_all(clients: &[Arc<Client>], history: &Arc<History>, directory: &str) {
+/// Reads the data of all workloads through every mount, and records the reads as the end of
+/// `history`.
+pub(super) fn read_all(
+    clients: &[Arc<Client>],
+    history: &Arc<History>,
+    directory: &str,
+    features: Features,
+) {
     for client in clients {
         let Some(root) = client.root() else { continue };
         let context = WorkerContext {
@@ -143,14 +178,62 @@ pub(super) fn read_all(clients: &[Arc<Client>], history: &Arc<History>, director
             random: Random::new(1),
             directory: directory.to_owned(),
             stop: Arc::default(),
+            pacing: Pacing::Fixed,
         };
         names::read_all(&context, &root);
         cells::read_all(&context, &root);
         journal::read_all(&context, &root);
+        if features == Features::Combined {
+            buffered::read_all(&context, &root);
+            bystander::read_all(&context, &root);
+            holders::read_all(&context, &root);
+        }
         if Variant::Sqlite.is_active() {
             rows::read_all(&context, &root);
         }
     }
+}
+
+/// Closes `file` and returns the error that `drop` would ignore. It reports lost buffered writes.
+fn close(file: File) -> io::Result<OpResult> {
+    // SAFETY: the descriptor is owned, and is not used again.
+    match unsafe { libc::close(file.into_raw_fd()) } {
+        0 => Ok(OpResult::Done),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Writes `bytes` to `file` and closes it.
+fn write_and_close(mut file: File, bytes: &[u8]) -> io::Result<OpResult> {
+    file.write_all(bytes)?;
+    close(file)
+}
+
+/// Looks up every entry of `directory`, as `ls -l` does.
+fn list_long(context: &WorkerContext, directory: &Path) {
+    context.run(Op::Other("ls -l"), || {
+        for entry in fs::read_dir(directory)? {
+            entry?.metadata()?;
+        }
+        Ok(OpResult::Done)
+    });
+}
+
+/// Returns the id of the other one of the two clients.
+fn other_client(client: ClientId) -> ClientId {
+    ClientId(client.0 ^ 1)
+}
+
+/// Parses `bytes` into records of `len` bytes, or describes the first torn record.
+fn parse_records(bytes: &[u8], len: usize) -> Result<Vec<Token>, String> {
+    let mut records = Vec::new();
+    for (number, bytes) in bytes.chunks(len).enumerate() {
+        match decode_token(bytes) {
+            OpResult::Token(record) => records.push(record),
+            other => return Err(format!("record {number} is {other:?}")),
+        }
+    }
+    Ok(records)
 }
 
 /// Builds a unique token from a client id, a workload id and a counter.

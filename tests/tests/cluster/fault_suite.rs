@@ -10,9 +10,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tests::cluster::FAKETIME;
-use tests::faults::sets::{self, Counts};
 use tests::faults::split_brain::{self, HistoryStats};
-use tests::faults::{Rig, Summary};
+use tests::faults::{Counts, Features, Rig, Summary, sets};
 use tests::{report, scale};
 
 /// Number of rounds in an ordinary run. The last one uses three replicas.
@@ -80,8 +79,40 @@ fn cluster_of(round: u64) -> (u64, usize) {
 
 #[test(also(Rebalance, Secured, Sqlite), long)]
 fn guarantees_hold_under_host_faults() {
+    run_rounds(ROUNDS, Features::Plain);
+}
+
+/// Write-behind, a quota, scrubs and drains are all active, and clients are evicted while their
+/// processes hold locks and open files.
+#[test(long)]
+fn guarantees_hold_with_all_features_combined() {
+    let total = run_rounds(1, Features::Combined);
+    report::measurement(&format!("features: {}", total.features()));
+    let mut expected = vec![
+        "writes seen to be buffered",
+        "quota refusals",
+        "quota recounts",
+        "scrubs",
+        "sets added",
+        "sets drained",
+        "evictions with locks held",
+        "fenced writes to a locked file",
+        "fenced writes to another file",
+        "descriptors reused after an eviction",
+    ];
+    // Only round 0 is certain to have these.
+    if env_number("MORTAR_FAULT_ROUND").is_none() {
+        expected.extend(["sets drained with the root", "evictions across a drain"]);
+    }
+    expected.retain(|what| total.features().of(what) == 0);
+    assert!(expected.is_empty(), "the run had no {expected:?}");
+}
+
+/// Runs rounds one after another, `rounds` of them by default, and returns their combined summary.
+/// Panics if one fails.
+fn run_rounds(rounds: u64, features: Features) -> Summary {
     let seed = scale::seed("MORTAR_FAULT_SEED");
-    let extent = RoundSelection::from_environment(ROUNDS);
+    let extent = RoundSelection::from_environment(rounds);
     report::measurement(&format!("MORTAR_FAULT_SEED={seed}"));
     let mut replay = ReproductionHint { seed, round: 0 };
     let mut total = Summary::default();
@@ -94,7 +125,7 @@ fn guarantees_hold_under_host_faults() {
             if let Some((_, old)) = rig.take() {
                 total.add(&old.finish());
             }
-            rig = Some((number, Rig::new(replicas)));
+            rig = Some((number, Rig::new(replicas, features)));
         }
         let Some((_, rig)) = &rig else { continue };
         match rig.round(seed, round) {
@@ -117,6 +148,7 @@ fn guarantees_hold_under_host_faults() {
         total.faults() > 0 && total.operations() > 0,
         "nothing was tested"
     );
+    total
 }
 
 /// Two hosts without a witness continue standalone, restart, lose power and are recovered.

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use super::Violation;
+use super::{Rules, Violation};
 use crate::faults::history::{Entry, Op, OpResult, Time, Token, extend_checksum};
 
 const CONTEXT_WINDOW: Duration = Duration::from_millis(500);
 
-pub(super) fn check_journal(entries: &[Entry]) -> Vec<Violation> {
+pub(super) fn check_journal(entries: &[Entry], rules: &Rules) -> Vec<Violation> {
     let final_reads = entries.iter().filter_map(|entry| match entry.result() {
-        Some(OpResult::Records(records)) => Some(records),
+        Some(OpResult::Records(records)) if entry.op == Op::ReadJournal => Some(records),
         _ => None,
     });
     let final_reads: Vec<&Vec<Token>> = final_reads.collect();
@@ -24,10 +24,22 @@ pub(super) fn check_journal(entries: &[Entry]) -> Vec<Violation> {
         .collect();
     let mut found = Vec::new();
     let Some(journal) = final_reads.first() else {
+        let torn = |entry: &&Entry| {
+            entry.op == Op::ReadJournal && matches!(entry.result(), Some(OpResult::Torn(_)))
+        };
+        found.extend(entries.iter().find(torn).map(|entry| Violation {
+            message: format!("a torn record in the journal\n    {entry}"),
+            context: Vec::new(),
+        }));
         return found;
     };
     let mut report = |what: String, from: Time, to: Time| {
-        let related = |entry: &Entry| matches!(entry.op, Op::Append(_) | Op::ReadJournal);
+        let related = |entry: &Entry| {
+            matches!(
+                entry.op,
+                Op::Append(_) | Op::ReadJournal | Op::FollowJournal
+            )
+        };
         let near = (from.before(CONTEXT_WINDOW), to.after(CONTEXT_WINDOW));
         found.push(Violation::new(what, entries, near, related));
     };
@@ -67,7 +79,7 @@ pub(super) fn check_journal(entries: &[Entry]) -> Vec<Violation> {
     if let Some((what, at)) = out_of_order(journal, &appends) {
         report(what, at, at);
     }
-    for (what, entry) in invalid_reads(entries, journal, &positions) {
+    for (what, entry) in invalid_reads(entries, rules, journal, &positions) {
         report(what, entry.start, entry.end.unwrap_or(entry.start));
     }
     found
@@ -97,6 +109,7 @@ fn out_of_order(journal: &[Token], appends: &HashMap<Token, &Entry>) -> Option<(
 
 fn invalid_reads<'a>(
     entries: &'a [Entry],
+    rules: &Rules,
     journal: &[Token],
     positions: &BTreeMap<Token, usize>,
 ) -> Vec<(String, &'a Entry)> {
@@ -123,7 +136,14 @@ fn invalid_reads<'a>(
     for entry in entries {
         match entry.result() {
             Some(OpResult::Prefix { records, sum }) => {
-                let known = acknowledged.partition_point(|(at, _)| *at < entry.start);
+                // Only an open refreshes the size that a pause has made stale.
+                let since = match entry.op {
+                    Op::FollowJournal => entry
+                        .start
+                        .before(rules.staleness(entry.client, entry.start)),
+                    _ => entry.start,
+                };
+                let known = acknowledged.partition_point(|(at, _)| *at < since);
                 let least = known.checked_sub(1).map_or(0, |at| acknowledged[at].1);
                 if sums.get(*records) != Some(sum) {
                     found.push((
@@ -136,7 +156,9 @@ fn invalid_reads<'a>(
                     found.push((what, entry));
                 }
             }
-            Some(OpResult::Torn(what)) if entry.op == Op::ReadJournal => {
+            Some(OpResult::Torn(what))
+                if matches!(entry.op, Op::ReadJournal | Op::FollowJournal) =>
+            {
                 found.push((format!("a torn record in the journal: {what}"), entry));
             }
             _ => {}

@@ -1,5 +1,7 @@
 //! Tests that the checker rejects invalid histories and accepts valid ones.
 
+mod combined;
+
 use std::time::Duration;
 
 use super::*;

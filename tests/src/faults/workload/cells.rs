@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::{Workload, decode_token, encode_token, is_read_phase, token};
+use super::{Workload, close, decode_token, encode_token, is_read_phase, token};
 use crate::faults::clients::{MountRoot, WorkerContext};
 use crate::faults::history::{Cell, Op, OpResult};
 
@@ -39,6 +39,7 @@ pub(super) fn prepare(context: &WorkerContext, directory: &Path) {
             Ok(OpResult::Done)
         });
     }
+    close(file).expect("close the cell file");
 }
 
 pub(super) fn read_all(context: &WorkerContext, root: &MountRoot) {
@@ -77,7 +78,7 @@ impl Workload for Cells {
             if syncs {
                 file.sync_data()?;
             }
-            Ok(OpResult::Done)
+            close(file)
         });
     }
 }

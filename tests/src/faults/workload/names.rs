@@ -1,10 +1,10 @@
 //! A workload in which several clients create, replace, rename and remove the same names.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::{Workload, decode_token, encode_token, is_read_phase, token};
+use super::{Workload, decode_token, encode_token, is_read_phase, token, write_and_close};
 use crate::faults::clients::{MountRoot, WorkerContext};
 use crate::faults::history::{Name, Namespace, Op, OpResult, Token};
 
@@ -134,7 +134,7 @@ impl Names {
                 let token = self.next(context);
                 let staged = staging_path(directory, token);
                 let prepared = context.run(Op::Other("write a file"), || {
-                    fs::write(&staged, content(token)).map(|()| OpResult::Done)
+                    write_and_close(File::create(&staged)?, &content(token))
                 });
                 if prepared.is_some() {
                     context.run(Op::Replace(name, token), || {
@@ -160,10 +160,8 @@ impl Names {
             Err(error) if is_exists_error(&error) => Ok(OpResult::Exists),
             Err(error) => Err(error),
         });
-        if let Some(mut file) = file {
-            context.run(Op::Fill(token), || {
-                file.write_all(&content(token)).map(|()| OpResult::Done)
-            });
+        if let Some(file) = file {
+            context.run(Op::Fill(token), || write_and_close(file, &content(token)));
         }
     }
 
@@ -175,7 +173,7 @@ impl Names {
                 let staged = staging_path(directory, token);
                 let prepared = context.run(Op::Other("create a tree"), || {
                     fs::create_dir(&staged)?;
-                    fs::write(staged.join(ID), content(token)).map(|()| OpResult::Done)
+                    write_and_close(File::create(staged.join(ID))?, &content(token))
                 });
                 if prepared.is_none() {
                     return;

@@ -275,18 +275,6 @@ impl Fs {
         self.router.session_with(self.home_of(gfid))
     }
 
-    /// Returns the replica set that stores `gfid`. Prefers the location recorded for an open or
-    /// migrated file, then the one in the inode table, and falls back to the volume's hash layout.
-    fn home_of(&self, gfid: Gfid) -> SetIndex {
-        if gfid == Gfid::ROOT {
-            return self.router.home_of(gfid);
-        }
-        let home = self.router.open_table().home(gfid);
-        let home = home.or_else(|| self.router.migrated_to(gfid));
-        let home = home.or_else(|| SetIndex::from_home(self.inodes.home(gfid)));
-        home.unwrap_or_else(|| self.router.home_of(gfid))
-    }
-
     /// Sends `ops` in one request to the replica set that stores their objects, and updates the
     /// inode table from the reply. All operations must belong to one set. `effect` says whether a
     /// retry is safe. To protect data that was guarded by a lock, an `Overwrites` or
@@ -339,6 +327,10 @@ impl Fs {
             self.revalidate_dentries(caller, file)?;
         }
         let home = ops.first().and_then(routing_target).unwrap_or(Gfid::ROOT);
+        // A release shares its request with an unlink, which must go to the directory's set.
+        if !matches!(ops.first(), Some(op::Op::Release(_))) {
+            self.follow_reported_home(caller, home)?;
+        }
         let allocates_space = matches!(
             ops.first(),
             Some(

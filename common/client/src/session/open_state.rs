@@ -3,10 +3,9 @@
 //! is fenced.
 //!
 //! All sessions of a mount share one table, because an open file may migrate to another replica
-//! set. Its primary announces that in advance (`callbacks.rs`). From then on the file may be in
-//! either set: losing either session loses its locks, and the next request finds out where the file
-//! is ([`OpenTable::record_migrated`]).
+//! set (`open_state/homes.rs`).
 
+mod homes;
 mod suspects;
 #[cfg(test)]
 mod tests;
@@ -22,13 +21,12 @@ use mortar_proto::data::{LockKind, Op, Open, op};
 
 use super::incarnation::IncarnationNumber;
 
+use homes::Announcement;
+pub use homes::{OpenAtTarget, Transfer};
 pub use suspects::{Suspect, Suspects};
 
 /// Maximum number of opens re-registered per request after fencing.
 const REOPEN_OPS_MAX: usize = 256;
-
-/// Maximum number of announced migrations beyond one for each open file. Further ones are declined.
-const MIGRATING_MAX: usize = 4096;
 
 /// Interval at which a blocked caller is checked for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,8 +47,6 @@ pub struct OpenState {
 pub struct OpenTable {
     state: Mutex<State>,
     changed: Signal,
-    /// Whether any open file has ever started to migrate. Lets readers skip the mutex.
-    has_migrating: AtomicBool,
     /// Lock order: its mutex is taken after `state`.
     suspects: Suspects,
 }
@@ -58,9 +54,8 @@ pub struct OpenTable {
 #[derive(Debug, Default)]
 struct State {
     held: HashMap<Gfid, OpenObject>,
-    /// The destination replica set of each open file whose migration is announced but not
-    /// confirmed.
-    migrating: HashMap<Gfid, SetIndex>,
+    /// The migrations that are announced but not confirmed.
+    migrating: HashMap<Gfid, Announcement>,
     /// Per replica set, the number of the last session that expired and so lost its locks.
     lost: HashMap<SetIndex, IncarnationNumber>,
 }
@@ -69,8 +64,8 @@ struct State {
 struct OpenObject {
     /// The replica set at which the open is registered.
     set: SetIndex,
-    /// Whether the file migrated to `set` while it was open.
-    migrated: bool,
+    /// The replica set that the file has last left, if it did so without this mount's opens and locks.
+    left_behind_in: Option<SetIndex>,
     /// Number of this mount's handles, including those being opened.
     handles: u32,
     stage: Stage,
@@ -137,27 +132,6 @@ impl OpenState {
         OpenState { set, table }
     }
 
-    /// Records the primary's notice that the open file `gfid` may migrate from this session's
-    /// replica set to the set `to`. Returns `true` if the migration is now pending.
-    ///
-    /// Returns `false` and forgets any pending migration of the file if `to` is this session's own
-    /// set (a cancellation), or if too many files are migrating.
-    pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
-        let mut state = self.lock();
-        if let Some(held) = state.held.get_mut(&gfid) {
-            // The primary that sends the notice holds the file.
-            held.migrated |= held.set != self.set;
-            held.set = self.set;
-        }
-        if to == self.set || state.migrating.len() >= state.held.len() + MIGRATING_MAX {
-            state.migrating.remove(&gfid);
-            return false;
-        }
-        state.migrating.insert(gfid, to);
-        self.table.has_migrating.store(true, Ordering::Release);
-        true
-    }
-
     /// Increments the handle count of `gfid`, and returns whether the caller must send an `Open` to
     /// the primary. First waits for any release (final close) of the file that is in flight.
     ///
@@ -203,12 +177,7 @@ impl OpenState {
     /// Records that the primary now considers `gfid` open by this mount, after an `Open` or a
     /// create.
     pub fn mark_registered(&self, gfid: Gfid) {
-        let mut state = self.lock();
-        let held = state.entry(gfid, self.set);
-        if held.stage == Stage::Unregistered {
-            held.set = self.set;
-        }
-        held.stage = Stage::Registered;
+        self.lock().entry(gfid, self.set).stage = Stage::Registered;
     }
 
     /// Closes a handle of `gfid`, but keeps the file open at the primary at least until `until`.
@@ -308,13 +277,18 @@ impl OpenState {
 
     /// Marks `gfids` as still open at the primary, after the request to close them there failed. If
     /// the session has expired since the request began, removes them from the table instead,
-    /// because the new session has not reopened them.
+    /// because the new session has not reopened them. So does a file that has migrated without its open.
     pub fn abort_release(&self, gfids: &[Gfid]) {
         let mut state = self.lock();
         let lost = state.last_fenced(self.set);
         for gfid in gfids {
             match state.held.get_mut(gfid) {
-                Some(held) if held.fenced_before_release == lost => held.stage = Stage::Registered,
+                Some(held)
+                    if held.fenced_before_release == lost
+                        && held.left_behind_in != Some(self.set) =>
+                {
+                    held.stage = Stage::Registered;
+                }
                 _ => drop(state.held.remove(gfid)),
             }
         }
@@ -351,8 +325,9 @@ impl OpenState {
     /// Keeps one record per owner, lock kind and file handle.
     ///
     /// # Errors
-    /// [`FsError::Io`] if that session has expired since. The lock is then flagged as lost, and its
-    /// holder is recorded as a [`Suspect`] (a process that may have lost a lock).
+    /// [`FsError::Io`] if that session has expired since, or the file has migrated without its locks.
+    /// The lock is then flagged as lost, and its holder is recorded as a [`Suspect`] (a process that
+    /// may have lost a lock).
     pub fn lock_granted(
         &self,
         gfid: Gfid,
@@ -360,10 +335,11 @@ impl OpenState {
         incarnation: IncarnationNumber,
     ) -> Result<(), FsError> {
         let mut state = self.lock();
-        if state
+        let is_expired = state
             .last_fenced(self.set)
-            .is_some_and(|lost| incarnation <= lost)
-        {
+            .is_some_and(|lost| incarnation <= lost);
+        let held = state.held.get(&gfid);
+        if is_expired || held.is_some_and(|it| it.left_behind_in == Some(self.set)) {
             self.table.suspects.add(&lock);
             lock.lost.store(true, Ordering::Release);
             return Err(FsError::Io);
@@ -422,7 +398,7 @@ impl OpenState {
             for lock in &held.locks {
                 self.table.suspects.add(lock);
             }
-            if held.set != self.set && migrating.get(gfid) != Some(&self.set) {
+            if !held.may_be_in(self.set, migrating.get(gfid)) {
                 continue;
             }
             if !held.locks.is_empty() {
@@ -444,25 +420,14 @@ impl OpenState {
             .for_each(|lock| self.table.suspects.add(lock));
     }
 
-    /// Flags the locks on `gfid` as lost, unless the file is known to have left this replica set.
-    pub fn lose_unannounced_locks(&self, gfid: Gfid) {
-        let mut state = self.lock();
-        let held = state.held.get_mut(&gfid).filter(|it| it.set == self.set);
-        for lock in held.into_iter().flat_map(|it| it.locks.drain(..)) {
-            self.table.suspects.add(&lock);
-            lock.lost.store(true, Ordering::Release);
-        }
-    }
-
     /// Builds the `Open` operations that reopen this client's files on the server after its session
     /// was lost. Each inner vector fills one request, with at most `REOPEN_OPS_MAX` operations.
     ///
     /// Includes only the files that are in this session's replica set or may have migrated to it.
     pub fn reopen_batches(&self) -> Vec<Vec<Op>> {
         let state = self.lock();
-        let may_be_here = |gfid: &Gfid, held: &OpenObject| {
-            held.set == self.set || state.migrating.get(gfid) == Some(&self.set)
-        };
+        let may_be_here =
+            |gfid: &Gfid, held: &OpenObject| held.may_be_in(self.set, state.migrating.get(gfid));
         let open: Vec<Op> = state
             .held
             .iter()
@@ -499,53 +464,6 @@ impl OpenTable {
         &self.suspects
     }
 
-    /// Returns the replica set to which an open file may have migrated, or `None` if no migration
-    /// is pending.
-    pub fn migration_target(&self, gfid: Gfid) -> Option<SetIndex> {
-        if !self.has_migrating.load(Ordering::Acquire) {
-            return None;
-        }
-        self.lock().migrating.get(&gfid).copied()
-    }
-
-    /// Returns the current replica set of a file that migrated while it was open, or `None` for any
-    /// other file. The result takes precedence over the location given in replies, which may be
-    /// stale.
-    pub fn home(&self, gfid: Gfid) -> Option<SetIndex> {
-        if !self.has_migrating.load(Ordering::Acquire) {
-            return None;
-        }
-        let state = self.lock();
-        let held = state.held.get(&gfid)?;
-        held.migrated.then_some(held.set)
-    }
-
-    /// Clears the cached location of `gfid`, and any pending migration, if that location is the
-    /// replica set `set`.
-    ///
-    /// Call this when the file has migrated out of `set` unannounced. A primary announces a
-    /// migration only to mounts that have the file open or locked.
-    pub fn forget_location(&self, gfid: Gfid, set: SetIndex) {
-        let mut state = self.lock();
-        if let Some(held) = state.held.get_mut(&gfid).filter(|held| held.set == set) {
-            held.migrated = false;
-            state.migrating.remove(&gfid);
-        }
-    }
-
-    /// Records that an open file has migrated to the replica set `to`, together with its opens and
-    /// locks.
-    pub fn record_migrated(&self, gfid: Gfid, to: SetIndex) {
-        self.has_migrating.store(true, Ordering::Release);
-        let mut state = self.lock();
-        state.migrating.remove(&gfid);
-        if let Some(held) = state.held.get_mut(&gfid) {
-            (held.set, held.migrated) = (to, true);
-        }
-        drop(state);
-        self.changed.notify_all();
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -577,6 +495,19 @@ impl OpenObject {
         match self.stage {
             Stage::Registered => Registration::AlreadyRegistered,
             Stage::Unregistered | Stage::Releasing => Registration::Needed,
+        }
+    }
+
+    fn may_be_in(&self, set: SetIndex, migration: Option<&Announcement>) -> bool {
+        self.set == set || migration.and_then(|it| it.target_from(self.set)) == Some(set)
+    }
+
+    /// Fences the holders of the file's locks. The records stay, so that a close releases any lock that
+    /// a primary still has.
+    fn flag_locks_lost(&self, suspects: &Suspects) {
+        for lock in &self.locks {
+            suspects.add(lock);
+            lock.lost.store(true, Ordering::Release);
         }
     }
 

@@ -7,18 +7,15 @@
 //! For any other object, the old set reports the new location for a while. Without that
 //! hint, the client asks every set.
 
-use std::time::Instant;
-
 use mortar_client::routing_target;
-use mortar_client::session::{Call, CallReply, Idempotency};
+use mortar_client::session::CallReply;
+use mortar_client::session::open_state::OpenAtTarget;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
+use mortar_proto::data::{Caller, Object, Op, op};
 
-use crate::fs::{Fs, FsResult, MIGRATIONS_FOLLOWED_MAX, target_object};
-
-/// The mode of an unfinished copy, which hosts of older releases do not hide.
-const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
+use super::homes::{Presence, probe};
+use crate::fs::{Fs, FsResult, MIGRATIONS_FOLLOWED_MAX};
 
 /// Whether to look for an object whose former set gives no hint.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,8 +47,8 @@ impl Fs {
             let gfid = object.gfid.unwrap_or_default();
             let mut migrated = self.follow_migration(caller, gfid)?;
             if migrated.is_none() && self.has_migrated_from(gfid, queried_set) {
-                let found = self.getattr_if_open_in(caller, gfid, self.home_of(gfid))?;
-                migrated = found.map(|(object, _)| object);
+                let found = self.find_in(caller, gfid, self.home_of(gfid))?;
+                migrated = found.map(|it| it.object);
             }
             *object = migrated.unwrap_or(*object);
         }
@@ -148,10 +145,9 @@ impl Fs {
         if gfid == Gfid::ROOT || self.follow_migration(caller, gfid)?.is_some() {
             return Ok(());
         }
-        // If it is a file, it migrated after this mount closed it.
-        self.router.open_table().forget_location(gfid, expected);
         if let Some(gone) = forwarding.filter(|it| it.elsewhere && it.gfid == Some(gfid)) {
             self.router.cache_home(gfid, gone.home);
+            self.follow_reported_home(caller, gfid)?;
         }
         match search == Search::AllSets && self.home_of(gfid) == expected {
             true => self.search_sets(caller, gfid, expected),
@@ -164,6 +160,7 @@ impl Fs {
     fn has_migrated_from(&self, file: Gfid, set: SetIndex) -> bool {
         let home = self.router.open_table().home(file);
         home.is_some_and(|home| home != set)
+            && self.router.layout().is_some_and(|it| it.has_migrated())
     }
 
     /// Redirects this mount's I/O on the open file `gfid` to the replica set that the file has
@@ -175,30 +172,16 @@ impl Fs {
         caller: Caller,
         gfid: Gfid,
     ) -> FsResult<Option<Object>> {
+        let from = self.home_of(gfid);
         let Some(to) = self.router.open_table().migration_target(gfid) else {
             return Ok(None);
         };
-        let Some((object, sent_at)) = self.getattr_if_open_in(caller, gfid, to)? else {
+        let found = self.find_in(caller, gfid, to)?;
+        let Some(found) = found.filter(|it| it.open == OpenAtTarget::Yes) else {
             return Ok(None);
         };
-        self.move_handles(gfid, self.home_of(gfid), to)?;
-        self.inodes.update_attrs(&object, sent_at);
-        Ok(Some(object))
-    }
-
-    /// Redirects the handles of a file, which this mount now has open in the set `to`.
-    fn move_handles(&self, gfid: Gfid, from: SetIndex, to: SetIndex) -> FsResult<()> {
-        let before = self.router.session_with(from)?.loss_count();
-        let after = self.router.session_with(to)?.loss_count();
-        for file in self.handles.files_of(gfid) {
-            file.loss_tracker.record_migration(before, after);
-        }
-        let home = SetIndex::to_home(Some(to));
-        self.inodes.migrated(gfid, home);
-        self.router.cache_home(gfid, home);
-        self.router.open_table().record_migrated(gfid, to);
-        tracing::debug!(%gfid, set = to.0, "an open file has migrated to another replica set");
-        Ok(())
+        self.change_home(caller, gfid, from, &found)?;
+        Ok(Some(found.object))
     }
 
     /// Looks for an object that the set `expected` has refused without naming a new home, and records
@@ -209,14 +192,10 @@ impl Fs {
         let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
         let is_file = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFREG);
         let may_migrate = |it: &Layout| it.moves_directories() || is_file && it.has_migrated();
-        let Some(layout) = self.router.layout().filter(may_migrate) else {
+        if self.router.layout().filter(may_migrate).is_none() {
             return Ok(());
-        };
-        let get = op::Op::Getattr(GetAttr {
-            gfid: Some(gfid),
-            ..GetAttr::default()
-        });
-        let call = Call::new(caller, vec![Op { op: Some(get) }], Idempotency::Read);
+        }
+        let call = probe(caller, gfid);
         // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
         let mut sets = self.router.sets();
         sets.retain(|set| *set != expected);
@@ -236,78 +215,17 @@ impl Fs {
                 break;
             };
             down.extend((is_dir && reply.is_none()).then_some(set));
-            let result = reply.and_then(|mut reply| reply.results.pop());
-            let Some(found) = result.as_ref().and_then(|it| it.objects.first()) else {
-                continue;
-            };
-            if found.elsewhere {
+            match reply.map(|it| self.presence_in(it)).transpose()? {
+                Some(Presence::Here(_)) if set == expected => return Ok(()),
+                Some(Presence::Here(found)) => {
+                    return self.change_home(caller, gfid, expected, &found);
+                }
                 // The object may be moving into a set that was already asked.
-                sets.extend(hints.next().and(SetIndex::from_home(found.home)));
-            } else if set == expected {
-                return Ok(());
-            } else if layout.moves_directories() || found.mode != UNFINISHED_COPY_MODE {
-                return self.adopt_location(caller, gfid, expected, set);
+                Some(Presence::Absent(Some(hint))) => sets.extend(hints.next().map(|_| hint)),
+                Some(Presence::Absent(None)) | None => {}
             }
         }
         Ok(())
-    }
-
-    /// Records that a file has migrated unannounced. If it is open, that happened while this mount
-    /// was evicted, so it is opened again in its new set.
-    fn adopt_location(
-        &self,
-        caller: Caller,
-        gfid: Gfid,
-        from: SetIndex,
-        to: SetIndex,
-    ) -> FsResult<()> {
-        if self.handles.files_of(gfid).is_empty() {
-            self.router.cache_home(gfid, SetIndex::to_home(Some(to)));
-            return Ok(());
-        }
-        // A removed set cannot report the eviction, in which the file's locks were released.
-        if self.router.layout().is_some_and(|it| it.is_retired(from)) {
-            self.router
-                .session_with(from)?
-                .open_state()
-                .lose_unannounced_locks(gfid);
-        }
-        let reopen = op::Op::Open(Open {
-            gfid: Some(gfid),
-            unnamed: true,
-            ..Open::default()
-        });
-        let ops = vec![Op { op: Some(reopen) }];
-        let call = Call::new(caller, ops, Idempotency::Repeatable);
-        self.router.session_with(to)?.call(call)?.take(0)?;
-        self.move_handles(gfid, from, to)
-    }
-
-    /// Fetches a file's attributes from the replica set `set`, with the request's send time.
-    /// Returns `None` unless this mount has the file open in that set.
-    fn getattr_if_open_in(
-        &self,
-        caller: Caller,
-        gfid: Gfid,
-        set: SetIndex,
-    ) -> FsResult<Option<(Object, Instant)>> {
-        let get = GetAttr {
-            gfid: Some(gfid),
-            held: true,
-            ..GetAttr::default()
-        };
-        let mut reply = self.router.session_with(set)?.call(Call::new(
-            caller,
-            vec![Op {
-                op: Some(op::Op::Getattr(get)),
-            }],
-            Idempotency::Read,
-        ))?;
-        match reply.take(0).and_then(|it| target_object(&it).copied()) {
-            Ok(object) => Ok(Some((object, reply.sent_at))),
-            Err(FsError::Stale) => Ok(None),
-            Err(error) => Err(error),
-        }
     }
 }
 

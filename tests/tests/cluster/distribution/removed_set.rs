@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::fs::{Dir, FlockOperation, XattrFlags, flock};
-use tests::cluster::{VOLUME, wait_until};
+use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
 use super::fixture::{SOURCE, cluster, create_dir_in_set, drain, write_synced};
 
@@ -13,9 +13,16 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The length of an outage after which a mount considers the set down.
 const OUTAGE: Duration = Duration::from_secs(6);
 
-#[test(long)]
-fn a_lock_holder_that_a_removed_set_had_evicted_is_fenced() {
-    let cluster = cluster();
+/// A client that holds a lock, as far as it knows, and a second file that the lock protects.
+struct EvictedHolder {
+    mount: Mount,
+    other: Mount,
+    locked: File,
+    journal: File,
+}
+
+/// Cuts off a client that has locked a file in set 1, until another has the lock. Then removes set 1.
+fn evict_holder_and_remove_its_set(cluster: &Cluster) -> EvictedHolder {
     cluster
         .mortar(
             "gfs03",
@@ -24,9 +31,8 @@ fn a_lock_holder_that_a_removed_set_had_evicted_is_fenced() {
         .ok();
     let [mount, other] = ["client", "gfs03"].map(|host| cluster.mount(host, SOURCE, ""));
     let journal =
-        File::create(create_dir_in_set(&cluster, &mount, 0, "stays").join("journal")).unwrap();
-    let locked =
-        File::create(create_dir_in_set(&cluster, &mount, 1, "moves").join("lock")).unwrap();
+        File::create(create_dir_in_set(cluster, &mount, 0, "stays").join("journal")).unwrap();
+    let locked = File::create(create_dir_in_set(cluster, &mount, 1, "moves").join("lock")).unwrap();
     flock(&locked, FlockOperation::LockExclusive).unwrap();
 
     cluster.host("client").cut_link();
@@ -34,19 +40,44 @@ fn a_lock_holder_that_a_removed_set_had_evicted_is_fenced() {
     wait_until(TIMEOUT, "the holder is evicted", || {
         flock(&rival, FlockOperation::NonBlockingLockExclusive).is_ok()
     });
-    drain(
-        &cluster,
-        &cluster.host("gfs02").brick_spec("brick"),
-        "commit",
-    );
-    cluster.host("client").restore_link();
-    for file in [&locked, &journal] {
-        assert_eq!(
-            file.write_at(b"late", 0).unwrap_err().raw_os_error(),
-            Some(libc::EIO)
-        );
+    drain(cluster, &cluster.host("gfs02").brick_spec("brick"), "commit");
+    EvictedHolder {
+        mount,
+        other,
+        locked,
+        journal,
     }
-    assert_eq!(fs::read(other.join("moves/lock")).unwrap(), b"");
+}
+
+#[track_caller]
+fn assert_eio<T: std::fmt::Debug>(outcome: std::io::Result<T>) {
+    assert_eq!(outcome.unwrap_err().raw_os_error(), Some(libc::EIO));
+}
+
+impl EvictedHolder {
+    #[track_caller]
+    fn assert_fenced(&self) {
+        assert_eio(self.locked.write_at(b"late", 0));
+        assert_eio(self.journal.write_at(b"late", 0));
+        assert_eq!(fs::read(self.other.join("moves/lock")).unwrap(), b"");
+    }
+}
+
+#[test(long)]
+fn a_lock_holder_that_a_removed_set_had_evicted_is_fenced() {
+    let cluster = cluster();
+    let holder = evict_holder_and_remove_its_set(&cluster);
+    cluster.host("client").restore_link();
+    holder.assert_fenced();
+}
+
+#[test(long)]
+fn an_evicted_lock_holder_is_fenced_although_a_lookup_finds_the_file_first() {
+    let cluster = cluster();
+    let holder = evict_holder_and_remove_its_set(&cluster);
+    cluster.host("client").restore_link();
+    fs::metadata(holder.mount.join("moves/lock")).unwrap();
+    holder.assert_fenced();
 }
 
 #[test]

@@ -169,7 +169,7 @@ fn migrated_file_keeps_its_opens_and_locks() {
     assert!(new.reopen_batches().is_empty());
     assert_eq!(
         (table.migration_target(FILE), table.home(FILE)),
-        (None, None)
+        (None, Some(SetIndex(0)))
     );
 
     // The file may be in either set: losing either session loses the lock, and both re-register the
@@ -182,7 +182,8 @@ fn migrated_file_keeps_its_opens_and_locks() {
     assert!(lost.swap(false, Ordering::AcqRel));
 
     old.lock_granted(FILE, lock, incarnation).unwrap();
-    table.record_migrated(FILE, SetIndex(1));
+    let transfer = table.change_home(FILE, (SetIndex(0), SetIndex(1)), OpenAtTarget::Yes);
+    assert_eq!(transfer, Some(Transfer::Complete));
     assert_eq!(table.home(FILE), Some(SetIndex(1)));
     assert_eq!(old.lose_locks(incarnation.next()).locks, 0);
     assert!(new.holds_lock(FILE, 1, LockKind::LockFlock));
@@ -234,7 +235,7 @@ fn cancelled_migration_leaves_the_file_in_one_set() {
     assert!(!old.accept_migration(FILE, SetIndex(0)));
     assert_eq!(
         (table.migration_target(FILE), table.home(FILE)),
-        (None, None)
+        (None, Some(SetIndex(0)))
     );
     assert!(new.reopen_batches().is_empty());
     // The primary that sends the next notice holds the file.
@@ -260,4 +261,45 @@ fn waiting_for_a_release_is_interruptible() {
     );
     open_state.finish_release(&[FILE]);
     assert_eq!(open(&open_state), Registration::Needed);
+}
+
+fn flock() -> HeldLock {
+    HeldLock {
+        owner: 1,
+        process: 100,
+        requested_at: Duration::ZERO,
+        handle: 7,
+        kind: LockKind::LockFlock,
+        lost: Arc::default(),
+    }
+}
+
+#[test]
+fn a_lock_survives_only_an_announced_migration_that_took_over_the_open() {
+    use OpenAtTarget::{No, Yes};
+    let (from, to) = (SetIndex(0), SetIndex(1));
+    for (announced, at_target, expected) in [
+        (Some(to), Yes, Transfer::Complete),
+        (Some(to), No, Transfer::Missed),
+        (Some(SetIndex(2)), Yes, Transfer::Missed),
+        (None, Yes, Transfer::Missed),
+        (None, No, Transfer::Missed),
+    ] {
+        let table = Arc::new(OpenTable::default());
+        let [old, new] = [from, to].map(|set| OpenState::of(set, table.clone()));
+        let (lock, incarnation) = (flock(), IncarnationNumber::default());
+        open(&old);
+        old.mark_registered(FILE);
+        old.lock_granted(FILE, lock.clone(), incarnation).unwrap();
+        assert!(announced.is_none_or(|set| old.accept_migration(FILE, set)));
+        let change_home = || table.change_home(FILE, (from, to), at_target);
+        assert_eq!((change_home(), change_home()), (Some(expected), None));
+
+        let is_lost = expected == Transfer::Missed;
+        assert_eq!(lock.lost.load(Ordering::Acquire), is_lost);
+        assert_eq!(table.suspects().all().len(), usize::from(is_lost));
+        let late_grant = old.lock_granted(FILE, flock(), incarnation);
+        assert_eq!(late_grant.is_err(), is_lost);
+        assert_eq!(open(&new) == Registration::Needed, at_target == No);
+    }
 }

@@ -1,0 +1,199 @@
+//! Tracks the replica set that stores each object.
+//!
+//! A location in a reply is only a hint. It routes the requests for a closed object. An open file stays
+//! bound to the set that has its opens and locks, until [`Fs::change_home`] moves it with all its state.
+
+use std::time::Instant;
+
+use mortar_client::session::open_state::{OpenAtTarget, Registration, Transfer};
+use mortar_client::session::{Call, CallReply, Idempotency};
+use mortar_common::placement::SetIndex;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, GetAttr, Object, Op, Open, op};
+
+use crate::fs::{Fs, FsResult, may_have_been_applied};
+
+/// The mode of an unfinished copy, which hosts of older releases do not hide.
+const UNFINISHED_COPY_MODE: u32 = libc::S_IFREG | libc::S_ISVTX;
+
+/// An object in the replica set that stores it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Located {
+    pub set: SetIndex,
+    pub object: Object,
+    pub open: OpenAtTarget,
+    sent_at: Instant,
+}
+
+/// A replica set's reply to a [`probe`].
+pub(super) enum Presence {
+    Here(Located),
+    /// The set does not have the object. It may know where the object has migrated.
+    Absent(Option<SetIndex>),
+}
+
+impl Fs {
+    /// Returns the replica set to which requests for `gfid` go.
+    pub(in crate::fs) fn home_of(&self, gfid: Gfid) -> SetIndex {
+        let bound = self.router.open_table().home(gfid);
+        bound.unwrap_or_else(|| self.reported_home(gfid))
+    }
+
+    /// Returns the location of `gfid` that replies have reported, or else the one that the layout assigns.
+    fn reported_home(&self, gfid: Gfid) -> SetIndex {
+        if gfid == Gfid::ROOT {
+            return self.router.home_of(gfid);
+        }
+        let home = self.router.migrated_to(gfid);
+        let home = home.or_else(|| SetIndex::from_home(self.inodes.home(gfid)));
+        home.unwrap_or_else(|| self.router.home_of(gfid))
+    }
+
+    /// Follows an open file that a reply has reported in another replica set. The former set would say
+    /// so too, but it may be down.
+    pub(in crate::fs) fn follow_reported_home(&self, caller: Caller, gfid: Gfid) -> FsResult<()> {
+        let Some(from) = self.router.open_table().home(gfid) else {
+            return Ok(());
+        };
+        let to = self.reported_home(gfid);
+        if to == from {
+            return Ok(());
+        }
+        let session = self.router.session_with(to)?;
+        let reply = session.call_unless_down(&probe(caller, gfid))?;
+        match reply.map(|it| self.presence_in(it)).transpose()? {
+            Some(Presence::Here(found)) => self.change_home(caller, gfid, from, &found),
+            // The report may be outdated, so the set that has the file's state decides.
+            Some(Presence::Absent(_)) | None => {
+                let home = SetIndex::to_home(Some(self.home_of(gfid)));
+                self.router.cache_home(gfid, home);
+                Ok(())
+            }
+        }
+    }
+
+    /// Asks the replica set `set` for `gfid`, and waits for it if it is down.
+    pub(super) fn find_in(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        set: SetIndex,
+    ) -> FsResult<Option<Located>> {
+        let reply = self.router.session_with(set)?.call(probe(caller, gfid))?;
+        Ok(match self.presence_in(reply)? {
+            Presence::Here(found) => Some(found),
+            Presence::Absent(_) => None,
+        })
+    }
+
+    /// Interprets the reply to a [`probe`]. Fails if the set could not tell.
+    pub(super) fn presence_in(&self, mut reply: CallReply) -> FsResult<Presence> {
+        let first = reply.results.first().and_then(|it| it.objects.first());
+        let object = first.copied().unwrap_or_default();
+        if object.elsewhere {
+            return Ok(Presence::Absent(SetIndex::from_home(object.home)));
+        }
+        match reply.take(0) {
+            Ok(_) if object.mode != 0 => {}
+            Ok(_) | Err(FsError::Stale | FsError::NotFound) => return Ok(Presence::Absent(None)),
+            Err(error) => return Err(error),
+        }
+        let open = match reply.take(1) {
+            Ok(_) => OpenAtTarget::Yes,
+            Err(FsError::Stale | FsError::NotFound) => OpenAtTarget::No,
+            Err(error) => return Err(error),
+        };
+        let is_unfinished = object.mode == UNFINISHED_COPY_MODE
+            && open == OpenAtTarget::No
+            && !self
+                .router
+                .layout()
+                .is_some_and(|it| it.moves_directories());
+        Ok(match is_unfinished {
+            true => Presence::Absent(None),
+            false => Presence::Here(Located {
+                set: reply.set,
+                object,
+                open,
+                sent_at: reply.sent_at,
+            }),
+        })
+    }
+
+    /// Records that `gfid` has migrated out of the replica set `from`, and moves this mount's state of it.
+    /// If the new set has not taken over an open file's state, the locks are lost and the file is reopened.
+    pub(super) fn change_home(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        from: SetIndex,
+        found: &Located,
+    ) -> FsResult<()> {
+        let (old, new) = (
+            self.router.session_with(from)?,
+            self.router.session_with(found.set)?,
+        );
+        let (table, home) = (self.router.open_table(), SetIndex::to_home(Some(found.set)));
+        self.router.cache_home(gfid, home);
+        let Some(transfer) = table.change_home(gfid, (from, found.set), found.open) else {
+            return Ok(());
+        };
+        tracing::debug!(%gfid, set = found.set.0, ?transfer, "an open file has migrated");
+        self.inodes.migrated(gfid, home);
+        self.inodes.update_attrs(&found.object, found.sent_at);
+        let files = self.handles.files_of(gfid);
+        for file in &files {
+            file.loss_tracker
+                .record_migration(old.loss_count(), new.loss_count());
+        }
+        if transfer == Transfer::Missed && files.iter().any(|it| it.check_locks().is_err()) {
+            tracing::warn!(
+                inode = gfid.ino(),
+                "a locked file has migrated to another replica set while this client was evicted. \
+                 Its locks are lost: it returns EIO until it is closed"
+            );
+            self.invalidate_after_lock_loss(&[gfid]);
+        }
+        let opens = new.open_state();
+        let Some(registration) = opens.share_open(gfid) else {
+            return Ok(());
+        };
+        let outcome = match registration {
+            Registration::AlreadyRegistered => Ok(()),
+            Registration::Needed => new
+                .call(reopen(caller, gfid))
+                .and_then(|mut reply| reply.take(0).map(drop)),
+        };
+        if outcome.is_ok() || outcome.is_err_and(may_have_been_applied) {
+            opens.mark_registered(gfid);
+        }
+        opens.close(gfid);
+        match outcome {
+            // The file has migrated again, which the caller's request finds out.
+            Err(FsError::Stale) => Ok(()),
+            outcome => outcome,
+        }
+    }
+}
+
+/// Returns the request that asks a replica set whether it stores `gfid`, and whether this mount has it
+/// open there. In the other order, a file that arrives in between would seem to lack its opens.
+pub(super) fn probe(caller: Caller, gfid: Gfid) -> Call<'static> {
+    let ops = [false, true].map(|held| Op {
+        op: Some(op::Op::Getattr(GetAttr {
+            gfid: Some(gfid),
+            held,
+            ..GetAttr::default()
+        })),
+    });
+    Call::new(caller, ops.into(), Idempotency::Read)
+}
+
+fn reopen(caller: Caller, gfid: Gfid) -> Call<'static> {
+    let open = op::Op::Open(Open {
+        gfid: Some(gfid),
+        unnamed: true,
+        ..Open::default()
+    });
+    Call::new(caller, vec![Op { op: Some(open) }], Idempotency::Repeatable)
+}

@@ -7,9 +7,9 @@
 //! For any other object, the old set reports the new location for a while. Without that
 //! hint, the client asks every set.
 
-use mortar_client::routing_target;
 use mortar_client::session::CallReply;
 use mortar_client::session::open_state::OpenAtTarget;
+use mortar_client::{cached_dentry_target, routing_target};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Op, op};
@@ -20,7 +20,10 @@ use crate::fs::{Fs, FsResult, MIGRATIONS_FOLLOWED_MAX};
 /// Whether to look for an object whose former set gives no hint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Search {
+    /// Waits for the sets that are down, because an object that is not found counts as removed.
     AllSets,
+    /// For a request by path. ESTALE makes the kernel look up the name again, and that lookup waits.
+    SetsThatAreUp,
     Never,
 }
 
@@ -73,9 +76,13 @@ impl Fs {
         if files.any(|files| files != [Some(file), None]) {
             return Ok(false);
         }
-        let search = match reply.ops.iter().any(is_release) {
-            true => Search::Never,
-            false => Search::AllSets,
+        let first = reply.ops.first().and_then(|it| it.op.as_ref());
+        let search = if reply.ops.iter().any(is_release) {
+            Search::Never
+        } else if first.and_then(cached_dentry_target).is_some() && !self.handles.is_open(file) {
+            Search::SetsThatAreUp
+        } else {
+            Search::AllSets
         };
         self.locate(caller, file, queried_set, forwarding, search)?;
         // Another thread may have detected the migration first.
@@ -149,8 +156,8 @@ impl Fs {
             self.router.cache_home(gfid, gone.home);
             self.follow_reported_home(caller, gfid)?;
         }
-        match search == Search::AllSets && self.home_of(gfid) == expected {
-            true => self.search_sets(caller, gfid, expected),
+        match search != Search::Never && self.home_of(gfid) == expected {
+            true => self.search_sets(caller, gfid, expected, search),
             false => Ok(()),
         }
     }
@@ -186,35 +193,40 @@ impl Fs {
 
     /// Looks for an object that the set `expected` has refused without naming a new home, and records
     /// its location if another set has it. A bind mount or an open descriptor has no path that the
-    /// kernel could look up again. For a directory it finally waits for the sets that are down, because
-    /// one that is not found counts as removed.
-    fn search_sets(&self, caller: Caller, gfid: Gfid, expected: SetIndex) -> FsResult<()> {
+    /// kernel could look up again.
+    fn search_sets(
+        &self,
+        caller: Caller,
+        gfid: Gfid,
+        expected: SetIndex,
+        search: Search,
+    ) -> FsResult<()> {
         let attrs = self.inodes.last_attrs(self.inodes.node(gfid));
-        let is_file = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFREG);
-        let may_migrate = |it: &Layout| it.moves_directories() || is_file && it.has_migrated();
+        let may_be_file = attrs.is_none_or(|attrs| attrs.file_type() == libc::S_IFREG);
+        let may_migrate = |it: &Layout| it.moves_directories() || may_be_file && it.has_migrated();
         if self.router.layout().filter(may_migrate).is_none() {
             return Ok(());
         }
         let call = probe(caller, gfid);
-        // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
-        let mut sets = self.router.sets();
-        sets.retain(|set| *set != expected);
-        sets.push(expected);
+        let (mut listed, mut sets, mut down) = (Vec::new(), Vec::new(), Vec::new());
         let mut hints = 0..MIGRATIONS_FOLLOWED_MAX;
-        let is_dir = attrs.is_some_and(|attrs| attrs.mode & libc::S_IFMT == libc::S_IFDIR);
-        let mut down = Vec::new();
         loop {
+            // A set that is removed during the search leaves no hint of where its objects went.
+            let current = self.router.sets();
+            if listed != current {
+                sets = Vec::from_iter(current.iter().copied().filter(|set| *set != expected));
+                // The expected set also refuses a file that it still has, if the kernel's dentry is stale.
+                sets.push(expected);
+                (listed, down) = (current, Vec::new());
+            }
             let (set, reply) = if let Some(set) = sets.pop() {
                 (set, self.router.session_with(set)?.call_unless_down(&call)?)
-            } else if let Some(set) = down.pop() {
-                (
-                    set,
-                    Some(self.router.session_with(set)?.call(call.clone())?),
-                )
+            } else if let Some(set) = down.pop().filter(|_| search == Search::AllSets) {
+                let session = self.router.session_with(set)?;
+                (set, Some(session.call(call.clone())?))
             } else {
-                break;
+                return Ok(());
             };
-            down.extend((is_dir && reply.is_none()).then_some(set));
             match reply.map(|it| self.presence_in(it)).transpose()? {
                 Some(Presence::Here(_)) if set == expected => return Ok(()),
                 Some(Presence::Here(found)) => {
@@ -222,10 +234,10 @@ impl Fs {
                 }
                 // The object may be moving into a set that was already asked.
                 Some(Presence::Absent(Some(hint))) => sets.extend(hints.next().map(|_| hint)),
-                Some(Presence::Absent(None)) | None => {}
+                Some(Presence::Absent(None)) => {}
+                None => down.push(set),
             }
         }
-        Ok(())
     }
 }
 

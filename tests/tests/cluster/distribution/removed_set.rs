@@ -4,7 +4,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use rustix::fs::{Dir, FlockOperation, XattrFlags, flock};
+use mortar_common::FsError;
+use rustix::fs::{Dir, FlockOperation, Mode, OFlags, XattrFlags, flock};
 use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
 use super::fixture::{SOURCE, cluster, create_dir_in_set, drain, write_synced};
@@ -99,6 +100,29 @@ fn a_migrated_directory_does_not_look_empty_while_its_new_set_is_down() {
     assert!(!listing.is_finished());
     cluster.host("gfs01").start_brickd();
     assert!(listing.join().unwrap());
+}
+
+#[test]
+fn a_migrated_file_is_not_reported_missing_while_its_new_set_is_down() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "io-timeout=7");
+    let path = create_dir_in_set(&cluster, &mount, 1, "moves").join("file");
+    write_synced(&path, "kept");
+    // The primary knows of no open, so it announces no migration.
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(&path, flags, Mode::empty()).unwrap());
+    drain(
+        &cluster,
+        &cluster.host("gfs02").brick_spec("brick"),
+        "commit",
+    );
+
+    cluster.host("gfs01").kill_brickd();
+    let error = file.metadata().unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(FsError::TimedOut.errno()));
+    cluster.host("gfs01").start_brickd();
+    cluster.wait_in_sync(VOLUME);
+    assert_eq!(file.metadata().unwrap().len(), 4);
 }
 
 #[test]

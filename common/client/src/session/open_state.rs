@@ -464,6 +464,13 @@ impl OpenTable {
         &self.suspects
     }
 
+    /// Flags the locks on `gfid` as lost, because no replica set can confirm them.
+    pub fn lose_locks_on(&self, gfid: Gfid) {
+        if let Some(held) = self.lock().held.get(&gfid) {
+            held.flag_locks_lost(&self.suspects);
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use mortar_client::session::{Idempotency, Precondition};
+use mortar_common::FsError;
 use mortar_proto::data::{Caller, GetAttr, op};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -86,13 +87,24 @@ impl Fs {
     }
 
     /// Fails if a lock taken through `file` is lost. If no loss is known, sends a GETATTR to verify
-    /// that the session with the file's replica set is still alive.
+    /// that the session with the file's replica set is still alive. A lock that this cannot confirm is
+    /// not held.
     fn confirm_locks(&self, caller: Caller, file: &File) -> FsResult<()> {
         let get = op::Op::Getattr(GetAttr {
             gfid: Some(file.gfid),
             ..GetAttr::default()
         });
-        self.send_ops_for_files(&[file], caller, vec![get], &[], Idempotency::Read)?;
+        let mut reply =
+            self.send_ops_for_files(&[file], caller, vec![get], &[], Idempotency::Read)?;
+        match reply.take(0) {
+            Ok(_) => {}
+            // No replica set has the file, so none has its locks.
+            Err(FsError::Stale | FsError::NotFound) => {
+                self.router.open_table().lose_locks_on(file.gfid);
+                self.invalidate_after_lock_loss(&[file.gfid]);
+            }
+            Err(_) => return Err(FsError::Io),
+        }
         file.check_locks()
     }
 }

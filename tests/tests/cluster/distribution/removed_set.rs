@@ -81,6 +81,15 @@ fn an_evicted_lock_holder_is_fenced_although_a_lookup_finds_the_file_first() {
     holder.assert_fenced();
 }
 
+#[test(long)]
+fn an_evicted_lock_holder_is_fenced_although_no_set_has_the_file() {
+    let cluster = cluster();
+    let holder = evict_holder_and_remove_its_set(&cluster);
+    fs::remove_file(holder.other.join("moves/lock")).unwrap();
+    cluster.host("client").restore_link();
+    assert_eio(holder.journal.write_at(b"late", 0));
+}
+
 #[test]
 fn a_migrated_directory_does_not_look_empty_while_its_new_set_is_down() {
     let cluster = cluster();

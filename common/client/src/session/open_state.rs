@@ -56,6 +56,8 @@ struct State {
     held: HashMap<Gfid, OpenObject>,
     /// The migrations that are announced but not confirmed.
     migrating: HashMap<Gfid, Announcement>,
+    /// The number of announcements so far.
+    announcements: usize,
     /// Per replica set, the number of the last session that expired and so lost its locks.
     lost: HashMap<SetIndex, IncarnationNumber>,
 }

@@ -9,14 +9,18 @@ use mortar_common::placement::SetIndex;
 
 use super::{OpenState, OpenTable, Stage, State, Suspects};
 
-/// Maximum number of announced migrations beyond one for each open file. Further ones are declined.
-const MIGRATING_MAX: usize = 4096;
+/// Maximum number of announced migrations beyond one for each open file. At the limit, the older half of
+/// those of closed files is forgotten. A close cannot end one: the file may be opened and locked again
+/// before the cutover, and the primary announces it only once.
+pub(super) const MIGRATING_MAX: usize = 4096;
 
 /// A primary's notice that a file may migrate.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Announcement {
     from: SetIndex,
     to: SetIndex,
+    /// Counts the notices that this mount has accepted.
+    serial: usize,
 }
 
 /// Whether the set to which a file has migrated lists it as open by this mount.
@@ -42,17 +46,16 @@ impl OpenState {
     /// replica set to the set `to`. Returns `true` if the migration is now pending.
     ///
     /// Returns `false` and forgets any pending migration of the file if `to` is this session's own
-    /// set (a cancellation), or if too many files are migrating.
+    /// set (a cancellation).
     pub fn accept_migration(&self, gfid: Gfid, to: SetIndex) -> bool {
         let mut state = self.lock();
         // The primary that sends the notice holds the file.
         state.change_home(gfid, self.set, OpenAtTarget::Yes, &self.table.suspects);
-        if to == self.set || state.migrating.len() >= state.held.len() + MIGRATING_MAX {
+        if to == self.set {
             state.migrating.remove(&gfid);
             return false;
         }
-        let from = self.set;
-        state.migrating.insert(gfid, Announcement { from, to });
+        state.announce(gfid, self.set, to);
         true
     }
 }
@@ -99,6 +102,18 @@ impl Announcement {
 }
 
 impl State {
+    fn announce(&mut self, gfid: Gfid, from: SetIndex, to: SetIndex) {
+        self.announcements += 1;
+        let serial = self.announcements;
+        if self.migrating.len() >= self.held.len() + MIGRATING_MAX {
+            self.migrating.retain(|gfid, it| {
+                self.held.contains_key(gfid) || serial - it.serial < MIGRATING_MAX / 2
+            });
+        }
+        let announcement = Announcement { from, to, serial };
+        self.migrating.insert(gfid, announcement);
+    }
+
     fn change_home(
         &mut self,
         gfid: Gfid,

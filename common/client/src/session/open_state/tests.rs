@@ -303,3 +303,18 @@ fn a_lock_survives_only_an_announced_migration_that_took_over_the_open() {
         assert_eq!(open(&new) == Registration::Needed, at_target == No);
     }
 }
+
+#[test]
+fn announcements_for_closed_files_do_not_block_later_migrations() {
+    let (state, to) = (OpenState::default(), SetIndex(1));
+    open(&state);
+    assert!(state.accept_migration(FILE, to));
+    for lo in 0..3 * homes::MIGRATING_MAX as u64 {
+        let closed = Gfid { hi: 9, lo };
+        assert!(state.accept_migration(closed, to));
+        // It may be opened again before its cutover.
+        assert_eq!(state.table.migration_target(closed), Some(to));
+        assert!(state.lock().migrating.len() <= homes::MIGRATING_MAX + 1);
+    }
+    assert_eq!(state.table.migration_target(FILE), Some(to));
+}

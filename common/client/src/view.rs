@@ -1,10 +1,11 @@
 //! The client's registry view of one volume: its bricks, primaries and layout.
 //!
 //! A background thread streams `Pool.WatchView` from any peer, bootstrap hosts first, and moves to
-//! the next peer when the stream ends. Other threads read the cached view.
+//! the next peer when the stream ends or the peer lags. Other threads read the cached view.
 
 mod channels;
 mod credentials;
+mod lagging_peer;
 mod path_info;
 mod peer_addresses;
 mod rollback;
@@ -136,6 +137,8 @@ struct Shared {
     name: String,
     state: Mutex<State>,
     changed: Condvar,
+    /// Notified while a request waits for a layout that the followed peer has not sent.
+    layout_overdue: tokio::sync::Notify,
     /// The volume's `server.root-squash`.
     root_squash: AtomicBool,
     channels: Arc<Channels>,
@@ -159,6 +162,8 @@ struct State {
     /// The last reason for which a host has denied access.
     denial: Option<String>,
     has_asked_all: bool,
+    /// The peer whose views the client has last followed.
+    followed: Option<Host>,
 }
 
 impl State {
@@ -191,6 +196,7 @@ impl ViewWatch {
             name: name.to_owned(),
             state: Mutex::new(state),
             changed: Condvar::new(),
+            layout_overdue: tokio::sync::Notify::new(),
             root_squash: AtomicBool::new(false),
             channels: Arc::new(Channels::new(dialer)),
         });
@@ -288,22 +294,6 @@ impl ViewWatch {
     /// Returns whether replica set `set` has been emptied and removed.
     pub fn is_retired(&self, set: SetIndex) -> bool {
         matches!(&self.shared.lock().volume, Some(Volume::Present(it)) if it.layout.is_retired(set))
-    }
-
-    /// Blocks until this client knows version `layout_version` or later of the volume's layout, or
-    /// until `timeout` elapses. Also returns if the volume is unknown or has been deleted.
-    pub fn wait_for_layout(&self, layout_version: u64, timeout: Duration) {
-        let deadline = Instant::now() + timeout;
-        let mut state = self.shared.lock();
-        while let Some(Volume::Present(volume)) = &state.volume
-            && volume.layout_version < layout_version
-        {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return;
-            }
-            state = wait(&self.shared.changed, state, left);
-        }
     }
 
     /// Blocks until the version of the volume's state exceeds `version` or `timeout` elapses, and
@@ -419,6 +409,14 @@ impl Shared {
             .insert(peer, AddressOverride { advertised, actual });
         if let Some(view) = state.view.take() {
             self.publish(state, view);
+        }
+    }
+
+    /// Records that `host` now streams the views, and logs a change of peer.
+    fn record_followed(&self, host: &Host) {
+        let previous = self.lock().followed.replace(host.clone());
+        if let Some(previous) = previous.filter(|it| it != host) {
+            tracing::info!("the cluster configuration now comes from {host} instead of {previous}");
         }
     }
 

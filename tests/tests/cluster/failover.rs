@@ -6,6 +6,7 @@ mod client_eviction;
 mod clock_skew;
 mod graceful_stop;
 mod idle_clients;
+mod isolated_peer;
 mod lock_release;
 mod long_partition;
 mod lost_replies;

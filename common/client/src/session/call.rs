@@ -18,9 +18,6 @@ use crate::connection::ConnectionError;
 use crate::lease::now_ms;
 use crate::view::{BrickAddress, SetView, Volume};
 
-/// How long a client waits for a newer layout version that a reply has announced.
-const LAYOUT_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long a client retries after access is denied, before it returns EACCES.
 const ACCESS_DENIED_GRACE: Duration = Duration::from_secs(2);
 
@@ -343,7 +340,8 @@ impl Session {
                         if reply.layout_version > set.layout_version {
                             // The reply may refer to objects that only the newer layout can locate.
                             self.view
-                                .wait_for_layout(reply.layout_version, LAYOUT_TIMEOUT);
+                                .wait_for_layout(reply.layout_version, || self.check_wait(waiting))
+                                .inspect_err(|_| attempts.outcome_unknown = true)?;
                         }
                         let results = reply.results;
                         return Ok(SendOutcome::Replied(CallReply {

@@ -49,6 +49,7 @@ fn address_override_lasts_until_the_peer_advertises_a_new_address() {
         name: "v".to_owned(),
         state: Mutex::default(),
         changed: Condvar::new(),
+        layout_overdue: tokio::sync::Notify::new(),
         root_squash: AtomicBool::new(false),
         channels: Arc::default(),
     };
@@ -82,6 +83,7 @@ fn older_view_is_ignored() {
         name: "v".to_owned(),
         state: Mutex::default(),
         changed: Condvar::new(),
+        layout_overdue: tokio::sync::Notify::new(),
         root_squash: AtomicBool::new(false),
         channels: Arc::default(),
     };

@@ -8,7 +8,9 @@ use mortar_proto::registry::View;
 use mortar_proto::wire::{self, VersionSupport};
 use tonic::transport::Channel;
 
-use super::{Host, Shared, advertised, channels, credentials, effective_address, rollback};
+use super::{
+    Host, Shared, advertised, channels, credentials, effective_address, lagging_peer, rollback,
+};
 
 /// A peer that does not respond for this long is skipped.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -125,6 +127,10 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
                 tracing::info!("switching to TLS");
                 return Ok(());
             }
+            () = lagging_peer::detect(shared), if received => {
+                tracing::info!("{host} has an outdated layout of the volume: trying another peer");
+                return Ok(());
+            }
         };
         match message {
             Ok(Some(view))
@@ -138,7 +144,9 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
                 shared
                     .apply_view(&view)
                     .map_err(|problem| format!("{host}: {problem}"))?;
-                received = true;
+                if !std::mem::replace(&mut received, true) {
+                    shared.record_followed(host);
+                }
                 let is_newest = shared.lock().newest == (view.generation, view.index);
                 if let Some(security) = view
                     .security

@@ -130,6 +130,8 @@ pub(crate) struct Inner {
     membership_lock: tokio::sync::Mutex<()>,
     catch_up: catch_up::CatchUp,
     stopping: watch::Sender<bool>,
+    /// Signals the view streams, which subscribe to it, that this peer's view may be stale.
+    isolated: watch::Sender<()>,
 }
 
 /// Storage, applied state and Raft node for this peer's membership in one pool generation.
@@ -169,6 +171,7 @@ impl Registry {
         handle.spawn(levels::run(Arc::downgrade(&inner)));
         handle.spawn(generations::run(Arc::downgrade(&inner)));
         handle.spawn(claims::run(Arc::downgrade(&inner)));
+        handle.spawn(view_stream::detect_isolation(Arc::downgrade(&inner)));
         Ok(Registry { inner, threads })
     }
 
@@ -364,6 +367,7 @@ impl Inner {
             membership_lock: tokio::sync::Mutex::new(()),
             catch_up: catch_up::CatchUp::default(),
             stopping: watch::Sender::new(false),
+            isolated: watch::Sender::new(()),
         });
         match found {
             Some(pool) if pool.peer == peer => {

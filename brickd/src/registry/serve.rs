@@ -198,8 +198,10 @@ impl Pool for RegistryService {
         }
         let views = self.registry.subscribe();
         let stopping = self.registry.inner.stopping.subscribe();
+        let mut isolated = self.registry.inner.isolated.subscribe();
         let stream = super::view_stream::stream(views, request.into_inner())
             .map(move |view| Ok(caller.restrict(view)))
+            .take_until(async move { isolated.changed().await })
             .take_until(stopped(stopping));
         Ok(Response::new(Box::pin(stream)))
     }

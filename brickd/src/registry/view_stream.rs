@@ -2,10 +2,13 @@
 //!
 //! A failover changes the registry once per replica set. Sending each of those views to every client
 //! at once would delay the commits that follow, so many clients get only the latest, at staggered times.
+//!
+//! A peer that has lost quorum receives no further views. It ends its streams, so that the clients
+//! try other peers.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::{Stream, stream};
@@ -13,12 +16,16 @@ use mortar_proto::control::WatchViewRequest;
 use mortar_proto::registry::{ReplicaSet, View, Volume};
 use tokio::sync::watch::Receiver;
 
+use super::Inner;
+
 /// This many streams get every view at once.
 const PROMPT_STREAMS_MAX: u64 = 32;
 /// Each further stream lengthens the period over which a view is sent by this much.
 const STAGGER_MS: u64 = 3;
 /// The limit of that period. It is well below the time that a client waits for a new layout.
 const STAGGER_MAX_MS: u64 = 3_000;
+/// Interval between the read barriers that confirm this peer's view while it has streams.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 
 static STREAMS: AtomicU64 = AtomicU64::new(0);
 
@@ -42,6 +49,24 @@ pub(super) fn stream(
         known: Some(request.after_index),
     };
     stream::unfold(state, |mut it| async move { Some((it.next().await?, it)) })
+}
+
+/// Signals `Inner::isolated` whenever a quorum fails to confirm this peer's view. Runs until the
+/// registry stops.
+pub(super) async fn detect_isolation(inner: Weak<Inner>) {
+    loop {
+        tokio::time::sleep(CONFIRM_INTERVAL).await;
+        let Some(inner) = inner.upgrade().filter(|it| !*it.stopping.borrow()) else {
+            return;
+        };
+        // An election can outlast one barrier, and is no reason to move all clients.
+        if inner.isolated.receiver_count() > 0
+            && inner.barrier().await.is_err()
+            && inner.barrier().await.is_err()
+        {
+            inner.isolated.send_replace(());
+        }
+    }
 }
 
 impl ViewStream {

@@ -42,3 +42,16 @@ fn files_in_a_new_replica_set_are_never_reported_missing() {
     fs::write(other.join(&file), "new").unwrap();
     assert_eq!(fs::read_to_string(follower.join(&file)).unwrap(), "new");
 }
+
+#[test]
+fn volume_options_still_reach_the_mount() {
+    let cluster = Cluster::three_peers();
+    let [follower, _other] = mounts_with_isolated_witness(&cluster);
+    let secret = follower.join("secret");
+    fs::write(&secret, "text").unwrap();
+    rustix::fs::chmod(&secret, rustix::fs::Mode::RUSR).unwrap();
+    change_volume(&cluster, &format!("set {VOLUME} server.root-squash on"));
+    wait_until(WITHIN, "the mount squashes root", || {
+        fs::read(&secret).is_err_and(|it| it.raw_os_error() == Some(libc::EACCES))
+    });
+}

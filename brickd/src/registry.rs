@@ -26,6 +26,7 @@ mod log;
 mod membership;
 mod network;
 mod node;
+mod peer_clocks;
 mod pool;
 mod preallocated_file;
 mod propose;

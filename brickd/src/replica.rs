@@ -11,6 +11,7 @@
 pub mod backup;
 mod brick_health;
 pub mod clients;
+mod clock;
 mod commands;
 pub mod core;
 mod epochs;
@@ -27,12 +28,12 @@ pub mod write_tracker;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 pub use mortar_client::lease::now_ms;
 use mortar_common::{BrickId, Gfid, Incarnation, Signal, VolumeId};
 use mortar_proto::control::CopyReason;
-use mortar_proto::data::{self, Goodbye, link_message};
+use mortar_proto::data::{Goodbye, link_message};
 use mortar_proto::registry::{Epoch, Limits};
 use tracing::warn;
 
@@ -472,18 +473,6 @@ impl Replica {
     fn wait_for_core_change(&self, time: Duration) {
         let core = self.lock_core();
         drop(self.core_changed.wait_timeout(core, time));
-    }
-
-    fn next_time(&self) -> data::Time {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now_ns = since.map_or(0, |since| since.as_nanos() as i128);
-        lock(&self.change_clock).next(now_ns)
-    }
-
-    /// Records the timestamp of a replicated change, so that the next timestamp assigned by this
-    /// replica is later.
-    fn observe_change_time(&self, time: data::Time) {
-        lock(&self.change_clock).observe(time);
     }
 }
 

@@ -54,7 +54,9 @@ pub(super) struct CachedInode {
 pub(super) struct InodeState {
     pub ctime: Time,
     pub mtime: Time,
-    /// Number of the change that set mtime. Changes to one directory may be applied in any order.
+    /// Numbers of the changes that set ctime and mtime. Changes to one directory may be applied in any
+    /// order, and a later change has an earlier time if a clock was corrected.
+    ctime_change_number: u64,
     mtime_change_number: u64,
     pub data_counter: u64,
     pub attr_counter: u64,
@@ -91,6 +93,7 @@ impl InodeState {
         InodeState {
             ctime,
             mtime,
+            ctime_change_number: attr_counter,
             mtime_change_number: attr_counter,
             data_counter,
             attr_counter,
@@ -112,8 +115,8 @@ impl InodeState {
     /// advance too. Values set by a later change are kept.
     pub fn touch(&mut self, what: Touch, time: Time, number: u64) {
         let time = clamp_time(time);
-        if (time.secs, time.nanos) > (self.ctime.secs, self.ctime.nanos) {
-            self.ctime = time;
+        if number >= self.ctime_change_number {
+            (self.ctime, self.ctime_change_number) = (time, number);
         }
         self.attr_counter = self.attr_counter.max(number);
         self.mark_dirty(Dirty::Attributes);
@@ -499,6 +502,8 @@ mod tests {
         state.set_mtime(at(3), 9);
         assert_eq!(state.mtime, at(3));
         assert_eq!(state.dirty, Dirty::Times);
+        state.touch(Touch::Content, at(4), 10);
+        assert_eq!((state.mtime, state.ctime), (at(4), at(4)));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, Gfid, PeerId, VolumeId};
@@ -163,6 +163,13 @@ impl Ports for SetPorts {
     fn min_peer_level(&self) -> u32 {
         let host = self.host.upgrade();
         host.map_or(0, |host| host.registry.min_peer_level())
+    }
+
+    fn wall_clocks_of_peers(&self) -> Option<Vec<SystemTime>> {
+        match self.host.upgrade() {
+            Some(host) => host.registry.wall_clocks_of_peers(),
+            None => Some(Vec::new()),
+        }
     }
 
     fn auto_merges_split_brain(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{Stream, StreamExt};
 use mortar_common::ProjectId;
@@ -379,6 +379,7 @@ impl Pool for RegistryService {
             generation: pool.map_or(0, |pool| pool.generation),
             generation_id: pool.map_or(0, |pool| pool.generation_id),
             process: inner.process,
+            now_us: UNIX_EPOCH.elapsed().ok().map(|it| it.as_micros() as u64),
             key: key.map(|it| it.to_string()).unwrap_or_default(),
             overloaded: self.bricks.refused_connections().is_recent,
             goes_on: instance

@@ -1,5 +1,7 @@
 //! The interface through which a replica uses the brickd process that hosts it.
 
+use std::time::SystemTime;
+
 use mortar_common::{BrickId, StillWanted};
 use mortar_net::Socket;
 use mortar_proto::data::{EpochRef, Hello, link_message};
@@ -43,6 +45,9 @@ pub trait Ports: Send + Sync {
     /// Returns the lowest pool level (like GlusterFS's op-version) among the other peers, counting
     /// an unknown level as 0. See `LEVEL` in `proto/src/wire.rs`.
     fn min_peer_level(&self) -> u32;
+    /// Returns what the wall clocks of some other peers show as this call returns, or `None` if the
+    /// pool has no other peer. Peers that do not reply are left out.
+    fn wall_clocks_of_peers(&self) -> Option<Vec<SystemTime>>;
     /// Returns whether the volume resolves a split-brain automatically, by merging the changes of
     /// both replicas.
     fn auto_merges_split_brain(&self) -> bool;

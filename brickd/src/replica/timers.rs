@@ -19,6 +19,8 @@ const SYNC_BYTES: u64 = 1 << 30;
 const SYNC_QUIET: Duration = Duration::from_secs(3);
 /// Interval between session maintenance passes.
 const SESSIONS_EVERY: Duration = Duration::from_millis(500);
+/// Interval between checks for timestamps that are ahead of the wall clock.
+const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) fn start(replica: &Arc<Replica>) {
     replica.every(TICK, |replica| {
@@ -29,6 +31,7 @@ pub(super) fn start(replica: &Arc<Replica>) {
         replica.maintain_sessions();
         replica.streams.flush();
     });
+    replica.every(CLOCK_CHECK_EVERY, |it| it.follow_corrected_clock());
     let (mut due, mut seen) = (SyncSchedule::new(), (Role::Starting, 0));
     replica.every(Duration::from_secs(1), move |replica| {
         replica.check_brick_health();

@@ -328,7 +328,7 @@ impl World {
             number: ordered.number,
             id: 0,
             epoch: ordered.epoch,
-            time: self.next_time(host),
+            time: self.next_time(host, ordered.epoch, ordered.number),
             key,
             step,
             session: 0,

@@ -182,7 +182,8 @@ impl World {
             return Err(NotServing::Wait);
         };
         let ordered = core.order(WaitFor::Everyone, now)?;
-        let (number, epoch, time) = (ordered.number, ordered.epoch, self.next_time(host));
+        let (number, epoch) = (ordered.number, ordered.epoch);
+        let time = self.next_time(host, epoch, number);
         let change = Change {
             number,
             id: self.lineage.next(),

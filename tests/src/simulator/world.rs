@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use brickd::replica::primary::times::{Clocks, Position};
 use mortar_proto::data::{EpochRef, Time};
 
 use super::check::Operation;
@@ -251,11 +252,15 @@ impl World {
         host.offset_ms + self.now * (1_000 + host.drift) / 1_000 - host.frozen_ms
     }
 
-    /// Returns the timestamp for the next change that `host` orders, based on its wall clock.
-    pub fn next_time(&mut self, host: HostNo) -> Time {
-        let wall_ms = self.hosts[host].wall_ms + self.now;
+    /// Returns the timestamp for the next change that `host` orders, based on its clocks.
+    pub fn next_time(&mut self, host: HostNo, epoch: EpochRef, number: u64) -> Time {
+        let now = Clocks {
+            wall_ns: i128::from(self.hosts[host].wall_ms + self.now) * 1_000_000,
+            monotonic_ms: self.clock(host),
+        };
+        let epoch = epoch.number;
         let times = &mut self.replicas[host].memory.times;
-        times.next(i128::from(wall_ms) * 1_000_000)
+        times.next(Position { epoch, number }, now)
     }
 
     /// Returns whether the process on `host` is up and not paused.

@@ -154,7 +154,8 @@ impl Inner {
             || rustix::fs::renameat(&from.dir, from.name.c_str(), &to.dir, to.name.c_str());
         if !self.cached_inode(target)?.is_dir() {
             return self.remove_entry(
-                stamp,
+                stamp.number,
+                Some(stamp.time),
                 target,
                 OnLastUnlink::of(step.replaced_orphan),
                 rename,

@@ -49,13 +49,8 @@ impl Inner {
         match self.occupant(dir.as_fd(), &name)? {
             Occupant::Object(there) if there == gfid => {
                 let last = OnLastUnlink::of(step.orphan);
-                // A ctime never decreases.
-                let time = if step.keeps_ctime {
-                    Time::default()
-                } else {
-                    stamp.time
-                };
-                self.remove_entry(ChangeStamp { time, ..stamp }, gfid, last, || {
+                let ctime = (!step.keeps_ctime).then_some(stamp.time);
+                self.remove_entry(stamp.number, ctime, gfid, last, || {
                     rustix::fs::unlinkat(&dir, name.c_str(), AtFlags::empty())
                 })?;
             }
@@ -98,10 +93,11 @@ impl Inner {
 
     /// Runs `remove` to delete a directory entry of the non-directory `gfid`. If that was the last
     /// entry, `last` decides whether the object is freed or kept as an orphan because it is still
-    /// open. An object that survives gets its ctime and attribute version from `stamp`.
+    /// open. An object that survives gets the attribute version `number`, and `ctime` if given.
     pub(super) fn remove_entry(
         &self,
-        stamp: ChangeStamp,
+        number: u64,
+        ctime: Option<Time>,
         gfid: Gfid,
         last: OnLastUnlink,
         remove: impl FnOnce() -> Result<(), Errno>,
@@ -123,7 +119,10 @@ impl Inner {
             return self.free_existing(gfid, &stat);
         }
         let inode = self.cached_inode(gfid)?;
-        self.touch(&inode, Touch::Attributes, stamp.time, stamp.number);
+        match ctime {
+            Some(time) => self.touch(&inode, Touch::Attributes, time, number),
+            None => self.update(&inode, |state| state.touch_unseen(number)),
+        }
         Ok(())
     }
 

@@ -112,7 +112,10 @@ impl Replica {
             let waiter = self.pending.insert(ordered.number);
             (ordered, waiter)
         };
-        let time = self.next_time();
+        let time = self.next_time(super::times::Position {
+            epoch: ordered.epoch.number,
+            number: ordered.number,
+        });
         let step = step_at(time);
         let numbered = Arc::new(OrderedChange {
             change: Change {
@@ -249,9 +252,7 @@ impl Replica {
         numbered: &OrderedChange,
     ) -> Result<(), BrickError> {
         let change = &numbered.change;
-        if let Some(time) = change.time {
-            self.observe_change_time(time);
-        }
+        self.observe_change_time(change);
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
         if !memory_only {
             self.heal_tracker.record_change(change)?;

@@ -1,34 +1,96 @@
-//! Timestamps of changes: identical on every replica, and strictly increasing.
+//! Timestamps of changes: identical on every replica, and increasing until a wrong clock is corrected.
+//!
+//! If the wall clock is behind the latest timestamp, either may be wrong. Timestamps then continue
+//! from the latest one, until another peer confirms the wall clock.
 
 use mortar_proto::data::Time;
 
+const NS_PER_MS: i128 = 1_000_000;
 const NS_PER_SEC: i128 = 1_000_000_000;
+/// Wall clocks that differ by at most this many ns agree.
+const SKEW_MAX_NS: i128 = 2 * NS_PER_SEC;
 
-/// A clock that remembers the latest timestamp this replica has assigned or seen. Timestamps keep
-/// increasing even if the wall clock is set back or the previous primary's clock was ahead.
+/// One reading of a host's clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Clocks {
+    /// The wall clock, in ns since 1970.
+    pub wall_ns: i128,
+    /// The monotonic clock, in ms.
+    pub monotonic_ms: u64,
+}
+
+impl Clocks {
+    /// Returns whether another host's wall clock, read at about the same time, confirms this one.
+    pub fn agrees_with(self, other_wall_ns: i128) -> bool {
+        (self.wall_ns - other_wall_ns).abs() <= SKEW_MAX_NS
+    }
+}
+
+/// The place of a change in its replica set's history.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Position {
+    /// The number of the epoch in which the change was ordered.
+    pub epoch: u64,
+    /// The change's number.
+    pub number: u64,
+}
+
+/// A clock that remembers the timestamp of the latest change that this replica has ordered or applied.
 ///
 /// The state is not persisted: if all replicas restart, only the wall clocks remain.
 #[derive(Debug, Default)]
 pub struct ChangeClock {
     last_ns: i128,
+    /// The monotonic clock when `last_ns` was set.
+    last_at_ms: u64,
+    last_change: Position,
 }
 
 impl ChangeClock {
-    /// Advances the clock and returns the timestamp for the next change. That is the wall clock
-    /// `wall_ns` (ns since 1970), or 1 ns after the latest known timestamp if that is later.
-    pub fn next(&mut self, wall_ns: i128) -> Time {
-        self.last_ns = wall_ns.max(self.last_ns + 1);
+    /// Returns the timestamp for the new change at `position`. It is later than the previous one.
+    pub fn next(&mut self, position: Position, now: Clocks) -> Time {
+        let next_ns = match self.lead_ns(now) {
+            // Times that stand still would hide changes from programs such as rsync.
+            Some(_) => {
+                let elapsed_ms = now.monotonic_ms.saturating_sub(self.last_at_ms);
+                self.last_ns + i128::from(elapsed_ms) * NS_PER_MS
+            }
+            None => now.wall_ns,
+        };
+        self.set(next_ns.max(self.last_ns + 1), now.monotonic_ms);
+        self.last_change = position;
         Time {
             secs: self.last_ns.div_euclid(NS_PER_SEC) as i64,
             nanos: self.last_ns.rem_euclid(NS_PER_SEC) as u32,
         }
     }
 
-    /// Advances the clock to `time`, the timestamp of an observed change, so that later changes get
-    /// later timestamps. Never moves the clock back.
-    pub fn observe(&mut self, time: Time) {
-        let seen_ns = i128::from(time.secs) * NS_PER_SEC + i128::from(time.nanos);
-        self.last_ns = seen_ns.max(self.last_ns);
+    /// Adopts `time`, the timestamp of the applied change at `position`, unless a later change is
+    /// known. The time may be earlier than the previous one, if the primary has stepped back.
+    pub fn observe(&mut self, position: Position, time: Time, monotonic_ms: u64) {
+        if position > self.last_change {
+            let seen_ns = i128::from(time.secs) * NS_PER_SEC + i128::from(time.nanos);
+            self.set(seen_ns, monotonic_ms);
+            self.last_change = position;
+        }
+    }
+
+    /// Returns how far the latest timestamp is ahead of the wall clock, if ordinary skew between
+    /// hosts does not explain it.
+    pub fn lead_ns(&self, now: Clocks) -> Option<i128> {
+        Some(self.last_ns - now.wall_ns).filter(|lead_ns| *lead_ns > SKEW_MAX_NS)
+    }
+
+    /// Steps back to `confirmed`, a reading of the wall clock that another peer agrees with. Returns
+    /// the size of the step in seconds, or `None` if no step was needed.
+    pub fn step_back(&mut self, confirmed: Clocks) -> Option<i128> {
+        let lead_ns = self.lead_ns(confirmed)?;
+        self.set(confirmed.wall_ns, confirmed.monotonic_ms);
+        Some(lead_ns / NS_PER_SEC)
+    }
+
+    fn set(&mut self, time_ns: i128, monotonic_ms: u64) {
+        (self.last_ns, self.last_at_ms) = (time_ns, monotonic_ms);
     }
 }
 
@@ -36,19 +98,54 @@ impl ChangeClock {
 mod tests {
     use super::*;
 
+    const DAY: i64 = 86_400;
+
+    fn clocks(wall_s: i64, monotonic_s: u64) -> Clocks {
+        Clocks {
+            wall_ns: i128::from(wall_s) * NS_PER_SEC,
+            monotonic_ms: monotonic_s * 1_000,
+        }
+    }
+
+    fn at(number: u64) -> Position {
+        Position { epoch: 1, number }
+    }
+
+    fn time(secs: i64, nanos: u32) -> Time {
+        Time { secs, nanos }
+    }
+
     #[test]
-    fn timestamps_never_go_backwards() {
+    fn ordinary_skew_never_makes_timestamps_go_back() {
         let mut here = ChangeClock::default();
-        let first = here.next(5 * NS_PER_SEC);
-        assert_eq!((first.secs, first.nanos), (5, 0));
-        let after_a_step_back = here.next(3 * NS_PER_SEC);
-        assert_eq!((after_a_step_back.secs, after_a_step_back.nanos), (5, 1));
+        assert_eq!(here.next(at(1), clocks(5, 0)), time(5, 0));
+        assert_eq!(here.next(at(2), clocks(3, 9)), time(5, 1));
+        assert_eq!(here.step_back(clocks(4, 9)), None);
         let mut next_primary = ChangeClock::default();
-        next_primary.observe(after_a_step_back);
-        next_primary.observe(first);
-        let behind = next_primary.next(0);
-        assert_eq!((behind.secs, behind.nanos), (5, 2));
-        let ahead = next_primary.next(7 * NS_PER_SEC);
-        assert_eq!((ahead.secs, ahead.nanos), (7, 0));
+        next_primary.observe(at(2), time(5, 1), 0);
+        next_primary.observe(at(1), time(5, 0), 0);
+        assert_eq!(next_primary.next(at(3), clocks(4, 0)), time(5, 2));
+        assert_eq!(next_primary.next(at(4), clocks(7, 0)), time(7, 0));
+    }
+
+    #[test]
+    fn an_unconfirmed_wall_clock_does_not_stop_the_timestamps() {
+        let mut clock = ChangeClock::default();
+        clock.next(at(1), clocks(DAY, 10));
+        assert_eq!(clock.next(at(2), clocks(3, 13)), time(DAY + 3, 0));
+        assert_eq!(clock.next(at(3), clocks(3, 13)), time(DAY + 3, 1));
+    }
+
+    #[test]
+    fn a_step_back_survives_changes_in_flight_and_a_failover() {
+        let (mut primary, mut backup) = (ChangeClock::default(), ChangeClock::default());
+        let wrong = primary.next(at(1), clocks(DAY + 100, 0));
+        assert_eq!(primary.step_back(clocks(100, 1)), Some(DAY.into()));
+        primary.observe(at(1), wrong, 1_000);
+        let right = primary.next(at(2), clocks(101, 2));
+        assert_eq!(right, time(101, 0));
+        backup.observe(at(2), right, 0);
+        backup.observe(at(1), wrong, 0);
+        assert_eq!(backup.next(at(3), clocks(102, 1)), time(102, 0));
     }
 }

@@ -2,6 +2,7 @@
 
 use brickd::replica::core::ChangeAck;
 use brickd::replica::keys::keys_of_step;
+use brickd::replica::primary::times::Position;
 
 use super::Job;
 use crate::simulator::Bug;
@@ -85,6 +86,7 @@ impl World {
     }
 
     pub fn apply(&mut self, host: HostNo, change: &Change) {
+        let now_ms = self.clock(host);
         let replica = &mut self.replicas[host];
         match change.step {
             Step::Set { value, .. } => {
@@ -109,7 +111,11 @@ impl World {
             Step::Heal(None) | Step::Sync | Step::Begin | Step::Lock { .. } | Step::Settled(_) => {}
         }
         if self.bug != Bug::ForgetTimes {
-            replica.memory.times.observe(change.time);
+            let position = Position {
+                epoch: change.epoch.number,
+                number: change.number,
+            };
+            replica.memory.times.observe(position, change.time, now_ms);
         }
         replica.memory.sessions.apply(&product_change(change));
         if replica

@@ -1,5 +1,5 @@
 //! One host's wall clock is off by three hours. Replication must not depend on the wall clock, and
-//! file timestamps must never go backwards across a failover.
+//! file timestamps go back only to a clock that another peer confirms.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -59,58 +59,38 @@ fn cluster(off: &str) -> Cluster {
 }
 
 #[test(requires(FAKETIME))]
-fn timestamps_stay_monotonic_when_a_primary_three_hours_ahead_fails() {
+fn timestamps_step_back_when_a_primary_three_hours_ahead_fails() {
     let cluster = cluster("+3h");
     let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
     let meter = StallMeter::start(mount.path());
-    let ahead = write(&mount, "source.c");
+    let ahead = write(&mount, "untouched");
     assert_off_by(
         ahead,
         SKEW.as_secs() as i128,
         "gfs01 uses its own clock for timestamps",
     );
+    write(&mount, "rewritten");
     cluster.host("gfs01").kill_brickd();
     meter.wait_for_progress();
-    // `make` relies on this: a file created later is newer, even if another host assigns its
-    // timestamp.
-    let (object, program) = (write(&mount, "source.o"), write(&mount, "program"));
-    assert!(
-        ahead < object && object < program,
-        "{ahead} {object} {program}"
-    );
+    wait_until(WITHIN, "gfs03 has confirmed the clock of gfs02", || {
+        write(&mount, "rewritten") < ahead
+    });
+    assert_off_by(write(&mount, "rewritten"), 0, "mtime after the step");
+    let ctime_s = fs::metadata(mount.join("rewritten")).unwrap().ctime();
     assert_off_by(
-        object,
-        SKEW.as_secs() as i128,
-        "gfs02 assigns timestamps later than those of gfs01",
-    );
-    cluster.host("gfs01").start_brickd();
-    cluster.wait_healed(VOLUME);
-    let later = write(&mount, "later");
-    assert!(program < later);
-    let stalls = meter.stop();
-    assert!(stalls.errors.is_empty(), "{stalls:?}");
-    cluster.assert_healed_and_equal();
-
-    // After all bricks have restarted, none remembers the future timestamps. The effect is that of
-    // correcting a local clock.
-    for name in ["gfs01", "gfs02"] {
-        cluster.host(name).set_clock("");
-        cluster.host(name).stop_brickd();
-    }
-    for name in ["gfs01", "gfs02"] {
-        cluster.host(name).start_brickd();
-    }
-    cluster.wait_healed(VOLUME);
-    assert_off_by(
-        write(&mount, "right again"),
+        i128::from(ctime_s) * 1_000_000_000,
         0,
-        "timestamps are correct again",
+        "ctime after the step",
     );
     assert_eq!(
-        mtime_ns(&mount.join("later")),
-        later,
+        mtime_ns(&mount.join("untouched")),
+        ahead,
         "an existing timestamp changed"
     );
+    cluster.host("gfs01").set_clock("");
+    cluster.host("gfs01").start_brickd();
+    let stalls = meter.stop();
+    assert!(stalls.errors.is_empty(), "{stalls:?}");
     cluster.assert_healed_and_equal();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
@@ -139,6 +119,11 @@ fn timestamps_stay_monotonic_when_a_primary_three_hours_behind_fails() {
     meter.wait_for_progress();
     let after = write(&mount, "program");
     assert!(right < after, "{right} {after}");
+    wait_until(WITHIN, "the timestamps advance by 3 s", || {
+        let later = write(&mount, "program");
+        assert!(after < later, "{after} {later}");
+        later - after > 3_000_000_000
+    });
     cluster.host("gfs02").start_brickd();
     let stalls = meter.stop();
     assert!(stalls.errors.is_empty(), "{stalls:?}");

@@ -96,6 +96,9 @@ impl Ports for FakePorts {
     fn auto_merges_split_brain(&self) -> bool {
         false
     }
+    fn wall_clocks_of_peers(&self) -> Option<Vec<std::time::SystemTime>> {
+        None
+    }
     fn min_peer_level(&self) -> u32 {
         mortar_proto::wire::LEVEL
     }

@@ -1,0 +1,61 @@
+//! Runs a replica's [`ChangeClock`](super::primary::times::ChangeClock) on the host's clocks.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use mortar_proto::data::{Change, Time};
+
+use super::core::Role;
+use super::primary::times::{Clocks, Position};
+use super::{Replica, lock, now_ms};
+
+fn read_clocks() -> Clocks {
+    Clocks {
+        wall_ns: UNIX_EPOCH.elapsed().map_or(0, |it| it.as_nanos() as i128),
+        monotonic_ms: now_ms(),
+    }
+}
+
+impl Replica {
+    /// Returns the timestamp for the change that is being ordered at `position`.
+    pub(super) fn next_time(&self, position: Position) -> Time {
+        lock(&self.change_clock).next(position, read_clocks())
+    }
+
+    /// Records the timestamp of a replicated change, from which this replica continues as primary.
+    pub(super) fn observe_change_time(&self, change: &Change) {
+        let position = Position {
+            epoch: change.epoch.map_or(0, |it| it.number),
+            number: change.number,
+        };
+        if let Some(time) = change.time {
+            lock(&self.change_clock).observe(position, time, now_ms());
+        }
+    }
+
+    /// If this primary's timestamps are far ahead of its wall clock, and the pool confirms that clock,
+    /// steps them back to it. Blocks while it asks other peers.
+    pub(super) fn follow_corrected_clock(&self) {
+        let is_ahead = lock(&self.change_clock).lead_ns(read_clocks()).is_some();
+        if !is_ahead || self.role().0 != Role::Primary {
+            return;
+        }
+        let others = self.ports.wall_clocks_of_peers();
+        let now = read_clocks();
+        let agrees = |other: &SystemTime| {
+            let since = other.duration_since(UNIX_EPOCH);
+            since.is_ok_and(|it| now.agrees_with(it.as_nanos() as i128))
+        };
+        if others.is_some_and(|others| !others.iter().any(agrees)) {
+            return;
+        }
+        let stepped = lock(&self.change_clock).step_back(now);
+        if let Some(seconds) = stepped {
+            tracing::info!(
+                volume = self.setting.volume_name,
+                set = self.setting.set,
+                "a wrong clock had put file timestamps {seconds} s ahead; new changes follow this \
+                 host's clock again"
+            );
+        }
+    }
+}

@@ -14,6 +14,7 @@ mod background;
 mod ballast;
 mod check;
 mod checksums;
+mod clock_range;
 mod definition;
 mod descriptor_budget;
 mod dirty_spans;
@@ -342,6 +343,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
         crashes: file.crashes.clone(),
         number_at_open: file.last_number,
         number_ceiling: AtomicU64::new(0),
+        change_times: Mutex::default(),
         last_applied: AtomicU64::new(0),
         state: Mutex::new(StateFile::new(file, private_handle)),
         link_locks: LinkLocks::default(),

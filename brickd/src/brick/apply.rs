@@ -62,7 +62,7 @@ impl Inner {
             return Ok(());
         }
         self.check_failed()?;
-        self.reserve_number(change.number)?;
+        self.reserve_change(change.number)?;
         let stamp = ChangeStamp {
             time: change.time.unwrap_or_default(),
             number: change.number,

@@ -335,7 +335,8 @@ impl Inner {
             secs: stat.st_mtime,
             nanos: stat.st_mtime_nsec as u32,
         };
-        let lost = self.crash_counter_floor(disk_ms);
+        let attr_counter = on_disk.stored.written.map_or(0, |it| it.attr_counter);
+        let lost = self.crash_counter_floor(disk_ms, attr_counter);
         let mut state = match on_disk.stored.written {
             // Modified after the last write-back: a crash lost the cached metadata of a change.
             Some(written) if lost.is_some() && disk_ms > written.at_ms + WRITE_BACK_SLACK_MS => {

@@ -68,6 +68,8 @@ pub(super) struct Inner {
     pub number_at_open: u64,
     /// Highest change number that may be applied; the value is persisted.
     pub number_ceiling: AtomicU64,
+    /// Taken after `state`.
+    pub change_times: Mutex<super::clock_range::ChangeTimes>,
     /// Highest change number applied since the brick was opened.
     pub last_applied: AtomicU64,
     pub link_locks: LinkLocks,
@@ -143,10 +145,12 @@ impl Inner {
 
     /// Returns the minimum value for an object's version counters, which keeps them from going
     /// backwards if a crash lost their cached updates. Returns `None` if no crash can have affected
-    /// the object: its on-disk ctime, `disk_ms`, is not between a crash's last sync and the
-    /// following restart.
-    pub fn crash_counter_floor(&self, disk_ms: u64) -> Option<u64> {
-        let within = |crash: &&CrashWindow| (crash.from_ms..=crash.to_ms).contains(&disk_ms);
+    /// the object: its on-disk ctime, `disk_ms`, is in no crash window, or its stored
+    /// `attr_counter` dates from after the crash.
+    pub fn crash_counter_floor(&self, disk_ms: u64, attr_counter: u64) -> Option<u64> {
+        let within = |crash: &&CrashWindow| {
+            (crash.from_ms..=crash.to_ms).contains(&disk_ms) && attr_counter <= crash.number_floor
+        };
         self.crashes
             .iter()
             .filter(within)
@@ -272,24 +276,30 @@ impl Inner {
         }
     }
 
-    /// Ensures that the change sequence number `number` is never reused after a crash. Numbers are
-    /// reserved in batches in `.mortar/volume`, so this writes to disk only when the current batch
-    /// is used up. Also raises the in-memory last applied number to `number`, even on failure.
-    pub fn reserve_number(&self, number: u64) -> Result<(), BrickError> {
+    /// Prepares crash recovery for the change `number`: the number is never reused, and the current
+    /// time is in the crash window. Both are reserved ahead in `.mortar/volume`, so this seldom writes
+    /// to disk. Also raises the in-memory last applied number to `number`, even on failure.
+    pub fn reserve_change(&self, number: u64) -> Result<(), BrickError> {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
-        if number <= self.number_ceiling.load(Ordering::Acquire) {
+        let now_ms = disk_clock_ms();
+        let is_reserved = || {
+            lock(&self.change_times).note_change(now_ms)
+                && number <= self.number_ceiling.load(Ordering::Acquire)
+        };
+        if is_reserved() {
             return Ok(());
         }
         let mut state = lock(&self.state);
-        if number <= self.number_ceiling.load(Ordering::Acquire) {
+        if is_reserved() {
             return Ok(());
         }
         let ceiling = self
             .retry_with_ballast(BallastUse::Metadata, || {
-                state.reserve_numbers(self.private.as_fd(), number)
+                state.reserve(self.private.as_fd(), number, now_ms)
             })
             .map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
         self.number_ceiling.store(ceiling, Ordering::Release);
+        lock(&self.change_times).set_recorded(state.unsynced_times());
         Ok(())
     }
 

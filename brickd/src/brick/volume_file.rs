@@ -22,6 +22,7 @@ use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::BrickIdentity;
+use super::clock_range::ClockRange;
 use super::durable;
 use super::store::StoredState;
 
@@ -71,7 +72,7 @@ pub(super) struct VolumeFile {
     /// That incarnation is still running, or crashed.
     #[prost(bool, tag = "11")]
     pub running: bool,
-    /// Start of the last full sync, by the file system's clock.
+    /// Start of the last full sync, by the file system's clock. Lowered if that clock steps back.
     #[prost(uint64, tag = "12")]
     pub synced_at_ms: u64,
     /// The brick directory was created with the brick and may be removed with it.
@@ -103,6 +104,9 @@ pub(super) struct VolumeFile {
     /// The quota usage; present in version 3. It is exact only after a clean shutdown.
     #[prost(message, optional, tag = "21")]
     pub usage: Option<UsageTable>,
+    /// No unsynced change was applied after this time. 0 if an older release wrote the file.
+    #[prost(uint64, tag = "22")]
+    pub clock_ceiling_ms: u64,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -111,7 +115,7 @@ pub(super) struct CrashWindow {
     /// Start of the last full sync before the crash, by the file system's clock.
     #[prost(uint64, tag = "1")]
     pub from_ms: u64,
-    /// Time at which the brick was reopened.
+    /// Time at which the brick was reopened, or its clock ceiling if that is later.
     #[prost(uint64, tag = "2")]
     pub to_ms: u64,
     /// Upper bound on the change numbers used before the crash. The counters of affected objects
@@ -156,12 +160,15 @@ impl VolumeFile {
         self.crashes.push(CrashWindow {
             from_ms,
             // The slack is harmless: changes from now on have numbers above the floor.
-            to_ms: now_ms + CRASH_SLACK_MS,
+            to_ms: now_ms
+                .max(self.clock_ceiling_ms)
+                .saturating_add(CRASH_SLACK_MS),
             number_floor,
         });
         if self.crashes.len() > CRASHES_MAX {
             let oldest = self.crashes.remove(0);
             self.crashes[0].from_ms = self.crashes[0].from_ms.min(oldest.from_ms);
+            self.crashes[0].to_ms = self.crashes[0].to_ms.max(oldest.to_ms);
         }
         self.last_number = number_floor;
         self.number_ceiling = 0;
@@ -295,12 +302,22 @@ impl StateFile {
     }
 
     /// Durably reserves a batch of change sequence numbers beyond `number`, so that none is reused
-    /// after a crash. Returns the highest reserved number. Also marks the brick as running, so that
-    /// the next start can detect an unclean shutdown.
-    pub fn reserve_numbers(&mut self, private: BorrowedFd<'_>, number: u64) -> Result<u64, Errno> {
-        let number_ceiling = number.saturating_add(NUMBERS_RESERVED);
+    /// after a crash, and the times from `now_ms` on. Returns the highest reserved number. Also marks
+    /// the brick as running, so that the next start can detect an unclean shutdown.
+    pub fn reserve(
+        &mut self,
+        private: BorrowedFd<'_>,
+        number: u64,
+        now_ms: u64,
+    ) -> Result<u64, Errno> {
+        let number_ceiling = number
+            .saturating_add(NUMBERS_RESERVED)
+            .max(self.file.number_ceiling);
+        let times = self.unsynced_times().reserving(now_ms);
         let next = VolumeFile {
             number_ceiling,
+            synced_at_ms: times.from_ms,
+            clock_ceiling_ms: times.to_ms,
             running: true,
             ..self.file.clone()
         };
@@ -339,11 +356,20 @@ impl StateFile {
         self.replace(private, next)
     }
 
-    /// Notes that all changes before `begun_ms`, the start of a completed file system sync, are
-    /// durable, so that crash recovery can skip them. The time is kept in memory until the next
-    /// write of `.mortar/volume`.
-    pub fn record_sync(&mut self, begun_ms: u64) {
-        self.file.synced_at_ms = begun_ms;
+    /// Returns the range of times that contains all changes that may not be durable.
+    pub fn unsynced_times(&self) -> ClockRange {
+        ClockRange {
+            from_ms: self.file.synced_at_ms,
+            to_ms: self.file.clock_ceiling_ms,
+        }
+    }
+
+    /// Notes that a file system sync has made all changes outside of `unsynced` durable, so that
+    /// crash recovery can skip them. The range is kept in memory until the next write of
+    /// `.mortar/volume`.
+    pub fn record_sync(&mut self, unsynced: ClockRange) {
+        self.file.synced_at_ms = unsynced.from_ms;
+        self.file.clock_ceiling_ms = unsynced.to_ms;
     }
 
     /// Raises the format version, so that older releases reject the brick.
@@ -453,11 +479,33 @@ mod tests {
     }
 
     #[test]
+    fn a_crash_window_covers_changes_under_a_stepped_clock() {
+        let dir = tempfile::tempdir().unwrap();
+        let fd = std::fs::File::open(dir.path()).unwrap();
+        let file = VolumeFile {
+            synced_at_ms: 5_000_000,
+            ..VolumeFile::default()
+        };
+        let mut state = StateFile::new(file, String::new());
+        let changed_at = [9_000_000, 1_000_000];
+        for now_ms in changed_at {
+            state.reserve(fd.as_fd(), 10, now_ms).unwrap();
+        }
+        let mut crashed = VolumeFile::read(fd.as_fd()).unwrap();
+        crashed.recover(3);
+        let window = crashed.crashes[0].from_ms..=crashed.crashes[0].to_ms;
+        assert!(
+            changed_at.iter().all(|it| window.contains(it)),
+            "{window:?}"
+        );
+    }
+
+    #[test]
     fn change_numbers_are_reserved_durably_until_a_clean_shutdown() {
         let dir = tempfile::tempdir().unwrap();
         let fd = std::fs::File::open(dir.path()).unwrap();
         let mut state = StateFile::new(VolumeFile::default(), String::new());
-        let ceiling = state.reserve_numbers(fd.as_fd(), 10).unwrap();
+        let ceiling = state.reserve(fd.as_fd(), 10, 0).unwrap();
         assert!(ceiling > 10);
         let after = VolumeFile::read(fd.as_fd()).unwrap();
         assert!(after.running && after.number_ceiling == ceiling);

@@ -176,22 +176,30 @@ impl Inner {
     /// is marked as failed.
     pub fn sync_all(&self) -> Result<(), BrickError> {
         self.check_failed()?;
-        let begun_ms = disk_clock_ms();
-        self.write_back_all()
-            .map_err(|error| self.error(error, || "writing back cached metadata".to_owned()))?;
-        self.sync_disk()
-            .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
-        self.check_failed()?;
+        lock(&self.change_times).begin_sync(disk_clock_ms());
+        let synced = self.write_back_and_sync();
         let usage = UsageTable {
             is_counting: true,
             ..self.accounting.totals()
         };
-        lock(&self.state).record_usage(usage);
+        let is_sweep_pending = self.is_sweep_pending();
+        let mut state = lock(&self.state);
+        let unsynced = lock(&self.change_times).end_sync(state.unsynced_times());
+        synced?;
+        state.record_usage(usage);
         // After another crash, the sweep must start from the same time.
-        if !self.is_sweep_pending() {
-            lock(&self.state).record_sync(begun_ms);
+        if !is_sweep_pending {
+            state.record_sync(unsynced);
         }
         Ok(())
+    }
+
+    fn write_back_and_sync(&self) -> Result<(), BrickError> {
+        self.write_back_all()
+            .map_err(|error| self.error(error, || "writing back cached metadata".to_owned()))?;
+        self.sync_disk()
+            .map_err(|error| self.error(error, || "syncing the file system".to_owned()))?;
+        self.check_failed()
     }
 
     /// Writes back the dirty inodes that have not changed for a second, and updates their usage

@@ -399,7 +399,7 @@ async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progres
     {
         // Release 0.2.0 aborted a migration. Or it succeeded, and this set was then restored from a backup.
         let copy = remote_copy(set, target).await?;
-        if copy.is_some_and(|copy| is_newer(&copy, &original)) {
+        if copy.is_some_and(|copy| may_differ(&copy, &original)) {
             // Keep the copy. The quarantine of its set reports it.
             free_pointer(set, pointer_id).await?;
             return Ok(Progress::Settled);
@@ -426,10 +426,10 @@ async fn remote_copy(set: &impl LocalSet, copy: RemoteObject) -> Result<Option<O
     }
 }
 
-/// Returns whether the migrated `copy` of a file was changed after `original`.
-fn is_newer(copy: &Object, original: &Object) -> bool {
-    let changed = |object: &Object| object.ctime.map(|time| (time.secs, time.nanos));
-    changed(copy) > changed(original)
+/// Returns whether the migrated `copy` of a file may have changes that `original` lacks. An earlier
+/// ctime proves nothing, because a clock may have stepped back.
+fn may_differ(copy: &Object, original: &Object) -> bool {
+    copy.ctime.is_none() || copy.ctime != original.ctime
 }
 
 async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotServed> {
@@ -437,4 +437,21 @@ async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotSe
         gfid: Some(pointer_id),
     });
     order_if(set, free, || set.sessions(|it| it.may_free(pointer_id))).await
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_proto::data::Time;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_that_changed_after_a_step_back_of_the_clock_is_kept() {
+        let changed_at = |secs| Object {
+            ctime: Some(Time { secs, nanos: 0 }),
+            ..Object::default()
+        };
+        let is_kept = [4, 5, 6].map(|secs| may_differ(&changed_at(secs), &changed_at(5)));
+        assert_eq!(is_kept, [true, false, true]);
+    }
 }

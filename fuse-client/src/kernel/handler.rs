@@ -224,8 +224,14 @@ impl Handler {
             Ok(WriteOutcome {
                 len,
                 stale_pages: Some(range),
+                append,
             }) => {
-                let then = Box::new(move || response.complete(Reply::Written(len)));
+                let then = Box::new(move || {
+                    if let Some(append) = append {
+                        append.finish();
+                    }
+                    response.complete(Reply::Written(len));
+                });
                 self.fs
                     .invalidations()
                     .push(Invalidation::Range { node, range, then });
@@ -416,6 +422,7 @@ impl Handler {
                 detail,
             } => {
                 let mut listing = CountingSink {
+                    fs: &self.fs,
                     sink: response.dir_buffer(),
                     entries: 0,
                 };
@@ -435,7 +442,7 @@ impl Handler {
                     .namespace_op(caller, node, op)
                     .or_else(|| self.file_op(caller, node, op))
                     .unwrap_or_else(|| self.other_op(caller, node, op));
-                let reply = match reply {
+                let mut reply = match reply {
                     Reply::Error(FsError::Stale) => {
                         Reply::Error(self.fs.deleted_object_error(caller, node))
                     }
@@ -446,13 +453,17 @@ impl Handler {
                         reply
                     }
                 };
-                let reported = match (op, &reply) {
+                let reported = match (op, &mut reply) {
                     (Operation::GetAttr { .. }, Reply::Attrs(attrs, _)) => Some((node, attrs)),
                     (Operation::Lookup { .. }, Reply::Entry(entry)) => {
-                        Some((entry.node, &entry.attrs))
+                        Some((entry.node, &mut entry.attrs))
                     }
                     _ => None,
                 };
+                let reported = reported.map(|(node, attrs)| {
+                    self.fs.hide_running_appends(node, attrs);
+                    (node, *attrs)
+                });
                 match reported.filter(|(node, attrs)| self.fs.must_refresh_pages(*node, attrs)) {
                     Some((node, attrs)) => {
                         self.fs
@@ -467,14 +478,18 @@ impl Handler {
     }
 }
 
-/// Wraps a readdir buffer and counts the entries that it accepts.
+/// Wraps a readdir buffer, corrects the sizes, and counts the entries that it accepts.
 struct CountingSink<'a> {
+    fs: &'a Fs,
     sink: &'a mut dyn DirSink,
     entries: usize,
 }
 
 impl DirSink for CountingSink<'_> {
-    fn add(&mut self, entry: ListedEntry<'_>) -> AddOutcome {
+    fn add(&mut self, mut entry: ListedEntry<'_>) -> AddOutcome {
+        if let Some((node, attrs)) = &mut entry.plus {
+            self.fs.hide_running_appends(*node, attrs);
+        }
         let space = self.sink.add(entry);
         self.entries += usize::from(space == AddOutcome::Added);
         space

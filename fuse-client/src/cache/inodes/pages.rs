@@ -33,6 +33,19 @@ impl Inodes {
             .is_some_and(|it| ![0, data_counter].contains(&it.pages_counter))
     }
 
+    /// Returns whether the file has ever been opened in a way that can fill the page cache.
+    pub fn may_have_pages(&self, node: NodeId) -> bool {
+        self.has_other_pages(node, 0)
+    }
+
+    /// Returns the size that the kernel certainly has.
+    pub fn settled_size(&self, node: NodeId) -> u64 {
+        self.shard(node)
+            .get(&node)
+            .and_then(|it| it.cached.as_ref()?.reported)
+            .map_or(0, |it| it.settled_size)
+    }
+
     /// Returns whether the kernel's pages must be dropped, and its size raised, before it gets `attrs`.
     pub fn needs_refresh(&self, node: NodeId, attrs: &Attrs) -> bool {
         let reported = self

@@ -13,6 +13,7 @@ use super::write_behind::Change;
 use crate::cache::{NodeId, WriteOrigin};
 use crate::fs::coherence::invalidations::{Invalidation, PageRange};
 use crate::fs::locking::lock_fence::NeededLocks;
+use crate::fs::page_cache::own_appends::RunningAppend;
 use crate::fs::page_cache::range_set::RangeSet;
 use crate::fs::{Fs, FsResult, PageCacheMode, object_of};
 use mortar_client::session::Idempotency;
@@ -39,7 +40,7 @@ pub struct WriteFlags {
 }
 
 /// The result of a successful write.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Debug)]
 pub struct WriteOutcome {
     /// Number of bytes written.
     pub len: u32,
@@ -47,6 +48,8 @@ pub struct WriteOutcome {
     /// be invalidated before the reply, because the kernel invalidates nothing when an asynchronous
     /// write completes.
     pub stale_pages: Option<PageRange>,
+    /// Set for a direct append. It must be finished between that invalidation and the reply.
+    pub append: Option<RunningAppend>,
 }
 
 impl Fs {
@@ -62,6 +65,8 @@ impl Fs {
         len: u32,
     ) -> FsResult<Bytes> {
         let file = self.handles.file(handle)?;
+        // Even a direct handle fills the page cache, for a mapping.
+        file.eof_zeros.last_page.record_read(caller.pid);
         let bytes = self.read_from_handle(caller, node, &file, offset, len)?;
         if file.pages != PageCacheMode::Direct {
             let pages = offset..offset.saturating_add(u64::from(len));
@@ -85,7 +90,10 @@ impl Fs {
             .last_attrs(node)
             .map_or(0, |attrs| attrs.data_counter);
         let ttl = self.settings.attribute_timeout;
-        if let Some(bytes) = file.prefetched(offset, len, counter, ttl) {
+        // During an append, a brick reports the new size with the old version.
+        if !file.eof_zeros.last_page.has_appends()
+            && let Some(bytes) = file.prefetched(offset, len, counter, ttl)
+        {
             return Ok(bytes);
         }
         if len > READ_BYTES_MAX {
@@ -125,7 +133,7 @@ impl Fs {
     ) -> FsResult<WriteOutcome> {
         let file = self.handles.file(handle)?;
         let readers = || self.handles.readers(file.gfid);
-        // After an append, the kernel revalidates the file's times itself.
+        let append = (flags.direct && flags.append).then(|| RunningAppend::begin(&file, offset));
         let readers_before = (flags.direct && !flags.append).then(readers);
         let outcome = match flags.from_page_cache {
             true => self.write_back_pages(caller, node, &file, offset, bytes, flags),
@@ -164,26 +172,23 @@ impl Fs {
         let len = outcome?;
         let end = offset.saturating_add(len.into());
         self.inodes.record_write_end(node, end);
-        if flags.direct
-            && flags.append
-            && self.inodes.last_attrs(node).is_some_and(|it| it.size < end)
-        {
+        let stale_pages = if append.is_none() {
+            let had_readers = readers_before.is_some_and(|before| !readers().none_since(before));
+            let len = u64::from(len);
+            (had_readers && len > 0).then_some(PageRange { offset, len })
+        } else if self.inodes.last_attrs(node).is_some_and(|it| it.size < end) {
             // Another mount has truncated the file. An invalidation after this reply could make the
             // kernel discard the attributes that correct its size.
-            return Ok(WriteOutcome {
-                len,
-                stale_pages: Some(PageRange::ALL),
-            });
-        }
-        let had_readers = readers_before.is_some_and(|before| !readers().none_since(before));
-        let range = PageRange {
-            offset,
-            len: u64::from(len),
+            Some(PageRange::ALL)
+        } else {
+            let is_cached =
+                file.eof_zeros.last_page.take_cached() && self.inodes.may_have_pages(node);
+            is_cached.then_some(PageRange { offset, len: 0 })
         };
-        let read_meanwhile = (had_readers && len > 0).then_some(range);
         Ok(WriteOutcome {
             len,
-            stale_pages: read_meanwhile,
+            stale_pages,
+            append,
         })
     }
 

@@ -15,6 +15,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::last_page::LastPage;
 use super::range_set::RangeSet;
 use crate::fs::file_io::range_ops::page_bytes;
 
@@ -31,7 +32,11 @@ const BURST_INTERVAL: Duration = Duration::from_millis(50);
 /// The byte ranges of one file where cached pages hold zero padding, because the file ended there
 /// when the kernel read them.
 #[derive(Debug, Default)]
-pub struct EofZeroRanges(Mutex<State>);
+pub struct EofZeroRanges {
+    state: Mutex<State>,
+    /// What keeps readers from seeing the padding.
+    pub last_page: LastPage,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -56,6 +61,7 @@ impl EofZeroRanges {
     /// Records that the file's last cached page is padded with zeros from `size` (EOF), so that
     /// page writeback does not store those zeros over data appended later.
     pub fn record_eof(&self, size: u64) {
+        self.last_page.mark_cached();
         add_eof_padding(&mut self.lock().ranges, size);
     }
 
@@ -74,6 +80,7 @@ impl EofZeroRanges {
     /// replacing that thread's earlier report. The kernel then zeroes its last cached page from
     /// `size`. Writeback uses the record to keep those zeros from overwriting a concurrent append.
     pub fn record_reported_size(&self, size: u64, thread: u32) {
+        self.last_page.record_size_query(thread);
         let reported = &mut self.lock().reported_sizes;
         reported.retain(|(_, of, _)| *of != thread);
         push_bounded(reported, (size, thread, Instant::now()));
@@ -90,6 +97,7 @@ impl EofZeroRanges {
 
     /// Records a buffered write to `range`, which therefore no longer holds zero padding.
     pub fn record_buffered_write(&self, range: Range<u64>) {
+        self.last_page.mark_cached();
         self.lock().ranges.remove(range);
     }
 
@@ -119,7 +127,7 @@ impl EofZeroRanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -23,9 +23,12 @@ use crate::fs::file_io::handles::OpenPurpose;
 const DIRECT_READ_BYTES_MIN: u64 = 1 << 20;
 
 impl Fs {
-    fn is_open_and_disturbed(&self, gfid: Gfid) -> bool {
-        let is_disturbed =
-            |session: Arc<Session>| session.leased().is_some_and(|it| !it.is_undisturbed(gfid));
+    /// Without leases, other mounts' changes are unknown. They are assumed during a local append.
+    pub(super) fn is_open_and_disturbed(&self, gfid: Gfid) -> bool {
+        let is_disturbed = |session: Arc<Session>| {
+            let is_recalled = session.leased().map(|it| !it.is_undisturbed(gfid));
+            is_recalled.unwrap_or_else(|| self.size_before_appends(gfid).is_some())
+        };
         self.handles.is_open(gfid) && self.session_of(gfid).is_ok_and(is_disturbed)
     }
 
@@ -61,9 +64,10 @@ impl Fs {
         let fs = self.clone();
         let then: Completion = Box::new(move || {
             if let Ok(gfid) = fs.inodes.gfid(node)
-                && fs.uses_leases(gfid)
+                && (fs.uses_leases(gfid) || fs.must_see_readers(gfid))
             {
-                size.into_iter().for_each(|size| fs.raise_size(node, size));
+                size.into_iter()
+                    .for_each(|size| fs.raise_size(node, gfid, size));
                 fs.session_of(gfid).iter().for_each(|it| {
                     it.lease_cache()
                         .validate_pages(gfid, data_counter, now_ms())
@@ -78,7 +82,12 @@ impl Fs {
         });
     }
 
-    fn raise_size(&self, node: NodeId, size: u64) {
+    fn raise_size(&self, node: NodeId, gfid: Gfid, size: u64) {
+        if size > self.inodes.settled_size(node)
+            && let Some(zeros) = self.zeros_of_cached_file(gfid)
+        {
+            zeros.last_page.wait_for_readers();
+        }
         // The file may have been truncated meanwhile.
         let size = self
             .inodes

@@ -1,0 +1,80 @@
+//! Keeps the cached pages of a file current while this mount appends to it.
+//!
+//! An append bypasses the page cache, because the primary chooses its offset. The kernel raises the
+//! size when it gets the reply. It drops the padded last page afterwards, or on old kernels never.
+//!
+//! | rule | the failure that it prevents |
+//! |---|---|
+//! | The page is dropped before the reply. | Readers and mappings see zeros in place of the new bytes. |
+//! | The reply waits for the threads that hold the page. | A preempted reader still sees them. |
+//! | The kernel does not cache the file's attributes. | Such a thread sends no request, and is unknown. |
+//! | Other replies report the old size until then. | A concurrent stat(2) raises the size first. |
+
+use std::sync::Arc;
+
+use mortar_common::Gfid;
+
+use super::eof_zero_ranges::EofZeroRanges;
+use crate::cache::{Attrs, NodeId};
+use crate::fs::Fs;
+use crate::fs::file_io::handles::File;
+
+/// An append in flight. It must live until the stale pages are invalidated.
+#[derive(Debug)]
+pub struct RunningAppend {
+    zeros: Arc<EofZeroRanges>,
+    offset: u64,
+}
+
+impl RunningAppend {
+    /// Records an append to `file` at the kernel's `offset`, before it is sent.
+    pub(in crate::fs) fn begin(file: &File, offset: u64) -> Self {
+        file.eof_zeros.last_page.begin_append(offset);
+        let zeros = file.eof_zeros.clone();
+        RunningAppend { zeros, offset }
+    }
+
+    /// Blocks until the kernel may raise the size. Call this after the invalidation.
+    pub fn finish(self) {
+        self.zeros.last_page.wait_for_readers();
+    }
+}
+
+impl Drop for RunningAppend {
+    fn drop(&mut self) {
+        self.zeros.last_page.end_append(self.offset);
+    }
+}
+
+impl Fs {
+    /// Returns the padding state of `gfid`, if the file is open and the kernel may have pages of it.
+    pub(super) fn zeros_of_cached_file(&self, gfid: Gfid) -> Option<Arc<EofZeroRanges>> {
+        let file = self.handles.files_of(gfid).pop()?;
+        let may_have_pages = self.inodes.may_have_pages(self.inodes.node(gfid));
+        may_have_pages.then(|| file.eof_zeros.clone())
+    }
+
+    /// Returns whether each read(2) of `gfid` must begin with a GETATTR, which identifies its thread.
+    pub(in crate::fs) fn must_see_readers(&self, gfid: Gfid) -> bool {
+        self.zeros_of_cached_file(gfid)
+            .is_some_and(|it| it.last_page.has_appends())
+    }
+
+    /// Returns the size that the kernel had before the appends in flight, if it may have pages.
+    pub(super) fn size_before_appends(&self, gfid: Gfid) -> Option<u64> {
+        self.zeros_of_cached_file(gfid)?
+            .last_page
+            .size_before_appends()
+    }
+
+    /// Removes the appends in flight from the size in `attrs`, which the kernel is about to get. If
+    /// another mount may have extended the file too, [`Fs::refresh_pages`] is needed instead.
+    pub fn hide_running_appends(&self, node: NodeId, attrs: &mut Attrs) {
+        if let Ok(gfid) = self.inodes.gfid(node)
+            && let Some(size) = self.size_before_appends(gfid)
+            && !self.is_open_and_disturbed(gfid)
+        {
+            attrs.size = attrs.size.min(size.max(self.inodes.settled_size(node)));
+        }
+    }
+}

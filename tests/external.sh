@@ -6,12 +6,33 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-PACKAGES="acl attr btrfs-progs busybox-static chromium curl dbench debootstrap docker-compose docker.io
-    fio git iptables libfaketime lintian postgresql procps python3 python3-venv rsync samba
-    samba-testsuite smbclient sqlite3 strace stress-ng xfsprogs"
+PACKAGES="acl attr btrfs-progs busybox-static chromium curl dbench debian-archive-keyring debootstrap
+    docker-compose docker.io fio git iptables libfaketime lintian postgresql procps python3 python3-venv
+    qemu-system-x86 rsync samba samba-testsuite smbclient sqlite3 strace stress-ng xfsprogs"
 CRATES="pjdfstest@0.2.2 fsx@0.3.2"
 # A Python environment with the tools that drive GlusterFS's CLI.
 TOOLS=/opt/mortar-test-tools
+# Debian 12's Linux 6.1, which a test boots in QEMU.
+KERNEL=/opt/mortar-test-kernel
+
+# Unpacks the package without installing it. It has package lists of its own, so that every release of
+# Debian gets the same kernel.
+unpack_kernel() (
+    [ ! -e "$KERNEL/vmlinuz" ] || exit 0
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    cd "$work"
+    mkdir -p lists/partial
+    keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+    echo "deb [signed-by=$keyring] http://deb.debian.org/debian bookworm main" >sources.list
+    set -- -qq -o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=/dev/null \
+        -o Dir::State::Lists="$work/lists" -o Dir::State::Status=/dev/null -o Dir::Cache="$work" \
+        -o Acquire::Languages=none -o APT::Sandbox::User=root
+    apt-get "$@" update
+    apt-get "$@" download $(apt-cache "$@" depends linux-image-cloud-amd64 | sed -n 's/^ *Depends: //p')
+    dpkg-deb --extract linux-image-*.deb "$KERNEL"
+    ln -s "$KERNEL"/boot/vmlinuz-* "$KERNEL/vmlinuz"
+)
 
 install_gluster_tools() {
     /usr/bin/python3 -m venv "$TOOLS"
@@ -40,7 +61,10 @@ else
     crates=$!
     apt-get update -qq
     apt-get install -y -qq --no-install-recommends $PACKAGES >/dev/null
+    unpack_kernel &
+    kernel=$!
     install_gluster_tools
+    wait "$kernel"
     wait "$crates"
 fi
 exec cargo test --workspace --no-fail-fast --test cluster -- --ignored "$@"

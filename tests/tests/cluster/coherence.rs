@@ -1,6 +1,7 @@
 //! Cache coherence and locks between mounts.
 
 mod mixed_fuse_loops;
+mod old_kernel;
 mod page_cache;
 mod stale_dentries;
 mod two_mounts;

@@ -111,6 +111,20 @@ impl Gfid {
         }
     }
 
+    /// Derives the gfid of the directory that holds this directory's pointers.
+    ///
+    /// [`Gfid::pointer`] drops the two low bits, which are all that tell the reserved directories
+    /// apart. Of these only the root has pointers, so the others get ids that no brick stores.
+    pub fn pointer_dir(self) -> Gfid {
+        match self.is_in_every_set() && self != Gfid::ROOT {
+            true => Gfid {
+                hi: 2,
+                lo: self.lo << 2 | KIND_POINTER,
+            },
+            false => self.pointer(0),
+        }
+    }
+
     /// Builds a gfid from a hash slot, a creation timestamp and random bits. `clock_us` is
     /// truncated to 50 bits.
     pub fn new(slot: Slot, clock_us: u64, random: u64) -> Self {

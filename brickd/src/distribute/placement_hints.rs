@@ -97,14 +97,21 @@ impl Distributor {
         let (entries, recent_file_bytes) =
             (directories.entries(gfid), directories.mean_bytes(gfid));
         drop(directories);
-        let own_policy = self.placement_policy_of(gfid, object);
+        let (own_policy, spill_over) = match gfid {
+            // The versions directory holds no pointers.
+            Gfid::SPLIT => (Some(PlacementPolicy::Together), None),
+            _ => (
+                self.placement_policy_of(gfid, object),
+                self.spill_over_slot(layout),
+            ),
+        };
         Some(ParentInfo {
             depth: match gfid {
                 Gfid::ROOT => Depth::Root,
                 _ => Depth::Deeper,
             },
             policy: own_policy.unwrap_or_else(|| *lock(&self.placement_hints.default_policy)),
-            spill_over: self.spill_over_slot(layout),
+            spill_over,
             slot: layout.slot_of(gfid, self.index()),
             entries,
             recent_file_bytes,

@@ -2,6 +2,7 @@
 
 mod bricks;
 mod clock_skew;
+mod conflicts;
 mod cross_set;
 mod fixture;
 mod forwarding;

@@ -46,6 +46,7 @@ mod take_over;
 mod tests;
 mod unlink;
 mod update;
+mod versions_dir;
 mod whiteout;
 mod write;
 mod xattr;

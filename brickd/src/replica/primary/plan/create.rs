@@ -15,6 +15,7 @@ use super::context::{
     group_of_new, has_xattr_kind, is_dir, is_file,
 };
 use super::remote::{Dentry, OtherSets, PointerEntry};
+use super::versions_dir::check_takes_pointers;
 use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
 use crate::xattr_size::xattr_bytes;
@@ -83,7 +84,11 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     let is_local = !has_name || context.is_placed_here(gfid);
     match is_local {
         true => context.check_space(bytes, objects)?,
-        false => context.check_space_for_pointer()?,
+        false => {
+            // The client has passed over this set because it is full or being removed.
+            check_takes_pointers(parent_gfid).map_err(|_| FsError::NoSpace)?;
+            context.check_space_for_pointer()?;
+        }
     }
     let is_device = matches!(mode & S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
     let step = CreateStep {

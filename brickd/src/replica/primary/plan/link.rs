@@ -8,6 +8,7 @@ use mortar_proto::data::{Link, LinkStep};
 use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES, is_dir};
 use super::remote::{Dentry, pointer_dir_of};
 use super::remote_request::{RemoteObject, RemoteRequest};
+use super::versions_dir::check_takes_pointers;
 use super::{Context, PlanError, Planned};
 
 pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -76,6 +77,7 @@ fn link_remote(
     parent: Gfid,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
+    check_takes_pointers(parent)?;
     context.check_space(METADATA_BYTES, 1)?;
     let (pointer_id, remote_name) = context.new_pointer_ids(object, parent, &op.name);
     let home = SetIndex::from_home(op.home).or(context.pointer_home(object));

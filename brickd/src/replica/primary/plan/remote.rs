@@ -183,7 +183,7 @@ pub(super) fn is_dir_mode(mode: u32) -> bool {
 /// `directory`: those that point to objects in other replica sets. The hidden directory may not
 /// exist yet.
 pub fn pointer_dir_of(directory: Gfid) -> Gfid {
-    directory.pointer(0)
+    directory.pointer_dir()
 }
 
 /// Returns whether `gfid` belongs to the bookkeeping for cross-set entries, which clients never
@@ -356,6 +356,7 @@ impl Context<'_> {
     /// # Errors
     /// That `Prerequisite`, or any error from the brick.
     pub fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
+        super::versions_dir::check_takes_pointers(directory)?;
         let dir = pointer_dir_of(directory);
         self.ensure_pointers_subdir(&directory.to_string(), dir)?;
         Ok(dir)

@@ -1,0 +1,131 @@
+//! Files in conflict, and `/.split-brain`, in a volume of several replica sets.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::io::Errno;
+use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
+
+use super::fixture::{HOSTS, SOURCE, write_synced};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The directory of each set's bricks.
+const SETS: [&str; 2] = ["a", "b"];
+/// The content of a test file on each host, once it has been corrupted.
+const VERSIONS: [&str; 2] = ["right", "wrong"];
+
+/// A mounted volume of two replicated sets, with a witness. `/near` is in set 0, and `/far` in set 1.
+struct Volume {
+    mount: Mount,
+    cluster: Cluster,
+}
+
+impl Volume {
+    fn new() -> Self {
+        let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+        let bricks = SETS.map(|set| HOSTS.map(|host| cluster.host(host).brick_spec(set)));
+        cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks.concat(), 2);
+        let mount = cluster.mount("client", SOURCE, "");
+        let volume = Volume { mount, cluster };
+        for (set, name) in ["near", "far"].into_iter().enumerate() {
+            let is_placed = |tried: &PathBuf| {
+                fs::create_dir(tried).unwrap();
+                let is_placed = volume.stored(0, set, tried).is_some();
+                if !is_placed {
+                    fs::remove_dir(tried).unwrap();
+                }
+                is_placed
+            };
+            let mut names = (0..200).map(|it| volume.mount.join(format!("{name}{it}")));
+            fs::rename(names.find(is_placed).unwrap(), volume.mount.join(name)).unwrap();
+        }
+        volume
+    }
+
+    /// Runs `mortar volume COMMAND v01 ARGUMENTS` on the witness, which has no brick.
+    fn run(&self, command: &str, arguments: &str) -> tests::cluster::CommandOutput {
+        let words = format!("volume {command} {VOLUME} {arguments}");
+        self.cluster.mortar("gfs03", &words)
+    }
+
+    /// Returns the handle of the mount's `path` in one brick, if that stores the object.
+    fn stored(&self, host: usize, set: usize, path: &Path) -> Option<PathBuf> {
+        let ino = fs::metadata(path).unwrap().ino();
+        let suffix = format!("{:04x}-{:012x}", ino >> 48, ino & 0xffff_ffff_ffff);
+        let brick = self.cluster.host(HOSTS[host]).brick(SETS[set]);
+        let buckets = fs::read_dir(brick.join(".mortar/handle")).unwrap();
+        let handles = buckets.flat_map(|it| fs::read_dir(it.unwrap().path()).unwrap());
+        let mut handles = handles.map(|it| it.unwrap().path());
+        handles.find(|it| it.to_str().unwrap().ends_with(&suffix))
+    }
+
+    /// Creates a file in `/near`, which keeps it in set 0, and renames it to `path`.
+    fn create_in_first_set(&self, path: &str) {
+        write_synced(&self.mount.join("near/new"), VERSIONS[0]);
+        fs::rename(self.mount.join("near/new"), self.mount.join(path)).unwrap();
+    }
+
+    /// Corrupts the files `paths` of `set` on the second host, and has a scrub find that.
+    fn corrupt(&self, set: usize, paths: &[&str]) {
+        let finished = || {
+            let logs = HOSTS.map(|it| fs::read_to_string(self.cluster.host(it).log()).unwrap());
+            logs.concat().matches("scrub finished").count()
+        };
+        for path in paths {
+            let stored = self.stored(1, set, &self.mount.join(path)).unwrap();
+            let file = File::options().write(true).open(stored).unwrap();
+            let written = file.metadata().unwrap().modified().unwrap();
+            file.write_all_at(VERSIONS[1].as_bytes(), 0).unwrap();
+            file.set_modified(written).unwrap();
+        }
+        let expected = finished() + self.cluster.volume(VOLUME).sets.len();
+        self.run("heal", "full").ok();
+        wait_until(TIMEOUT, "every set is scrubbed", || finished() == expected);
+    }
+
+    fn read(&self, path: &str) -> Result<String, Errno> {
+        fs::read_to_string(self.mount.join(path)).map_err(errno)
+    }
+
+    fn versions(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.mount.join(".split-brain")).unwrap();
+        entries.map(|it| it.unwrap().path()).collect()
+    }
+}
+
+fn errno(error: std::io::Error) -> Errno {
+    Errno::from_io_error(&error).unwrap()
+}
+
+#[test]
+fn the_versions_directory_shares_no_entries_with_the_root() {
+    let volume = Volume::new();
+    let (mount, versions) = (&volume.mount, volume.mount.join(".split-brain"));
+    write_synced(&mount.join("far/file"), "kept");
+    volume.create_in_first_set("near/file");
+    volume.corrupt(0, &["near/file"]);
+    assert_eq!(volume.versions().len(), 1, "{:?}", volume.versions());
+    assert!(!versions.join("far").exists());
+
+    let (remote, inside) = (mount.join("far/file"), versions.join("file"));
+    assert_eq!(
+        fs::rename(&remote, &inside).map_err(errno),
+        Err(Errno::XDEV)
+    );
+    assert_eq!(
+        fs::hard_link(&remote, &inside).map_err(errno),
+        Err(Errno::XDEV)
+    );
+    volume.run("set", "cluster.placement file").ok();
+    for number in 0..16 {
+        fs::write(versions.join(number.to_string()), "note").unwrap();
+    }
+    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 3);
+
+    fs::remove_dir_all(&versions).unwrap();
+    assert_eq!(volume.read("far/file").unwrap(), "kept");
+    assert!(volume.read("near/file").is_ok());
+    volume.cluster.assert_volume_check_clean(VOLUME);
+}

@@ -23,6 +23,7 @@ pub mod reconcile;
 pub mod recovery;
 pub mod root_aliases;
 pub mod selection;
+mod versions_dir;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -113,6 +113,12 @@ pub enum SkipReason {
     /// The file is damaged or in conflict.
     #[error("a file is damaged or in conflict: see 'mortar volume heal VOLUME info'")]
     Damaged,
+    /// The directory contains the versions directory, which is not empty.
+    #[error(
+        "/.split-brain is not empty: resolve the conflicts that 'mortar volume heal VOLUME info \
+         split-brain' lists, and move or remove its other entries"
+    )]
+    Versions,
     /// The target set cannot accept any object at present.
     #[error("a replica set that the migration needs is full or unavailable: {0}")]
     TargetUnavailable(FsError),

@@ -85,6 +85,29 @@ impl Volume {
         wait_until(TIMEOUT, "every set is scrubbed", || finished() == expected);
     }
 
+    fn brick(&self, host: usize, set: usize) -> String {
+        self.cluster.host(HOSTS[host]).brick_spec(SETS[set])
+    }
+
+    fn remove_first_set(&self, step: &str) -> String {
+        let bricks = [0, 1].map(|host| self.brick(host, 0)).join(" ");
+        self.run("remove-brick", &format!("{bricks} {step}")).ok()
+    }
+
+    fn wait_for_drain_status(&self, text: &str) {
+        let mut status = String::new();
+        wait_until(TIMEOUT, &format!("the drain reports {text}"), || {
+            status = self.remove_first_set("status");
+            status.contains(text) || status.contains("cross-device")
+        });
+        assert!(status.contains(text), "{status}");
+    }
+
+    fn finish_drain(&self) {
+        self.wait_for_drain_status("run 'commit'");
+        self.remove_first_set("commit");
+    }
+
     fn read(&self, path: &str) -> Result<String, Errno> {
         fs::read_to_string(self.mount.join(path)).map_err(errno)
     }
@@ -127,5 +150,22 @@ fn the_versions_directory_shares_no_entries_with_the_root() {
     fs::remove_dir_all(&versions).unwrap();
     assert_eq!(volume.read("far/file").unwrap(), "kept");
     assert!(volume.read("near/file").is_ok());
+    volume.cluster.assert_volume_check_clean(VOLUME);
+}
+
+#[test]
+fn a_drain_waits_for_conflicts_and_removes_the_empty_versions_directory() {
+    let volume = Volume::new();
+    volume.create_in_first_set("near/file");
+    volume.corrupt(0, &["near/file"]);
+    let version = volume.versions().remove(0);
+    let saved = fs::read_to_string(&version).unwrap();
+    volume.remove_first_set("start");
+    volume.wait_for_drain_status("/.split-brain is not empty");
+    assert_eq!(volume.read("near/file"), Err(Errno::IO));
+
+    fs::rename(version, volume.mount.join("near/file")).unwrap();
+    volume.finish_drain();
+    assert_eq!(volume.read("near/file").unwrap(), saved);
     volume.cluster.assert_volume_check_clean(VOLUME);
 }

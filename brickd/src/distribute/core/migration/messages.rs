@@ -65,7 +65,9 @@ pub async fn receive(set: &impl LocalSet, message: &Migrate, payload: Bytes) -> 
         Err(SkipReason::Transient(error)) => error_reply(error),
         Err(SkipReason::NoQuorum) => error_reply(FsError::Again),
         Err(SkipReason::Unreferenced) => error_reply(FsError::NotFound),
-        Err(SkipReason::Damaged | SkipReason::Brick(_)) => error_reply(FsError::Io),
+        Err(SkipReason::Damaged | SkipReason::Versions | SkipReason::Brick(_)) => {
+            error_reply(FsError::Io)
+        }
     }
 }
 

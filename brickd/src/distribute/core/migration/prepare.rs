@@ -8,7 +8,7 @@ use mortar_proto::data::{Object, ReadDir};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::super::location::pointer_resolves_here;
-use super::super::{LocalSet, is_dir, list_objects};
+use super::super::{LocalSet, is_dir, list_objects, versions_dir};
 use super::{
     BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, REMOTE_TIMEOUT, Root, Run, SMALL_FILE_BYTES, SkipReason,
     Unit,
@@ -55,6 +55,9 @@ impl<S: LocalSet> Run<'_, S> {
         }
         if !has_link_count(&object, unit.links.len()) {
             return Err(FsError::Again.into());
+        }
+        if is_dir(&object) {
+            versions_dir::remove_from(set, gfid).await?;
         }
         self.announce(gfid).await?;
         let mut root = Root {

@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
 
@@ -168,4 +169,21 @@ fn a_drain_waits_for_conflicts_and_removes_the_empty_versions_directory() {
     volume.finish_drain();
     assert_eq!(volume.read("near/file").unwrap(), saved);
     volume.cluster.assert_volume_check_clean(VOLUME);
+}
+
+#[test]
+fn the_versions_directory_cannot_be_renamed() {
+    let volume = Volume::new();
+    volume.create_in_first_set("near/file");
+    volume.corrupt(0, &["near/file"]);
+    let versions = volume.mount.join(".split-brain");
+    for other in ["other", "near/other", "far/other"].map(|it| volume.mount.join(it)) {
+        assert_eq!(
+            fs::rename(&versions, &other).map_err(errno),
+            Err(Errno::PERM)
+        );
+        fs::create_dir(&other).unwrap();
+        let exchanged = renameat_with(CWD, &other, CWD, &versions, RenameFlags::EXCHANGE);
+        assert_eq!(exchanged, Err(Errno::PERM));
+    }
 }

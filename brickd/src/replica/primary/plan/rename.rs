@@ -33,6 +33,7 @@ struct ResolvedRename<'a> {
 }
 
 pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
+    context.check_versions_dir_stays(op)?;
     context.check_rename_project(op)?;
     if context.others.is_some()
         && let Some(plan) = plan_cross_set(op, context)?
@@ -136,7 +137,7 @@ fn check_move_locks(op: &Rename, parent: Gfid, context: &Context<'_>) -> Result<
     context.check_entry_locked(parent, op.gfid.unwrap_or_default(), op.lock_owner)
 }
 
-fn is_same_entry(op: &Rename) -> bool {
+pub(super) fn is_same_entry(op: &Rename) -> bool {
     (op.from_parent, &op.from_name) == (op.to_parent, &op.to_name)
 }
 

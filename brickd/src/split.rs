@@ -50,6 +50,7 @@
 pub mod decide;
 pub mod merge;
 pub mod resolve;
+pub mod routed;
 pub mod stage;
 pub mod survivor;
 pub mod version;

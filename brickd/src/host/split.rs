@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mortar_client::router::Router;
 use mortar_client::session::{MountInfo, Session};
 use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch};
 use mortar_common::placement::SetIndex;
@@ -27,6 +28,7 @@ use crate::replica::Replica;
 use crate::replica::core::{Pairing, StandaloneChanges};
 use crate::split::merge::{MergeError, MergeParams, MergeStats, Merger};
 use crate::split::resolve::{ResolutionPolicy, resolve, resolve_all};
+use crate::split::routed::RoutedSurvivor;
 use crate::split::survivor::{RemoteSurvivor, Survivor};
 
 /// I/O timeout for the requests of a merge or a conflict resolution.
@@ -258,6 +260,12 @@ impl BrickHost {
     }
 
     fn open_session_to_set(&self, volume: &str, set: SetIndex) -> Result<Arc<Session>, String> {
+        let (view, mounted) = self.client_of(volume)?;
+        Session::open(view, set, mounted)
+    }
+
+    /// Returns what an ordinary client needs to open sessions with `volume`.
+    fn client_of(&self, volume: &str) -> Result<(Arc<ViewWatch>, MountInfo), String> {
         let local = self.registry.local();
         let own = Host {
             name: local.host.clone(),
@@ -274,7 +282,7 @@ impl BrickHost {
             open_table: Arc::default(),
             latencies: Arc::default(),
         };
-        Session::open(Arc::new(view), set, mounted)
+        Ok((Arc::new(view), mounted))
     }
 
     /// Executes `volume heal V split-brain …` and returns the outcome as a reply. Resolves the
@@ -311,15 +319,16 @@ impl BrickHost {
             let mut replicas = replicas.iter().flatten();
             replicas.find_map(|replica| replica.store().paths_of(&[gfid]).remove(&gfid))
         };
-        let session = self.open_session(&request.volume)?;
-        let survivor = RemoteSurvivor(Arc::clone(&session));
+        let (watch, mounted) = self.client_of(&request.volume)?;
+        let router = Router::open(watch, mounted)?;
+        let survivor = RoutedSurvivor::new(&router);
         let decided = if file.is_empty() {
             resolve_all(&survivor, &path_resolver, brick)
                 .map(|healed| format!("Number of healed entries: {healed}"))
         } else {
             resolve(&survivor, &path_resolver, file, choice).map(|()| format!("Healed {file}."))
         };
-        session.close();
+        router.close();
         decided
             .inspect(|_| self.rescan_quotas(&request.volume))
             .map_err(|error| match file.is_empty() {

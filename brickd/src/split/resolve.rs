@@ -2,7 +2,7 @@
 
 use mortar_common::name::SPLIT_DIR;
 use mortar_common::{BrickId, FsError, Gfid};
-use mortar_proto::data::{Object, RenameMode, SplitWork};
+use mortar_proto::data::{Object, SplitWork};
 
 use super::survivor::{Dentry, Survivor, SurvivorOps};
 use super::version::{self, PATH_XATTR, Version};
@@ -241,7 +241,7 @@ fn apply_resolution(
         let gfid = winner.object.gfid.unwrap_or_default();
         survivor.remove_xattr(gfid, PATH_XATTR)?;
         let from = Dentry::in_versions_dir(winner.version.name());
-        survivor.rename(&from, gfid, &found.dentry, RenameMode::RenameReplace)?;
+        survivor.replace(&from, gfid, &found.dentry, winner.version.survivor)?;
         survivor.sync(found.dentry.parent)?;
     }
     for saved in &found.saved {

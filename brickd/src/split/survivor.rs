@@ -306,19 +306,15 @@ impl<'a> SurvivorOps<'a> {
 
     /// Renames the entry `from`, which must refer to `gfid`, to `to` on the surviving replica.
     pub fn rename(&self, from: &Dentry, gfid: Gfid, to: &Dentry, how: RenameMode) -> OpResult {
+        self.call(OpKind::Rename(rename_op(from, gfid, to, how)))
+            .map(drop)
+    }
+
+    /// Renames the entry `from`, which must refer to `gfid`, over the file `replaced` at `to`.
+    pub fn replace(&self, from: &Dentry, gfid: Gfid, to: &Dentry, replaced: Gfid) -> OpResult {
         let rename = Rename {
-            to_home: 0,
-            skips_root_lock: false,
-            lock_owner: 0,
-            from_parent: Some(from.parent),
-            from_name: from.name.clone(),
-            gfid: Some(gfid),
-            to_parent: Some(to.parent),
-            to_name: to.name.clone(),
-            how: how.into(),
-            whiteout: None,
-            to_gfid: None,
-            replaces: None,
+            replaces: Some(replaced),
+            ..rename_op(from, gfid, to, RenameMode::RenameReplace)
         };
         self.call(OpKind::Rename(rename)).map(drop)
     }
@@ -387,6 +383,18 @@ impl SurvivorOps<'_> {
 
 /// Result of a modifying operation.
 pub type OpResult = Result<(), FsError>;
+
+fn rename_op(from: &Dentry, gfid: Gfid, to: &Dentry, how: RenameMode) -> Rename {
+    Rename {
+        from_parent: Some(from.parent),
+        from_name: from.name.clone(),
+        gfid: Some(gfid),
+        to_parent: Some(to.parent),
+        to_name: to.name.clone(),
+        how: how.into(),
+        ..Rename::default()
+    }
+}
 
 fn first_object(reply: &OpReply) -> Object {
     reply.result.objects.first().copied().unwrap_or_default()

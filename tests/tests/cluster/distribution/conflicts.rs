@@ -109,6 +109,17 @@ impl Volume {
         self.remove_first_set("commit");
     }
 
+    /// Returns the host whose versions are in `/.split-brain`.
+    fn saved_host(&self) -> usize {
+        let saved = fs::read_to_string(&self.versions()[0]).unwrap();
+        VERSIONS.iter().position(|it| *it == saved).unwrap()
+    }
+
+    fn choose(&self, host: usize, set: usize, file: &str) -> tests::cluster::CommandOutput {
+        let brick = self.brick(host, set);
+        self.run("heal", &format!("split-brain source-brick {brick} {file}"))
+    }
+
     fn read(&self, path: &str) -> Result<String, Errno> {
         fs::read_to_string(self.mount.join(path)).map_err(errno)
     }
@@ -186,4 +197,41 @@ fn the_versions_directory_cannot_be_renamed() {
         let exchanged = renameat_with(CWD, &other, CWD, &versions, RenameFlags::EXCHANGE);
         assert_eq!(exchanged, Err(Errno::PERM));
     }
+}
+
+#[test]
+fn conflicts_are_resolved_wherever_their_directories_are() {
+    let volume = Volume::new();
+    let files = ["far/kept", "far/replaced", "far/back/file", "near/file"];
+    fs::create_dir(volume.mount.join("near/back")).unwrap();
+    fs::rename(
+        volume.mount.join("near/back"),
+        volume.mount.join("far/back"),
+    )
+    .unwrap();
+    files.iter().for_each(|it| volume.create_in_first_set(it));
+    volume.corrupt(0, &files);
+    let saved = volume.saved_host();
+    let resolve = |file: &str, host: usize| {
+        assert_eq!(volume.read(file), Err(Errno::IO));
+        volume.choose(host, 0, &format!("/{file}")).ok();
+        assert_eq!(volume.read(file).unwrap(), VERSIONS[host]);
+    };
+    // A tie shows that the sizes of both versions were compared.
+    let refused = volume
+        .run("heal", "split-brain bigger-file /far/kept")
+        .refused();
+    assert!(refused.contains("No bigger file"), "{refused}");
+    resolve(files[0], 1 - saved);
+    resolve(files[1], saved);
+    resolve(files[2], saved);
+
+    volume.remove_first_set("start");
+    wait_until(TIMEOUT, "the directory of a conflict migrates", || {
+        volume.stored(0, 0, &volume.mount.join("near")).is_none()
+    });
+    resolve(files[3], saved);
+    volume.finish_drain();
+    assert!(volume.choose(0, 1, "").ok().contains("healed entries: 0"));
+    volume.cluster.assert_volume_check_clean(VOLUME);
 }

@@ -235,3 +235,15 @@ fn conflicts_are_resolved_wherever_their_directories_are() {
     assert!(volume.choose(0, 1, "").ok().contains("healed entries: 0"));
     volume.cluster.assert_volume_check_clean(VOLUME);
 }
+
+#[test]
+fn a_version_replaces_its_file_under_a_quota_in_another_set() {
+    let volume = Volume::new();
+    volume.create_in_first_set("far/file");
+    volume.corrupt(0, &["far/file"]);
+    volume.run("quota", "enable").ok();
+    volume.run("quota", "limit-usage /far 10MB").ok();
+    let saved = volume.saved_host();
+    volume.choose(saved, 0, "/far/file").ok();
+    assert_eq!(volume.read("far/file").unwrap(), VERSIONS[saved]);
+}

@@ -179,6 +179,35 @@ impl Context<'_> {
         }
     }
 
+    /// Returns the project that the destination directory of the rename `op` between sets must have.
+    /// An object returns from `.split-brain` to its own project.
+    pub(super) fn departing_project(&self, op: &Rename) -> Result<u32, PlanError> {
+        let parent = op.from_parent.unwrap_or_default();
+        let is_version = parent == Gfid::SPLIT && op.how() != RenameMode::RenameExchange;
+        let member = op.gfid.filter(|_| is_version).unwrap_or(parent);
+        Ok(self.live_project(&self.store.object(member)?))
+    }
+
+    /// Gives the `version` that `op` renames over its file the project of that file, whose quota may
+    /// be newer than the conflict.
+    pub(super) fn tag_winning_version(
+        &self,
+        op: &Rename,
+        version: &Dentry,
+    ) -> Result<(), PlanError> {
+        let file = op.replaces.filter(|_| op.from_parent == Some(Gfid::SPLIT));
+        let file = file.and_then(|it| self.store.object(it).ok());
+        match (version, file.map(|it| self.live_project(&it))) {
+            (Dentry::Local(gfid, object), Some(project))
+                if project != 0 && project != object.project && !is_dir(object) =>
+            {
+                self.check_space(METADATA_BYTES, 0)?;
+                Err(Prerequisite::Local(vec![tag_step(*gfid, project)]).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The destination's half of [`Self::check_rename_project`].
     pub(super) fn check_arrival_project(&self, op: &Arrive) -> Result<(), PlanError> {
         if self.quotas.is_none() && op.project == 0 {

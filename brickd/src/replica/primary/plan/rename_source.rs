@@ -64,6 +64,7 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
         return resume_rename(begun, context);
     }
     context.check_no_pending_rename(object)?;
+    context.tag_winning_version(op, &dentry)?;
     if is_exchange {
         context.detached(from_parent, &op.from_name)?;
     }
@@ -250,7 +251,7 @@ fn destination_request(
         replaces: op.replaces,
         intent: intent.attempt.map(|_| intent.record_gfid()),
         intent_set: others.this,
-        project: context.live_project(&context.store.object(op.from_parent.unwrap_or_default())?),
+        project: context.departing_project(op)?,
         lock_owner: op.lock_owner,
     };
     Ok((SetIndex(to_set), arrive))

@@ -23,6 +23,7 @@ mod settings;
 mod shared_disks;
 mod siblings;
 mod split;
+mod volume_paths;
 
 use std::collections::{HashMap, HashSet};
 

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::BrickId;
+use mortar_common::placement::SetIndex;
 use mortar_proto::control::{
     BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, VolumeHealReply,
     VolumeHealRequest,
 };
 use mortar_proto::registry::{self as reg, View, Volume};
 
+use super::volume_paths::VolumePaths;
 use super::{BrickHost, lock, reserve_from_options};
 use crate::distribute::Distributor;
 use crate::distribute::core::generation;
@@ -21,6 +23,8 @@ use crate::replica::{Replica, SelfFenceReason};
 
 /// Maximum time to wait for the local registry view to catch up with the requesting host's.
 const VIEW_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a heal report may ask other replica sets for paths. Its caller waits 2.5 s in all.
+const PATHS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn states(host: &BrickHost, volume: &str) -> Vec<BrickState> {
     let view = host.registry.view();
@@ -242,6 +246,7 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
         return host.resolve_split_brain(request);
     }
     let trusted = authoritative_bricks(host, volume, request.brick_id);
+    let mut paths = VolumePaths::new(host, volume, PATHS_TIMEOUT);
     for replica in local_replicas(host, volume) {
         match request.action() {
             HealAction::HealLaunch => replica.launch_heal(false),
@@ -251,10 +256,17 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
             }
             // These set a volume option, which the bricks pick up from the registry.
             HealAction::HealEnable | HealAction::HealDisable => {}
-            HealAction::HealInfo
-            | HealAction::HealInfoSummary
-            | HealAction::HealInfoSplitBrain
-            | HealAction::HealCount => bricks.push(report(host, volume, &replica)),
+            HealAction::HealInfo | HealAction::HealInfoSplitBrain => {
+                let mut report = report(host, volume, &replica);
+                // The volume's names may differ from those of a fenced replica.
+                if !report.closed {
+                    use_volume_paths(&mut paths, SetIndex(replica.setting().set), &mut report);
+                }
+                bricks.push(report);
+            }
+            HealAction::HealInfoSummary | HealAction::HealCount => {
+                bricks.push(report(host, volume, &replica));
+            }
             HealAction::HealSplitTrust if trusted.contains(&replica.setting().me.0) => {
                 replica.choose_as_survivor();
             }
@@ -267,6 +279,24 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
     VolumeHealReply {
         done: Some(Done::default()),
         bricks,
+    }
+}
+
+/// Gives the conflicts and damaged files in `report` their paths in a mount, where the administrator
+/// repairs them. An entry keeps its brick path if the other is not found.
+fn use_volume_paths(paths: &mut VolumePaths<'_>, set: SetIndex, report: &mut BrickHeal) {
+    for entry in report
+        .entries
+        .iter_mut()
+        .filter(|it| it.split_brain || it.damaged)
+    {
+        if let Some(path) = paths
+            .convert(set, &entry.path)
+            .filter(|it| *it != entry.path)
+        {
+            let stored = std::mem::replace(&mut entry.path, path);
+            entry.why = format!("stored as {}; {}", stored.escape_debug(), entry.why);
+        }
     }
 }
 

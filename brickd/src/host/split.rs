@@ -19,6 +19,7 @@ use mortar_proto::data::{EpochRef, MergeEnd, SplitWork};
 use mortar_proto::registry::{ChangeQuotas, RescanQuotas, Volume, change_quotas, command};
 use tracing::{info, warn};
 
+use super::volume_paths::VolumePaths;
 use super::{BrickHost, lock};
 use crate::heal::query::if_exists;
 use crate::heal::record::DirtyBatch;
@@ -313,11 +314,19 @@ impl BrickHost {
             _ => ResolutionPolicy::Brick(brick),
         };
         let view = self.registry.view();
-        let replicas = view.volumes.get(&request.volume);
-        let replicas = replicas.map(|volume| self.local_replicas_of(volume));
+        let volume = view.volumes.get(&request.volume);
+        let volume = volume.ok_or_else(|| format!("Volume {} does not exist", request.volume))?;
+        // Only the root's set has conflicts.
+        let set = SetIndex(volume.root_set);
+        let mut replicas = self.local_replicas_of(volume);
+        replicas.retain(|it| it.setting().set == set.0);
+        let paths = || VolumePaths::new(self, volume, IO_TIMEOUT);
         let path_resolver = |gfid: Gfid| {
-            let mut replicas = replicas.iter().flatten();
-            replicas.find_map(|replica| replica.store().paths_of(&[gfid]).remove(&gfid))
+            // A local brick searches further than a primary does for a request.
+            let local = replicas
+                .iter()
+                .find_map(|it| it.store().paths_of(&[gfid]).remove(&gfid));
+            paths().convert(set, &local.or_else(|| paths().brick_path(set, gfid))?)
         };
         let (watch, mounted) = self.client_of(&request.volume)?;
         let router = Router::open(watch, mounted)?;
@@ -326,7 +335,9 @@ impl BrickHost {
             resolve_all(&survivor, &path_resolver, brick)
                 .map(|healed| format!("Number of healed entries: {healed}"))
         } else {
-            resolve(&survivor, &path_resolver, file, choice).map(|()| format!("Healed {file}."))
+            // `heal info` lists a brick path if it cannot convert it in time.
+            let path = paths().convert(set, file).unwrap_or_else(|| file.clone());
+            resolve(&survivor, &path_resolver, &path, choice).map(|()| format!("Healed {file}."))
         };
         router.close();
         decided

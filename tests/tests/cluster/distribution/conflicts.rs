@@ -247,3 +247,38 @@ fn a_version_replaces_its_file_under_a_quota_in_another_set() {
     volume.choose(saved, 0, "/far/file").ok();
     assert_eq!(volume.read("far/file").unwrap(), VERSIONS[saved]);
 }
+
+#[test]
+fn conflicts_and_damaged_files_are_listed_and_found_by_their_paths_in_the_mount() {
+    let volume = Volume::new();
+    let files = ["far/file", "far/back/file", "far/back/other"];
+    fs::create_dir(volume.mount.join("near/back")).unwrap();
+    fs::rename(
+        volume.mount.join("near/back"),
+        volume.mount.join("far/back"),
+    )
+    .unwrap();
+    write_synced(&volume.mount.join("far/damaged"), VERSIONS[0]);
+    volume.corrupt(1, &["far/damaged"]);
+    files.iter().for_each(|it| volume.create_in_first_set(it));
+    volume.corrupt(0, &files);
+    wait_until(TIMEOUT, "the files are listed by their paths", || {
+        let listed = volume.run("heal", "info").ok();
+        let mut all = files.iter().chain(&["far/damaged"]);
+        all.all(|it| listed.contains(&format!("\n/{it} ")))
+    });
+
+    let saved = volume.saved_host();
+    let name = volume.versions()[0].file_name().unwrap().to_owned();
+    let (gfid, _) = name.to_str().unwrap().split_once('.').unwrap();
+    volume.choose(saved, 0, &format!("gfid:{gfid}")).ok();
+    assert!(
+        volume
+            .choose(saved, 0, "")
+            .ok()
+            .contains("healed entries: 2")
+    );
+    for file in files {
+        assert_eq!(volume.read(file).unwrap(), VERSIONS[saved]);
+    }
+}

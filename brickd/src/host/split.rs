@@ -28,7 +28,7 @@ use crate::options::{Options, merges_splits};
 use crate::replica::Replica;
 use crate::replica::core::{Pairing, StandaloneChanges};
 use crate::split::merge::{MergeError, MergeParams, MergeStats, Merger};
-use crate::split::resolve::{ResolutionPolicy, resolve, resolve_all};
+use crate::split::resolve::{ResolutionPolicy, refuse_foreign_brick, resolve, resolve_all};
 use crate::split::routed::RoutedSurvivor;
 use crate::split::survivor::{RemoteSurvivor, Survivor};
 
@@ -331,7 +331,12 @@ impl BrickHost {
         let (watch, mounted) = self.client_of(&request.volume)?;
         let router = Router::open(watch, mounted)?;
         let survivor = RoutedSurvivor::new(&router);
-        let decided = if file.is_empty() {
+        let is_foreign =
+            choice == ResolutionPolicy::Brick(brick) && volume.set_of(brick.0) != set.0;
+        let decided = if is_foreign {
+            refuse_foreign_brick(&survivor, file, set)
+                .map(|()| "Number of healed entries: 0".to_owned())
+        } else if file.is_empty() {
             resolve_all(&survivor, &path_resolver, brick)
                 .map(|healed| format!("Number of healed entries: {healed}"))
         } else {

@@ -1,6 +1,7 @@
 //! Resolves split-brain conflicts by choosing which version of a file to keep.
 
 use mortar_common::name::SPLIT_DIR;
+use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{Object, SplitWork};
 
@@ -111,6 +112,27 @@ pub fn resolve_all(
     refused(format!(
         "resolved split-brain for {healed} files; cannot resolve {which}: {why}"
     ))
+}
+
+/// Handles a choice of a brick outside `set`, the replica set of all conflicts. Such a brick has no
+/// version, and must not count as the side that keeps the file.
+///
+/// # Errors
+/// Fails if there is a conflict, or if the request names a `file`.
+pub fn refuse_foreign_brick(
+    survivor: &dyn Survivor,
+    file: &str,
+    set: SetIndex,
+) -> Result<(), ResolveError> {
+    let versions = versions(SurvivorOps::new(survivor, SplitWork::SplitResolve))?;
+    match (versions.is_empty(), file.is_empty()) {
+        (true, true) => Ok(()),
+        (true, false) => refused("File not in split-brain"),
+        (false, _) => refused(format!(
+            "that brick has no version of any file in conflict: name a brick of replica set {}",
+            set.0
+        )),
+    }
 }
 
 fn versions(survivor: SurvivorOps<'_>) -> Result<Vec<Version>, ResolveError> {

@@ -282,3 +282,15 @@ fn conflicts_and_damaged_files_are_listed_and_found_by_their_paths_in_the_mount(
         assert_eq!(volume.read(file).unwrap(), VERSIONS[saved]);
     }
 }
+
+#[test]
+fn a_brick_of_another_set_decides_no_conflict() {
+    let volume = Volume::new();
+    volume.create_in_first_set("near/file");
+    volume.corrupt(0, &["near/file"]);
+    for file in ["/near/file", ""] {
+        let refused = volume.choose(volume.saved_host(), 1, file).refused();
+        assert!(refused.contains("a brick of replica set 0"), "{refused}");
+    }
+    assert_eq!(volume.versions().len(), 1);
+}

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::ids::GfidGenerator;
-use mortar_common::placement::name_slot;
+use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{Object, RenameMode, SplitWork};
+use mortar_proto::registry::Volume;
 use tracing::{info, warn};
 
 use super::BrickHost;
@@ -96,12 +97,15 @@ impl BrickHost {
 
 impl KeepVersions for BrickHost {
     fn keep(&self, scrubber: &Scrubber<'_>, differing: &DataMismatch) -> Result<(), ScrubError> {
+        let setting = scrubber.replica().setting();
+        let (volume, set) = (&setting.volume_name, SetIndex(setting.set));
+        let layout = self.registry.view().volumes.get(volume).map(Volume::layout);
         // Only the set that holds the versions directory tracks conflicts.
-        if scrubber.replica().setting().set != 0 {
-            return Err(ScrubError::NoVersions);
-        }
-        let volume = &scrubber.replica().setting().volume_name;
-        let session = self.open_session(volume).map_err(|error| {
+        let layout = layout
+            .and_then(Result::ok)
+            .filter(|it| it.home_of(Gfid::SPLIT) == set);
+        let layout = layout.ok_or(ScrubError::NoVersions)?;
+        let session = self.open_session_to_set(volume, set).map_err(|error| {
             warn!(
                 volume,
                 error,
@@ -116,6 +120,7 @@ impl KeepVersions for BrickHost {
             scrubber,
             SurvivorOps::new(&ops, SplitWork::SplitResolve),
             differing,
+            &layout,
         );
         session.close();
         kept?;
@@ -132,6 +137,7 @@ fn save_backup_version(
     scrubber: &Scrubber<'_>,
     ops: SurvivorOps<'_>,
     differing: &DataMismatch,
+    layout: &Layout,
 ) -> Result<(), ScrubError> {
     let gfid = differing.gfid;
     let brick = scrubber.others().first().copied().unwrap_or(BrickId(0));
@@ -150,7 +156,7 @@ fn save_backup_version(
     // Check before writing: a version that does not fit would use up the space that clients need.
     scrubber.check_free_space(OTHER_REPLICA, gfid)?;
     ops.ensure_versions_dir()?;
-    let copied = copy_version(scrubber, ops, gfid, (&dentry, &temp_dentry));
+    let copied = copy_version(scrubber, ops, gfid, (&dentry, &temp_dentry), layout);
     if copied.is_err()
         && let Err(error) = discard_partial_version(ops, &temp_dentry)
     {
@@ -165,13 +171,14 @@ fn copy_version(
     ops: SurvivorOps<'_>,
     gfid: Gfid,
     (dentry, temp_dentry): (&Dentry, &Dentry),
+    layout: &Layout,
 ) -> Result<(), ScrubError> {
     let store = scrubber.replica().store();
     for _ in 0..ATTEMPTS_MAX {
         unlink_if_exists(ops, temp_dentry)?;
         let whole = store.heal_object(gfid)?;
         let object = whole.object.unwrap_or_default();
-        let target = new_gfid_for(temp_dentry);
+        let target = new_gfid_for(temp_dentry, layout);
         ops.create(temp_dentry, target, &object, &Bytes::new())?;
         copy_version_data(scrubber, ops, &object, target)?;
         apply_metadata(ops, target, &whole)?;
@@ -227,8 +234,12 @@ fn unlink_if_exists(ops: SurvivorOps<'_>, temp_dentry: &Dentry) -> Result<(), Fs
     }
 }
 
-/// Generates a gfid for an object to be created at `dentry`. The gfid embeds the hash slot of that
-/// parent and name, which determines the object's replica set.
-fn new_gfid_for(dentry: &Dentry) -> Gfid {
-    GfidGenerator::default().generate(name_slot(dentry.parent, &dentry.name))
+/// Generates a gfid for the new version `dentry`, which places it in the set of the versions directory.
+fn new_gfid_for(dentry: &Dentry, layout: &Layout) -> Gfid {
+    let gfids = GfidGenerator::default();
+    match layout.home_of(Gfid::SPLIT) {
+        // This also holds in a volume of one set, and whatever the clocks and the layouts are.
+        SetIndex(0) => gfids.generate(name_slot(dentry.parent, &dentry.name)),
+        home => gfids.generate_in(layout, layout.slot_of(Gfid::SPLIT, home)),
+    }
 }

@@ -255,12 +255,12 @@ impl BrickHost {
         }
     }
 
-    /// Opens an ordinary client session to the first replica set of `volume`.
-    pub(super) fn open_session(&self, volume: &str) -> Result<Arc<Session>, String> {
-        self.open_session_to_set(volume, SetIndex::default())
-    }
-
-    fn open_session_to_set(&self, volume: &str, set: SetIndex) -> Result<Arc<Session>, String> {
+    /// Opens an ordinary client session to one replica set of `volume`.
+    pub(super) fn open_session_to_set(
+        &self,
+        volume: &str,
+        set: SetIndex,
+    ) -> Result<Arc<Session>, String> {
         let (view, mounted) = self.client_of(volume)?;
         Session::open(view, set, mounted)
     }

@@ -357,9 +357,9 @@ impl Layout {
     /// Returns the replica set that the layout assigns to `gfid`: the set that owned its hash slot
     /// when the object was created. An entry in the list of misplaced objects overrides this.
     /// Objects created while the volume had a single set map to set 0. Migrations are ignored,
-    /// except that of the root directory.
+    /// except that of the root directory, whose set also has the versions directory.
     pub fn home_of(&self, gfid: Gfid) -> SetIndex {
-        if gfid == Gfid::ROOT {
+        if gfid == Gfid::ROOT || gfid == Gfid::SPLIT {
             return self.root;
         }
         if !gfid.is_placed() {

@@ -36,6 +36,7 @@ impl FillingVolume {
             scrubber,
             SurvivorOps::new(self, SplitWork::SplitResolve),
             &differing,
+            &Layout::even(1),
         )
     }
 

@@ -294,3 +294,17 @@ fn a_brick_of_another_set_decides_no_conflict() {
     }
     assert_eq!(volume.versions().len(), 1);
 }
+
+#[test]
+fn a_scrub_keeps_both_versions_after_the_first_set_is_removed() {
+    let volume = Volume::new();
+    volume.remove_first_set("start");
+    volume.finish_drain();
+    write_synced(&volume.mount.join("near/file"), VERSIONS[0]);
+    volume.corrupt(1, &["near/file"]);
+    assert_eq!(volume.read("near/file"), Err(Errno::IO));
+    let saved = volume.saved_host();
+    volume.choose(saved, 1, "/near/file").ok();
+    assert_eq!(volume.read("near/file").unwrap(), VERSIONS[saved]);
+    volume.cluster.assert_volume_check_clean(VOLUME);
+}

@@ -25,8 +25,8 @@ pub enum ScrubError {
     /// The two versions of the file cannot be kept as a conflict.
     #[error(
         "cannot save both versions of a mismatched file for the administrator to choose from (in \
-         /.split-brain): this works only in a scrub of replica set 0 with exactly two in-sync \
-         replicas"
+         /.split-brain): this works only in a scrub of the root directory's replica set, with \
+         exactly two in-sync replicas"
     )]
     NoVersions,
     /// Saving both versions of a file failed with this error.

@@ -222,7 +222,7 @@ impl Distributor {
         };
         let stuck = lock(&self.rebalancer.stuck).clone();
         let selection = survey.select(goal, demand, &stuck);
-        if !selection.files.is_empty() || !selection.directories.is_empty() {
+        if !selection.is_empty() {
             return Ok(Ok(selection));
         }
         if !stuck.is_empty() {
@@ -260,7 +260,7 @@ impl Distributor {
         let fits = survey.total.fits_in(room);
         let has_objects = survey.total != Amount::default();
         let selection = survey.select(Goal::Drain, demand, &HashSet::new());
-        if fits && !(selection.files.is_empty() && selection.directories.is_empty()) {
+        if fits && !selection.is_empty() {
             return Ok(Ok(selection));
         }
         Ok(Err(self.report_rebalance_blocked(match has_objects {

@@ -343,6 +343,7 @@ impl History {
             set: to,
             wanted: all,
             slack: all,
+            gap_bytes: 0,
             room: all,
         };
         let demand = Demand {

@@ -22,6 +22,9 @@ use crate::replica::primary::plan::{is_internal, pointer_dir_of};
 const CANDIDATES_MAX: usize = 1 << 16;
 /// A rebalance moves files of this size before it moves directories.
 const LARGE_FILE_BYTES: u64 = 1 << 20;
+/// A file that exceeds every target's share must leave this fraction (1/N) of [`Target::gap_bytes`].
+/// Otherwise it would only swap the levels of two sets, and might migrate back.
+const GAP_MARGIN_DIVISOR: u64 = 8;
 /// The disk space of a pointer.
 const POINTER_BYTES: u64 = 4096;
 
@@ -69,6 +72,9 @@ pub struct Target {
     pub wanted: Amount,
     /// By how much the last directory may exceed that.
     pub slack: Amount,
+    /// The bytes that would make it as full as this set is, or this set as empty as it is, whichever
+    /// is less. Migrating fewer bytes leaves both sets between their present levels.
+    pub gap_bytes: u64,
     /// Its free space.
     pub room: Amount,
 }
@@ -142,6 +148,13 @@ pub struct Selection {
     pub files: Vec<Work>,
     /// These run afterwards, in sequence.
     pub directories: Vec<Work>,
+}
+
+impl Selection {
+    /// Returns whether nothing is to migrate.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.directories.is_empty()
+    }
 }
 
 /// A directory whose subdirectories the walk has yet to finish.
@@ -398,6 +411,7 @@ impl Survey {
             .map(|Reverse(file)| file);
         let (large, others): (Vec<File>, Vec<File>) =
             largest.partition(|it| it.amount.bytes >= LARGE_FILE_BYTES);
+        let oversized = selector.best_oversized(large.iter().chain(&others));
         large.into_iter().for_each(|file| selector.offer_file(file));
         for group in &mut groups {
             selector.offer_group(group, |it, total| {
@@ -410,6 +424,10 @@ impl Survey {
         others
             .into_iter()
             .for_each(|file| selector.offer_file(file));
+        // One file at most, because it changes the levels that the next choice depends on.
+        if let Some((at, file)) = oversized.filter(|_| selector.selection.is_empty()) {
+            selector.assign_file(at, file);
+        }
         selector.selection
     }
 }
@@ -447,6 +465,25 @@ impl Selector {
         {
             self.assign_file(at, file);
         }
+    }
+
+    /// Returns the target and the file that even out the sets most, even if the file exceeds what that
+    /// target wants.
+    fn best_oversized<'a>(&self, files: impl Iterator<Item = &'a File>) -> Option<(usize, File)> {
+        let gain = |file: &File, target: &Target| {
+            let (bytes, gap) = (file.amount.bytes, target.gap_bytes);
+            let helps = target.wanted.bytes > 0
+                && (1..=gap - gap / GAP_MARGIN_DIVISOR).contains(&bytes)
+                && file.amount.fits_in(target.room);
+            // The decrease in the sum of the squared surpluses.
+            helps.then(|| u128::from(bytes) * u128::from(gap - bytes))
+        };
+        let files = files.filter(|it| !self.taken.contains(&it.unit.object));
+        let pairs = files.flat_map(|file| (0..self.targets.len()).map(move |at| (at, file)));
+        let gains = pairs.filter_map(|(at, file)| Some((gain(file, &self.targets[at])?, at, file)));
+        gains
+            .max_by_key(|it| it.0)
+            .map(|(_, at, file)| (at, file.clone()))
     }
 
     /// Assigns all of `group` to the first target that `wants` its size. Returns whether one does.

@@ -92,8 +92,18 @@ pub fn of_rebalance(this: SetIndex, sizes: &[(SetIndex, StatFs)]) -> Demand {
     };
     let [bytes, inodes] = [Resource::Bytes, Resource::Inodes].map(|it| it.quotas(own, sizes));
     let mut demand = demand(sizes, &bytes, &inodes);
+    for (target, (_, disk)) in demand.targets.iter_mut().zip(sizes) {
+        target.gap_bytes = gap_bytes(&sizes[own].1, disk);
+    }
     demand.targets.retain(|it| it.wanted != Amount::default());
     demand
+}
+
+/// Returns [`Target::gap_bytes`] for a migration between two disks.
+fn gap_bytes(from: &StatFs, to: &StatFs) -> u64 {
+    let capacity = |disk| Resource::Bytes.capacity(disk).max(1.0);
+    let fill = |disk| Resource::Bytes.of(disk).0 / capacity(disk);
+    ((fill(from) - fill(to)).max(0.0) * capacity(from).min(capacity(to))).round() as u64
 }
 
 /// Returns how a set should divide its `content` among the remaining sets `sizes`.
@@ -118,6 +128,7 @@ fn demand(sizes: &[(SetIndex, StatFs)], bytes: &[u64], inodes: &[u64]) -> Demand
                 bytes: bytes[at] / SLACK_DIVISOR,
                 objects: inodes[at] / SLACK_DIVISOR,
             },
+            gap_bytes: 0,
             room: Amount {
                 bytes: Resource::Bytes.of(disk).1 as u64,
                 // Some file systems have no inode limit.
@@ -183,6 +194,14 @@ mod tests {
         assert_eq!(gives(&[(300, 1000, 0), (900, 3000, 0)]), []);
         assert_eq!(gives(&[(310, 1000, 0), (290, 1000, 0)]), []);
         assert_eq!(gives(&[(5, 10, 0)]), []);
+    }
+
+    #[test]
+    fn the_gap_is_measured_on_the_smaller_disk() {
+        let gap = |disks: &[_]| of_rebalance(SetIndex(0), &sizes(disks)).targets[0].gap_bytes;
+        assert_eq!(gap(&[(600, 1000, 0), (100, 1000, 0)]), 500);
+        assert_eq!(gap(&[(6000, 10_000, 0), (100, 1000, 0)]), 500);
+        assert_eq!(gap(&[(600, 1000, 0), (1000, 10_000, 0)]), 500);
     }
 
     #[test]

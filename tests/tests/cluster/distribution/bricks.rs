@@ -4,6 +4,7 @@ mod add_sets;
 mod concurrent_commands;
 mod grow_and_shrink;
 mod large_directory;
+mod large_files;
 mod namespace;
 mod open_files;
 mod rebalance;

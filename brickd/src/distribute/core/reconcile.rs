@@ -8,6 +8,7 @@
 //! | a name of an object that an authority owns | it leads to the owner, or is removed if the object was renamed |
 //! | a superseded file | it is freed, or quarantined under a new gfid if it has changed since |
 //! | a superseded directory | it is emptied and removed; entries that no pointer claims are quarantined |
+//! | `/.split-brain`, after the root has migrated | it is removed, and its entries are treated like those of a superseded directory |
 //! | an object that an authority has a pointer to | it gets that pointer's link |
 //! | a pointer that closes a directory cycle | it is removed, so its directory is quarantined |
 //!
@@ -71,6 +72,7 @@ pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
         };
         reconciler.forget_renames().await?;
         reconciler.repair_pointers().await?;
+        reconciler.dissolve_versions_dir().await?;
         reconciler.repair_objects().await?;
         reconciler.break_cycles().await?;
         reconciler.keep_old_versions().await?;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use tests::cluster::{Cluster, Mount, VOLUME, wait_until};
+use tests::cluster::{CLI_TIMEOUT, Cluster, Mount, VOLUME, run, wait_until};
 
-use super::fixture::{HOSTS, SOURCE, write_synced};
+use super::fixture::{HOSTS, SOURCE, contents, write_synced};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The directory of each set's bricks.
@@ -307,4 +307,42 @@ fn a_scrub_keeps_both_versions_after_the_first_set_is_removed() {
     volume.choose(saved, 1, "/near/file").ok();
     assert_eq!(volume.read("near/file").unwrap(), VERSIONS[saved]);
     volume.cluster.assert_volume_check_clean(VOLUME);
+}
+
+#[test(long)]
+fn versions_in_a_backup_from_before_the_root_migrated_are_quarantined() {
+    let volume = Volume::new();
+    let with_bricks_stopped = |script: &str| {
+        let hosts = HOSTS.map(|it| volume.cluster.host(it));
+        for host in hosts {
+            host.stop_brickd();
+        }
+        for host in hosts {
+            run(host.script(&host.brick(""), script), CLI_TIMEOUT).ok();
+            host.start_brickd();
+        }
+        volume.cluster.wait_in_sync(VOLUME);
+    };
+    volume.create_in_first_set("near/file");
+    volume.corrupt(0, &["near/file"]);
+    let saved = volume.saved_host();
+    with_bricks_stopped("cp -a a old");
+    fs::remove_dir_all(volume.mount.join(".split-brain")).unwrap();
+    volume.remove_first_set("start");
+    volume.wait_for_drain_status("run 'commit'");
+    volume.remove_first_set("stop");
+
+    with_bricks_stopped("rm -r a; mv old a");
+    let quarantine = volume.mount.join(".mortar-quarantine-0");
+    wait_until(TIMEOUT, "the version is quarantined", || {
+        contents(&quarantine).contains(&VERSIONS[saved].to_owned())
+    });
+    assert_eq!(volume.read("near/file").unwrap(), VERSIONS[1 - saved]);
+    assert!(
+        !volume
+            .cluster
+            .host(HOSTS[0])
+            .brick("a/.split-brain")
+            .exists()
+    );
 }

@@ -1,13 +1,19 @@
-//! Returns the root directory to its former set, if both sets were restored from before its migration.
+//! Handles a backup from before the migration of the root directory. The root returns to its former
+//! set if both sets were restored.
 
-use mortar_common::placement::Layout;
-use mortar_common::{FsError, Gfid};
+use mortar_common::link_dir::LinkDir;
+use mortar_common::name::SPLIT_DIR;
+use mortar_common::placement::{Layout, name_hash};
+use mortar_common::{FsError, Gfid, pointer};
+use mortar_proto::data::RmDirStep;
+use mortar_proto::data::change::Step;
 
 use super::super::migration::{SkipReason, list_records};
-use super::super::{LocalSet, list_entries};
-use super::holdings;
+use super::super::{LocalSet, list_entries, list_objects};
+use super::{Reconciler, holdings};
 use crate::brick::BrickError;
-use crate::replica::primary::plan::{is_internal, pointer_dir_of};
+use crate::heal::query::if_exists;
+use crate::replica::primary::plan::{is_internal, pointer_dir_of, unseen_rename};
 
 /// Returns whether the local root directory, or its stand-in, has entries of users.
 pub(super) fn has_entries(set: &impl LocalSet) -> Result<bool, BrickError> {
@@ -54,4 +60,34 @@ async fn hand_back(set: &impl LocalSet, layout: &Layout) -> Result<bool, SkipRea
         set.move_root(former).await;
     }
     Ok(latest.is_some())
+}
+
+impl<S: LocalSet> Reconciler<'_, S> {
+    /// Removes the versions directory from a stand-in for the root, where no client or command reaches
+    /// it. Its entries become links without a pointer, which the quarantine collects.
+    pub(super) async fn dissolve_versions_dir(&self) -> Result<(), SkipReason> {
+        let found = if_exists(self.set.store().lookup(Gfid::ROOT, SPLIT_DIR.as_bytes()))?;
+        if holdings::has_root(self.set) || found.and_then(|it| it.gfid) != Some(Gfid::SPLIT) {
+            return Ok(());
+        }
+        for (name, version) in list_objects(self.set, Gfid::SPLIT)? {
+            let id = version
+                .gfid
+                .unwrap_or_default()
+                .pointer(name_hash(Gfid::SPLIT, &name));
+            let link = pointer::build_remote_name(&name, id, self.set.index().0, LinkDir::Top);
+            let link = bytes::Bytes::from(link);
+            self.order_planned(|it| {
+                let to = (it.ensure_link_dir(&link)?, &link);
+                Ok(vec![unseen_rename(&version, (Gfid::SPLIT, &name), to)])
+            })
+            .await?;
+        }
+        self.order(Step::Rmdir(RmDirStep {
+            parent: Some(Gfid::ROOT),
+            name: SPLIT_DIR.into(),
+            gfid: Some(Gfid::SPLIT),
+        }))
+        .await
+    }
 }

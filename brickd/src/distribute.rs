@@ -154,6 +154,7 @@ impl Distributor {
                 this.recovery.on_takeover();
                 generation::on_takeover(&*this);
                 this.in_background(|this| {
+                    run(recovery::rename_root_pointer_dir(this));
                     run(recovery::restrict_internal_dirs(this));
                 });
             }

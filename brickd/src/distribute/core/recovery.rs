@@ -10,6 +10,7 @@ mod schedule;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::change::Step;
@@ -19,10 +20,11 @@ use tracing::debug;
 pub(super) use self::intent::gfids_named_in;
 use self::intent::{Intent, Notice, Progress};
 pub use self::schedule::{IntentKind, Schedule};
-use super::{LocalSet, fsync_op, generation, migration, order_if};
+use super::{LocalSet, fsync_op, generation, migration, order_if, order_planned};
 use crate::replica::NotServed;
 use crate::replica::clients::session_state::Reclaim;
-use crate::replica::primary::plan::INTERNAL_DIR_MODE;
+use crate::replica::keys::Keys;
+use crate::replica::primary::plan::{INTERNAL_DIR_MODE, unseen_rename};
 
 /// Timeout of a request to another replica set.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -167,6 +169,26 @@ async fn deliver_durably(
             );
             Vec::new()
         }
+    }
+}
+
+/// Gives the root's pointer directory its own name. Releases up to 0.3.0 named it after the versions
+/// directory, if that got a pointer first. After a failure, the next primary retries.
+pub async fn rename_root_pointer_dir(set: &impl LocalSet) {
+    let [wrong, right] = [Gfid::SPLIT, Gfid::ROOT].map(|it| Bytes::from(it.to_string()));
+    let misnamed = || {
+        let found = set.store().lookup(Gfid::POINTERS, &wrong).ok();
+        found.filter(|it| it.gfid == Some(Gfid::ROOT.pointer_dir()))
+    };
+    if misnamed().is_none() {
+        return;
+    }
+    let rename = |it| unseen_rename(&it, (Gfid::POINTERS, &wrong), (Gfid::POINTERS, &right));
+    let renamed = order_planned(set, None, Keys::none(), |_| {
+        Ok(Vec::from_iter(misnamed().map(rename)))
+    });
+    if let Err(error) = renamed.await {
+        debug!(%error, "cannot rename the root's pointer directory");
     }
 }
 

@@ -5,7 +5,10 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
+use mortar_common::Gfid;
 use tests::cluster::{Cluster, VOLUME, wait_until};
+
+use super::fixture::{HOSTS, SOURCE, cluster, create_dir_in_set};
 
 #[test]
 fn hidden_directories_are_private_and_do_not_collide_with_users_names() {
@@ -51,4 +54,24 @@ fn hidden_directories_are_private_and_do_not_collide_with_users_names() {
         "the mode of an existing hidden directory is corrected",
         || mode() == 0o700,
     );
+}
+
+#[test]
+fn a_pointer_directory_that_was_named_after_the_versions_directory_is_renamed() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let far = create_dir_in_set(&cluster, &mount, 1, "far");
+    let host = cluster.host(HOSTS[0]);
+    let [wrong, right] =
+        [Gfid::SPLIT, Gfid::ROOT].map(|it| host.brick(&format!("brick/.mortar-pointers/{it}")));
+    host.stop_brickd();
+    fs::rename(&right, wrong).unwrap();
+    host.start_brickd();
+    wait_until(
+        Duration::from_secs(60),
+        "the directory has its own name",
+        || right.exists(),
+    );
+    fs::remove_dir(far).unwrap();
+    cluster.assert_volume_check_clean(VOLUME);
 }

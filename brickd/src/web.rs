@@ -148,6 +148,7 @@ impl MetricsSource {
                     volume: volume.name.clone(),
                     is_started: volume.status() == VolumeStatus::VolumeStarted,
                     set: volume.set_of(state.id),
+                    first_set: volume.sets.first().map_or(0, |it| it.index),
                     heal: heal.cloned(),
                     state,
                 });

@@ -63,8 +63,9 @@ pub fn brick_histograms(bricks: &[BrickMetrics]) -> impl Collector {
 ///
 /// Only the `clients_max` mounts with the most operations are included.
 pub fn client_histograms(bricks: &[BrickMetrics], clients_max: usize) -> impl Collector {
-    let exports_clients =
-        |brick: &&BrickMetrics| brick.set == 0 && brick.state.role() == CopyRole::CopyPrimary;
+    let exports_clients = |brick: &&BrickMetrics| {
+        brick.set == brick.first_set && brick.state.role() == CopyRole::CopyPrimary
+    };
     let bricks = bricks.iter().filter(exports_clients);
     let clients = bricks.flat_map(|brick| brick.state.clients.iter().map(move |it| (brick, it)));
     let mut clients: Vec<_> = clients.collect();

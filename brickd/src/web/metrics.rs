@@ -41,6 +41,8 @@ pub struct BrickMetrics {
     pub is_started: bool,
     /// Index of its replica set.
     pub set: u32,
+    /// The lowest index of the volume's replica sets. Mounts report their latencies to that set.
+    pub first_set: u32,
     /// The state that `volume status` shows.
     pub state: BrickState,
     /// The report that `volume heal info` shows; `None` if the brick is not running.
@@ -321,6 +323,7 @@ mod tests {
                 volume: "v01".to_owned(),
                 is_started: true,
                 set: 3,
+                first_set: 0,
                 state,
                 heal: None,
             }],

@@ -164,3 +164,27 @@ fn only_the_busiest_mounts_are_reported() {
         mounts.each_ref().map(is_reported) == [false, true, false, true]
     });
 }
+
+#[test]
+fn client_latencies_are_exported_after_the_first_set_is_removed() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    let host = cluster.host("gfs01");
+    let bricks = ["a", "b"].map(|it| host.brick_spec(it));
+    cluster.bootstrap_with_bricks(&["gfs01"], &bricks, 1);
+    let remove = |step| {
+        host.mortar(&format!("volume remove-brick v01 {} {step}", bricks[0]))
+            .ok()
+    };
+    remove("start");
+    wait_until(WITHIN, "the set is empty", || {
+        remove("status").contains("run 'commit'")
+    });
+    remove("commit");
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    wait_until(WITHIN, "the mount's latencies are exported", || {
+        fs::write(mount.join("file"), "data").unwrap();
+        get(host, "/metrics")
+            .1
+            .contains("mortar_client_operation_seconds_count{")
+    });
+}

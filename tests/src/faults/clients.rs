@@ -20,8 +20,8 @@ const REST_INTERVAL: Duration = Duration::from_millis(40);
 const PACE_MS: (u64, u64) = (2, 25);
 
 /// With [`Pacing::Adaptive`], a worker also sleeps this many times as long as it has worked.
-const BACKOFF_FACTOR: u32 = 12;
-const BACKOFF_MAX: Duration = Duration::from_millis(1_500);
+const BACKOFF_FACTOR: u32 = 6;
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// A mount that can be killed and mounted again.
 pub(super) struct Client {

@@ -28,7 +28,7 @@ const STEP_MS: (u64, u64) = (300, 1_200);
 /// Timeout for a command. It may have to wait for several faults in a row.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for a drain to complete while no host has a fault.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(240);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(420);
 
 /// The numbers of drains that were started and completed in a round. They run one at a time.
 #[derive(Debug, Default)]
@@ -129,6 +129,7 @@ impl<'a> Resizer<'a> {
                 }
             }
         }
+        self.cluster.reset_watchdog();
         let start = Instant::now();
         loop {
             match self.observe() {

@@ -34,7 +34,9 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(240);
 /// retransmission backoff prolongs a partition.
 const SILENCE_AFTERMATH: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of violations that are printed with their context, and at all.
 const SHOWN_MAX: usize = 5;
+const LISTED_MAX: usize = 50;
 
 /// Log messages that the injected faults are expected to cause.
 const ALLOWED: [AllowedLogLine<'static>; 5] = [
@@ -381,10 +383,13 @@ impl fmt::Display for RoundFailed {
             .iter()
             .try_for_each(|line| writeln!(f, "  {line}"))?;
         writeln!(f, "{} violations:", self.violations.len())?;
-        let shown = self.violations.iter().take(SHOWN_MAX);
-        shown
-            .into_iter()
-            .try_for_each(|violation| writeln!(f, "- {violation}"))
+        for (number, violation) in self.violations.iter().take(LISTED_MAX).enumerate() {
+            match number < SHOWN_MAX {
+                true => writeln!(f, "- {violation}")?,
+                false => writeln!(f, "- {}", violation.message)?,
+            }
+        }
+        Ok(())
     }
 }
 

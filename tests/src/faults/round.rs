@@ -63,10 +63,16 @@ const ALLOWED: [AllowedLogLine<'static>; 5] = [
 ];
 
 /// Further log messages that are expected with [`Features::Combined`].
-const ALLOWED_COMBINED: [AllowedLogLine<'static>; 1] = [AllowedLogLine {
-    text: "buffered writes are lost",
-    why: "the application gets EIO, which the checker verifies",
-}];
+const ALLOWED_COMBINED: [AllowedLogLine<'static>; 2] = [
+    AllowedLogLine {
+        text: "buffered writes are lost",
+        why: "the application gets EIO, which the checker verifies",
+    },
+    AllowedLogLine {
+        text: "a locked file has migrated to another replica set while this client was evicted",
+        why: "sets are drained during evictions",
+    },
+];
 
 /// The features that are active while the faults are injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -42,10 +42,6 @@ impl Version {
 pub struct Checksums {
     /// The only content version for which the checksums are valid.
     pub version: Version,
-    /// A repair based on these checksums has started. Its writes, and a crash after them, advance
-    /// the data counter but preserve the mtime. The checksums must survive both, because other
-    /// chunks may still be corrupt.
-    pub repaired: bool,
     /// Time of the scrub, in seconds since the Unix epoch.
     pub scrubbed_secs: u64,
     /// Checksums by chunk index. Empty if the object is not a regular file or changed during the
@@ -55,12 +51,10 @@ pub struct Checksums {
 
 impl Checksums {
     /// Returns whether the stored scrub checksums still describe the file, whose current state is
-    /// `version`. Size, mtime and the counter of data changes must be unchanged. The counter is
-    /// ignored once a repair has started, because the repair's own writes advance it.
+    /// `version`. Size and mtime alone prove nothing: an application can overwrite a file and
+    /// restore its mtime. So the counter of data changes must be unchanged too.
     pub fn are_valid_for(&self, version: Version) -> bool {
-        let own = self.version;
-        (own.size, own.mtime) == (version.size, version.mtime)
-            && (self.repaired || own.data_counter == version.data_counter)
+        self.version == version
     }
 
     /// Returns whether the object must be scrubbed again. That is so if its last scrub is at least
@@ -78,7 +72,6 @@ impl Checksums {
             data_counter: self.version.data_counter,
             size: self.version.size,
             mtime: self.version.mtime,
-            repaired: self.repaired,
             unreadable: false,
             scrubbed_secs: self.scrubbed_secs,
             pieces: sums.iter().map(|(piece, _)| **piece).collect(),
@@ -107,7 +100,6 @@ pub fn by_object(records: Vec<FileSums>) -> HashMap<Gfid, Checksums> {
             known.sums.clear();
         }
         (known.version, known.scrubbed_secs) = (version, record.scrubbed_secs);
-        known.repaired = record.repaired;
         known
             .sums
             .extend(record.pieces.into_iter().zip(record.sums));
@@ -140,7 +132,6 @@ mod tests {
     fn scrubbed(scrubbed_secs: u64, pieces: u64) -> Checksums {
         Checksums {
             version: Version::default(),
-            repaired: false,
             scrubbed_secs,
             sums: (0..pieces).map(|piece| (piece, !piece)).collect(),
         }
@@ -158,21 +149,26 @@ mod tests {
     }
 
     #[test]
-    fn checksums_require_the_same_mtime_and_unless_repaired_the_same_counter() {
+    fn checksums_require_the_same_mtime_and_counter() {
+        use prost::Message;
         let version = |data_counter, secs| Version {
             data_counter,
             size: 5,
             mtime: Some(Time { secs, nanos: 0 }),
         };
-        for (repaired, valid) in [(false, [true, false, false]), (true, [true, true, false])] {
+        // Field 8, with which release 0.3.0 marked the checksums of a repaired file.
+        for old_flag in [&[][..], &[8 << 3, 1]] {
             let stored = Checksums {
                 version: version(1, 10),
-                repaired,
                 ..scrubbed(1, 1)
             };
-            let stored = &by_object(stored.records(FILE))[&FILE];
+            let encoded = [&stored.records(FILE)[0].encode_to_vec(), old_flag].concat();
+            let stored = &by_object(vec![FileSums::decode(&encoded[..]).unwrap()])[&FILE];
             let present = [version(1, 10), version(2, 10), version(1, 11)];
-            assert_eq!(present.map(|it| stored.are_valid_for(it)), valid);
+            assert_eq!(
+                present.map(|it| stored.are_valid_for(it)),
+                [true, false, false]
+            );
         }
     }
 

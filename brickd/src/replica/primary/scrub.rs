@@ -233,7 +233,14 @@ impl<'a> Scrubber<'a> {
             self.recheck(gfid, vec![Mismatch::Attributes], &mut findings, versions)?;
         }
         match file_type(&object) {
-            libc::S_IFREG => self.compare_content(gfid, object.size, &mut findings, versions)?,
+            libc::S_IFREG => {
+                let compared = self.compare_content(gfid, object.size, &mut findings, versions);
+                if findings.repaired {
+                    // Even if the scrub is aborted, the next one needs the new version's checksums.
+                    self.store_as_due(gfid, &mut findings.stored);
+                }
+                compared?;
+            }
             libc::S_IFDIR => {
                 let names = self.differing_names(gfid)?.map(Mismatch::Name).collect();
                 self.recheck(gfid, names, &mut findings, versions)?;

@@ -315,3 +315,38 @@ fn old_bricks_are_not_removed_while_they_hold_the_only_intact_version() {
     mortar("remove-brick", "a", "commit").ok();
     assert!(has_expected_content(&reader(&cluster).join("file")));
 }
+
+/// Restarts the brickd of `host`, and runs `script` in between, with the brick's path in `$b`.
+fn with_brick_stopped(cluster: &Cluster, host: &Host, script: &str) {
+    host.stop_brickd();
+    let script = format!("b={}; {script}", cluster.brick(&host.name).display());
+    run(host.script(&host.dir, &script), CLI_TIMEOUT).ok();
+    host.start_brickd();
+    cluster.wait_in_sync(VOLUME);
+}
+
+#[test]
+fn the_checksums_of_a_repaired_file_do_not_revert_a_write_that_keeps_the_mtime() {
+    let (cluster, mount) = with_two_files();
+    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
+    with_brick_stopped(&cluster, backup, "cp -a $b $b.old");
+    let stored = cluster.brick(&backup.name).join("summed");
+    corrupt(&stored);
+    scrub(primary);
+    assert!(has_expected_content(&stored), "the scrub repairs the file");
+
+    let file = File::options()
+        .write(true)
+        .open(mount.join("summed"))
+        .unwrap();
+    let mtime = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"new", 0).unwrap();
+    file.set_modified(mtime).unwrap();
+    file.sync_all().unwrap();
+    with_brick_stopped(&cluster, backup, "rm -r $b; mv $b.old $b");
+    cluster.assert_healed_and_equal();
+    assert!(
+        fs::read(&stored).unwrap().starts_with(b"new"),
+        "the heal reverted a synced write"
+    );
+}

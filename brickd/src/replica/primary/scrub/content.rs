@@ -117,11 +117,13 @@ impl Scrubber<'_> {
         for bytes in in_sync.chain(donated) {
             let bytes = bytes?;
             if xxh3_64(&bytes) == sum {
-                if !std::mem::replace(&mut findings.stored.repaired, true) {
-                    self.store_as_due(gfid, &mut findings.stored);
-                }
                 self.repair(gfid, piece, bytes)?;
                 findings.repaired = true;
+                // The repair has advanced the data counter, and other pieces may be corrupt too.
+                // The file is still locked, so the checksums describe the new version as well.
+                if let Some(object) = if_exists(self.replica.store().object(gfid))? {
+                    findings.stored.version = Version::of(&object);
+                }
                 return Ok(true);
             }
         }

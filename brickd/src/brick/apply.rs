@@ -192,10 +192,11 @@ fn required_gfid(gfid: Option<Gfid>) -> Result<Gfid, Errno> {
 
 /// Classifies the change `step` as user data or metadata, which determines how much of the brick's
 /// emergency space the change may use on a full disk. Returns `None` for heals of an object or its
-/// data: they get no emergency space, because they can be resent later.
+/// data, which can be resent later, and for reservations, which may fail: they get no emergency space.
 fn ballast_use_of(step: &Step) -> Option<BallastUse> {
     match step {
         Step::HealObject(_) | Step::HealData(_) | Step::HealFile(_) => None,
+        Step::Fallocate(step) if step.reserve => None,
         Step::Create(_)
         | Step::Link(_)
         | Step::Write(_)

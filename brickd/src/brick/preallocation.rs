@@ -1,5 +1,5 @@
-//! Finds and recreates the space that fallocate(2) has preallocated in a file. SEEK_HOLE reports it
-//! as a hole, so a plain copy would lose it.
+//! Preallocates space in a file without overrunning the brick's reserve, and finds the space that is
+//! preallocated. SEEK_HOLE reports it as a hole, so a plain copy would lose it.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -7,6 +7,13 @@ use mortar_proto::data::Extent;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
+use super::inner::Inner;
+use super::{SpaceClass, free_space_of};
+
+/// Minimum size of the pieces in which space is allocated, with a look at the free space before each.
+const PIECE_BYTES_MIN: u64 = 8 << 20;
+/// A piece may also be as large as the free space divided by this.
+const PIECE_SHARE: u64 = 32;
 /// Maximum ranges reported per file. The last one is extended to cover all the rest.
 const RANGES_MAX: usize = 1024;
 /// Extents fetched per FIEMAP call.
@@ -91,6 +98,66 @@ pub(super) fn preallocate(fd: &OwnedFd, ranges: &[Extent]) -> Result<(), Errno> 
         }
     }
     Ok(())
+}
+
+impl Inner {
+    /// Preallocates `range` like [`preallocate`]. Fails with ENOSPC as soon as the rest of it exceeds
+    /// the free space of `class`; the part that is allocated by then stays.
+    ///
+    /// Other bricks and programs may allocate on the same disk meanwhile. So the file system's own
+    /// count of free blocks, which they all share, is read again before each piece.
+    pub(super) fn preallocate_within(
+        &self,
+        class: SpaceClass,
+        fd: &OwnedFd,
+        range: Extent,
+    ) -> Result<(), Errno> {
+        let end = range.offset.checked_add(range.len).ok_or(Errno::FBIG)?;
+        let bytes_when_done =
+            file_bytes(fd)?.saturating_add(unallocated_bytes(fd, range.offset, end)?);
+        // Statfs counts the space of removed files as free.
+        self.reclaim.drain();
+        let mut offset = range.offset;
+        while offset < end {
+            let free = free_space_of(&self.stat_fs_for(class)?).bytes;
+            let lacking = bytes_when_done.saturating_sub(file_bytes(fd)?);
+            let len = match lacking.min(end - offset) {
+                0 => end - offset,
+                lacking if lacking > free => return Err(Errno::NOSPC),
+                _ => (free / PIECE_SHARE).max(PIECE_BYTES_MIN).min(end - offset),
+            };
+            preallocate(fd, &[Extent { offset, len }])?;
+            offset += len;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the disk space that the file `fd` uses.
+fn file_bytes(fd: &OwnedFd) -> Result<u64, Errno> {
+    Ok(rustix::fs::fstat(fd)?.st_blocks.max(0).cast_unsigned() * 512)
+}
+
+/// Returns how many bytes from `start` to `end` have no disk block. Without FIEMAP, assumes that all
+/// of the file's blocks are in that range.
+fn unallocated_bytes(fd: &OwnedFd, start: u64, end: u64) -> Result<u64, Errno> {
+    let (mut at, mut allocated) = (start, 0);
+    while at < end {
+        let extents = match fiemap(fd, at) {
+            Ok(extents) if !extents.is_empty() => extents,
+            Ok(_) | Err(Errno::FBIG | Errno::INVAL) => break,
+            Err(Errno::OPNOTSUPP | Errno::NOTTY) => {
+                return Ok((end - start).saturating_sub(file_bytes(fd)?));
+            }
+            Err(error) => return Err(error),
+        };
+        for extent in extents {
+            let extent_end = extent.logical + extent.length;
+            allocated += extent_end.min(end).saturating_sub(extent.logical.max(at));
+            at = extent_end.max(at + 1);
+        }
+    }
+    Ok(end - start - allocated)
 }
 
 fn fiemap(fd: &OwnedFd, start: u64) -> Result<Vec<FiemapExtent>, Errno> {

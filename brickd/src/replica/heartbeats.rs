@@ -106,6 +106,7 @@ impl Replica {
             free_bytes: disk.blocks_available.saturating_mul(disk.block_size),
             disk: Some(disk),
             for_heal: self.free_space_for_heal(),
+            failed_reservations: self.space.failed_reservations(),
         })
     }
 

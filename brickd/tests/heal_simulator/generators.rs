@@ -478,6 +478,7 @@ impl Scene {
             new_mode: None,
             drop_capability: false,
             lose: false,
+            reserve: false,
         };
         Some((Step::Fallocate(step), Vec::new()))
     }

@@ -2,15 +2,15 @@
 
 use std::os::fd::OwnedFd;
 
-use mortar_proto::data::{CopyRangeStep, FallocateStep, WriteStep};
+use mortar_proto::data::{CopyRangeStep, Extent, FallocateStep, WriteStep};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
-use crate::brick::durable;
 use crate::brick::inner::{Inner, is_full};
 use crate::brick::inode_cache::Touch;
 use crate::brick::lost_ranges::FileLosses;
+use crate::brick::{SpaceClass, durable};
 use crate::steps::BLOCK_BYTES;
 
 /// Buffer size for emulating fallocate and copy_file_range where the file system lacks them.
@@ -63,6 +63,14 @@ impl Inner {
             FallocateFlags::KEEP_SIZE | FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
         if !known.contains(mode) {
             return Err(Errno::OPNOTSUPP);
+        }
+        if step.reserve {
+            let (offset, len) = (step.offset, step.len);
+            let reserved = self.preallocate_within(SpaceClass::Users, &fd, Extent { offset, len });
+            // The attributes must be the same on all replicas, whether or not the space fits.
+            self.clear_privileges(&inode, &fd, step.new_mode, step.drop_capability)?;
+            self.touch(&inode, Touch::Allocation, stamp.time, stamp.number);
+            return reserved;
         }
         match rustix::fs::fallocate(&fd, mode, step.offset, step.len) {
             Ok(()) => {}

@@ -59,6 +59,8 @@ pub enum ChangeError {
     /// The local disk failed to apply the change. This replica is evicted, and the client retries
     /// with the next primary.
     Failed,
+    /// A disk lacks the space for the change. It is not in the reply cache.
+    NoSpace,
 }
 
 /// An ordered change and the metadata sent with it on the replication streams.
@@ -257,7 +259,9 @@ impl Replica {
         if !memory_only {
             self.heal_tracker.record_change(change)?;
             self.invalidated_dentries.record_change(change, now_ms());
-            if let Err(failure) = self.store.apply(change, &numbered.payload) {
+            if let Err(failure) = self.store.apply(change, &numbered.payload)
+                && !self.space.record_if_failed_reservation(change, &failure)
+            {
                 self.log_apply_failure(change.number, &failure);
                 return Err(self.diagnose_refusal(failure));
             }

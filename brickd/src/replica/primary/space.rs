@@ -1,7 +1,8 @@
 //! Free space accounting: no change is ordered unless it fits on the disk of every in-sync replica.
 //!
 //! Disks are not measured for every change. Ordered changes are subtracted from the last
-//! measurement, so that a fast writer cannot run into the reserve between two measurements.
+//! measurement, so that a fast writer cannot run into the reserve between two measurements. A large
+//! change does not rely on these figures: it first allocates its blocks (`space/reservation.rs`).
 //!
 //! A change that does not fit is checked once more, against the space that all replicas report
 //! after they have applied every earlier change. Space can lag for two reasons. A replica with a
@@ -10,8 +11,9 @@
 
 mod disk_full;
 mod heal_target;
+mod reservation;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -59,6 +61,8 @@ struct Inner {
     waiting: BTreeMap<u64, String>,
     /// The time and error of the last change that this replica rejected for lack of space.
     refused: Option<(Instant, String)>,
+    /// The numbers of the latest reservations that did not fit on the local disk.
+    failed_reservations: VecDeque<u64>,
 }
 
 /// Measures the local disk, with the reserves subtracted.
@@ -72,7 +76,7 @@ struct Measured {
 }
 
 /// The free space that another replica has reported.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct SpaceReport {
     /// When the query was sent, on the clock of [`now_ms`].
     queried_ms: u64,
@@ -80,6 +84,7 @@ struct SpaceReport {
     disk: StatFs,
     /// The space available to a heal, or `None` if the replica does not report it.
     for_heal: Option<DiskSpace>,
+    failed_reservations: Vec<u64>,
 }
 
 impl SpaceTracker {
@@ -96,6 +101,7 @@ impl SpaceTracker {
             free: free_space_of(&disk),
             disk,
             for_heal: answer.for_heal,
+            failed_reservations: answer.failed_reservations.clone(),
         };
         let brick = BrickId(answer.from_brick);
         self.lock().others.insert(brick, report);
@@ -223,6 +229,15 @@ impl Replica {
                 return;
             }
             self.wait_for_core_change(REFRESH_POLL);
+        }
+    }
+
+    /// Asks the other in-sync replicas for their free space, which a heartbeat reply carries.
+    fn request_space_reports(&self) {
+        let others = self.in_sync_bricks().into_iter();
+        for brick in others.filter(|it| *it != self.setting.me) {
+            self.ports
+                .send(brick, self.build_heartbeat(brick, now_ms()));
         }
     }
 

@@ -4,6 +4,7 @@
 
 mod external_causes;
 mod merge;
+mod shared_disk;
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;

@@ -5,7 +5,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Fallocate, FallocateStep};
 
 use super::context::{bytes_allocated, clear_privileges};
-use super::{Context, PlanError, Planned};
+use super::{Context, PlanError, Planned, Space};
 
 const KEEP_SIZE: u32 = libc::FALLOC_FL_KEEP_SIZE as u32;
 const PUNCH_HOLE: u32 = libc::FALLOC_FL_PUNCH_HOLE as u32;
@@ -30,10 +30,15 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
     {
         return Err(FsError::NotSupported.into());
     }
-    let bytes = if punches {
-        0
-    } else {
-        bytes_allocated(&object, op.offset, op.len)
+    // Blocks past the end of the file may be this request's own reservation, from before a failover.
+    let past_end = object
+        .blocks
+        .saturating_mul(512)
+        .saturating_sub(object.size);
+    let bytes = match bytes_allocated(&object, op.offset, op.len) {
+        _ if punches => 0,
+        bytes if op.len > Space::UNRESERVED_BYTES_MAX => bytes.saturating_sub(past_end),
+        bytes => bytes,
     };
     context.check_space(bytes, 0)?;
     let (new_mode, drop_capability) = if op.kill_suidgid {
@@ -49,6 +54,7 @@ pub(super) fn fallocate(op: &Fallocate, context: &Context<'_>) -> Result<Planned
         new_mode,
         drop_capability,
         lose: false,
+        reserve: false,
     };
     let planned = Planned::disk(Step::Fallocate(step), vec![gfid]).using_bytes(bytes);
     Ok(match op.mode & KEEP_SIZE {

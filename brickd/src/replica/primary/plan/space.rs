@@ -22,6 +22,11 @@ pub struct Space {
     pub others_fit_pointer: bool,
 }
 
+impl Space {
+    /// The size above which a change must reserve its blocks on every replica before it is ordered.
+    pub const UNRESERVED_BYTES_MAX: u64 = 1 << 20;
+}
+
 /// Returns whether a nearly full replica can still store a directory entry that points to another
 /// replica set. Such entries may use the reserved space, but must leave `KEPT_FOR_HEALS` for
 /// self-heal. `for_heal` is the free bytes and inodes that heals may currently use.

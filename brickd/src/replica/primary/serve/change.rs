@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Recorded, ReplyStatus};
+use mortar_proto::data::{Recorded, ReplyStatus, SplitWork};
 
 use super::operation::{Lease, Operation};
 use super::{NotServed, READY_TIMEOUT, brick_failed};
@@ -309,15 +309,25 @@ impl Replica {
         let payload = operation.payload.slice(..payload_bytes);
         let first_origin = planned.origin_of_step(0, origin);
         let is_first_effect = planned.remote_objects.is_empty();
+        let not_served = |error| match error {
+            ChangeError::NotNow(why) if is_first_effect => NotServed::from(why).without_effect(),
+            error => NotServed::from(error),
+        };
+        // A merge would take the reservation for a conflicting change.
+        if request.split_work() == SplitWork::SplitNone {
+            match self.reserve_space(&planned) {
+                // The replicas' figures already include it.
+                Ok(true) => planned.space_bytes = 0,
+                Ok(false) => {}
+                Err(ChangeError::NoSpace) => return Ok(Attempt::Refused(FsError::NoSpace)),
+                Err(error) => return Err(not_served(error)),
+            }
+        }
         let mut step_at = |time| {
             planned.stamp(time);
             planned.step().cloned()
         };
         let ordered = self.order(&mut step_at, payload, first_origin, wait, READY_TIMEOUT);
-        let not_served = |error| match error {
-            ChangeError::NotNow(why) if is_first_effect => NotServed::from(why).without_effect(),
-            error => NotServed::from(error),
-        };
         let (numbered, waiter) = ordered.map_err(not_served)?;
         self.space
             .charge(planned.space_bytes, planned.space_objects);
@@ -345,6 +355,20 @@ impl Replica {
     ) -> Result<(), NotServed> {
         let _recalled = self.recall(broken_by([&step]), Author::default());
         self.order_recalled(step, origin, guard)
+    }
+
+    /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases are
+    /// recalled. Returns its number.
+    pub(in crate::replica) fn order_internal(
+        self: &Arc<Self>,
+        step: Step,
+    ) -> Result<u64, ChangeError> {
+        let (origin, wait) = (Origin::default(), WaitFor::Everyone);
+        let mut step_at = |_| Some(step.clone());
+        let (numbered, waiter) =
+            self.order(&mut step_at, Bytes::new(), origin, wait, READY_TIMEOUT)?;
+        self.complete_change(&numbered, &waiter, None)?;
+        Ok(numbered.change.number)
     }
 
     fn order_recalled(

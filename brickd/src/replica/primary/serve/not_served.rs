@@ -95,6 +95,7 @@ impl From<ChangeError> for NotServed {
                 "this brick is no longer the primary",
             ),
             ChangeError::Failed => NotServed::new(ReplyStatus::ReplyNotReady, "the brick failed"),
+            ChangeError::NoSpace => NotServed::not_ready("a brick's disk is full"),
         }
     }
 }

@@ -4,6 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -12,11 +13,13 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tests::cluster::{AllowedLogLine, Cluster, Host, Mount, VOLUME, wait_until};
 
-use super::{DISK_MIB, assert_replicas_equal, volume_on_small_disks};
+use super::{BLOCK, DISK_MIB, assert_replicas_equal, volume_on_small_disks};
 
 const WRITERS: usize = 4;
 const FILE_BYTES: usize = 256 << 10;
 const LARGE_ALLOCATION_BYTES: u64 = 200 << 20;
+/// More than the emergency space that a brick releases for data.
+const HOLE_BYTES: u64 = 40 << 20;
 /// Minimum time for which the writers keep running on full disks.
 const MIN_FULL_TIME: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -219,17 +222,6 @@ fn lift_quota(host: &Host) {
 }
 
 #[track_caller]
-fn wait_for_note(cluster: &Cluster, host: &Host, words: &str) {
-    wait_until(TIMEOUT, words, || {
-        let status = cluster.any_peer().mortar("volume status v01").ok();
-        let of_host = format!("Note: {}:", host.name);
-        status
-            .lines()
-            .any(|line| line.starts_with(&of_host) && line.contains(words))
-    });
-}
-
-#[track_caller]
 fn finish((cluster, mount): (Cluster, Mount)) {
     assert_replicas_equal(&cluster);
     mount.unmount();
@@ -243,58 +235,55 @@ fn writes_resume_after_a_quota_is_exceeded_on_both_replicas() {
     finish(volume);
 }
 
-/// Issues one fallocate that is larger than a brick's emergency reserve.
-fn fallocate_large_file(mount: &Mount) {
+/// A reservation finds a quota, although statfs does not show it.
+#[test(requires("btrfs"))]
+fn fallocate_beyond_the_quota_of_either_replica_fails() {
+    let (cluster, mount) = volume_with_quotas();
     let file = File::create(mount.join("much")).unwrap();
-    fallocate(&file, FallocateFlags::empty(), 0, LARGE_ALLOCATION_BYTES).unwrap();
+    let allocate = || fallocate(&file, FallocateFlags::empty(), 0, LARGE_ALLOCATION_BYTES);
+    for full in [cluster.primary(VOLUME), cluster.backup(VOLUME)] {
+        set_quota(full);
+        assert_eq!(allocate(), Err(rustix::io::Errno::NOSPC));
+        assert_eq!(file.metadata().unwrap().len(), 0);
+        lift_quota(full);
+    }
+    assert_eq!(allocate(), Ok(()));
+    drop(file);
+    assert_replicas_equal(&cluster);
+    mount.unmount();
+    cluster.assert_logs_clean(&[]);
 }
 
-#[test(requires("btrfs"))]
-fn change_that_fits_on_no_disk_blocks_on_the_last_replica() {
-    let volume = volume_with_quotas();
-    let (cluster, mount) = &volume;
-    let hosts = ["gfs01", "gfs02"].map(|name| cluster.host(name));
-    let primary = cluster.primary(VOLUME);
-    fs::write(mount.join("small"), "it is read meanwhile").unwrap();
-    hosts.iter().for_each(|host| set_quota(host));
-    thread::scope(|scope| {
-        let taken = scope.spawn(|| fallocate_large_file(mount));
-        wait_for_note(
-            cluster,
-            primary,
-            "writes are blocked until this brick's disk has free space",
-        );
-        let other = cluster.mount("client", "gfs01,gfs02:/v01", "");
-        let read = fs::read_to_string(other.join("small")).unwrap();
-        assert_eq!(read, "it is read meanwhile");
-        fs::remove_file(other.join("small")).unwrap();
-        other.unmount();
-        assert!(
-            !taken.is_finished(),
-            "the fallocate must block while the quota is exceeded"
-        );
-        hosts.iter().for_each(|host| lift_quota(host));
-    });
-    assert_eq!(
-        fs::metadata(mount.join("much")).unwrap().len(),
-        LARGE_ALLOCATION_BYTES
-    );
-    finish(volume);
+/// Creates a file with a hole at its start, which the primary takes for a file without holes because
+/// it has as many blocks past its end. So writes to the hole are admitted even on a full disk, like
+/// overwrites of blocks that a copy shares.
+fn file_with_unnoticed_hole(mount: &Mount) -> File {
+    let file = File::create_new(mount.join("much")).unwrap();
+    file.set_len(HOLE_BYTES).unwrap();
+    fallocate(&file, FallocateFlags::KEEP_SIZE, HOLE_BYTES, HOLE_BYTES).unwrap();
+    file
 }
 
-#[test(requires("btrfs"))]
+fn fill_hole(file: &File) -> std::io::Result<()> {
+    let mut offsets = (0..HOLE_BYTES).step_by(BLOCK.len());
+    offsets.try_for_each(|at| file.write_all_at(&BLOCK, at))
+}
+
+#[test]
 fn replica_evicted_for_enospc_rejoins_automatically() {
-    let volume = volume_with_quotas();
+    let volume = volume_on_small_disks(["mkfs.ext4 -q -F -m 0"; 2], [DISK_MIB; 2]);
     let (cluster, mount) = &volume;
     let full = cluster.primary(VOLUME);
-    set_quota(full);
-    fallocate_large_file(mount);
+    let file = file_with_unnoticed_hole(mount);
+    let filler = fill_disk(&full.brick("disk"));
+    fill_hole(&file).unwrap();
+    drop(file);
     let now = &cluster.primary(VOLUME).name;
     assert_ne!(
         now, &full.name,
-        "the replica with the exceeded quota is still primary"
+        "the replica with the full disk is still primary"
     );
     fs::write(mount.join("missed"), "by the full copy").unwrap();
-    lift_quota(full);
+    fs::remove_file(filler).unwrap();
     finish(volume);
 }

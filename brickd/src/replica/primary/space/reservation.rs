@@ -1,0 +1,262 @@
+//! Reserves the space of a large change on every replica before the change is ordered.
+//!
+//! A disk may be shared by bricks of any set, volume or brickd process, and by other programs. The
+//! only account that they all share is the file system's. So each replica first allocates the blocks
+//! in the file, without changing its size or content. Nobody else can take them afterwards.
+//!
+//! A reservation is an ordered change, but the only one that may fail on an in-sync replica. The
+//! primary learns of a failure from a heartbeat reply. It then frees the blocks on all replicas, and
+//! the operation fails with ENOSPC. After a failover in between, they stay with the file.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mortar_common::{BrickId, FsError, Gfid};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, Extent, FallocateStep, SetAttrStep};
+
+use super::{REFRESH_POLL, REFRESH_TIMEOUT, SpaceTracker};
+use crate::brick::BrickError;
+use crate::replica::primary::order::ChangeError;
+use crate::replica::primary::plan::{Planned, Space};
+use crate::replica::{Replica, now_ms};
+
+const KEEP_SIZE: u32 = libc::FALLOC_FL_KEEP_SIZE.cast_unsigned();
+const PUNCH_HOLE: u32 = libc::FALLOC_FL_PUNCH_HOLE.cast_unsigned();
+
+/// Number of failed reservations that a replica remembers and reports.
+const FAILURES_MAX: usize = 256;
+/// With more free space than this, a copy reserves none. It is small, and may only share blocks.
+const COPY_RESERVES_BELOW: u64 = 4 << 30;
+/// Maximum number of extents and holes that are examined to undo a reservation. Blocks in later holes
+/// stay with the file, as they do after a failed fallocate(2) on ext4.
+const UNDO_EXTENTS_MAX: usize = 1024;
+
+/// The steps that reserve the space of one change.
+struct Reservation {
+    file: Gfid,
+    steps: Vec<FallocateStep>,
+}
+
+impl Reservation {
+    /// Returns what `planned` must reserve, if anything. `bytes_left` is the replicas' free space.
+    fn of(planned: &Planned, bytes_left: impl FnOnce() -> u64) -> Option<Self> {
+        let is_large = |bytes| bytes > Space::UNRESERVED_BYTES_MAX;
+        let steps = match planned.step()? {
+            Step::Fallocate(step) if step.mode & PUNCH_HOLE == 0 && is_large(step.len) => {
+                vec![FallocateStep {
+                    mode: KEEP_SIZE,
+                    reserve: true,
+                    ..*step
+                }]
+            }
+            Step::CopyRange(step) if is_large(step.len) && bytes_left() < COPY_RESERVES_BELOW => {
+                vec![FallocateStep {
+                    new_mode: step.new_mode,
+                    drop_capability: step.drop_capability,
+                    ..reserve_step(step.to?, step.to_offset..step.to_offset + step.len)
+                }]
+            }
+            Step::TakeOver(step) if is_large(planned.space_bytes) => {
+                let file = step.object?.gfid?;
+                let ranges = step.reserved.iter().map(range_of);
+                ranges.map(|range| reserve_step(file, range)).collect()
+            }
+            _ => return None,
+        };
+        let file = steps.first()?.gfid?;
+        Some(Reservation { file, steps })
+    }
+}
+
+fn range_of(extent: &Extent) -> Range<u64> {
+    extent.offset..extent.offset.saturating_add(extent.len)
+}
+
+fn reserve_step(file: Gfid, range: Range<u64>) -> FallocateStep {
+    FallocateStep {
+        gfid: Some(file),
+        mode: KEEP_SIZE,
+        offset: range.start,
+        len: range.end - range.start,
+        reserve: true,
+        ..FallocateStep::default()
+    }
+}
+
+/// Returns the parts of `range` outside of the sorted ranges `kept`.
+fn without(range: Range<u64>, kept: &[Extent]) -> Vec<Range<u64>> {
+    let (mut parts, mut at) = (Vec::new(), range.start);
+    for kept in kept.iter().map(range_of) {
+        parts.push(at..kept.start.min(range.end));
+        at = at.max(kept.end);
+    }
+    parts.push(at..range.end);
+    parts.retain(|it| !it.is_empty());
+    parts
+}
+
+impl SpaceTracker {
+    /// Returns whether `change` is a reservation that `failure` reports as not fitting, and if so
+    /// records it for the primary.
+    pub(in crate::replica) fn record_if_failed_reservation(
+        &self,
+        change: &Change,
+        failure: &BrickError,
+    ) -> bool {
+        let has_failed = matches!(&change.step, Some(Step::Fallocate(step)) if step.reserve)
+            && matches!(failure.fs_error(), FsError::NoSpace | FsError::Quota);
+        if has_failed {
+            let failed = &mut self.lock().failed_reservations;
+            if failed.len() == FAILURES_MAX {
+                failed.pop_front();
+            }
+            failed.push_back(change.number);
+        }
+        has_failed
+    }
+
+    /// Returns the numbers of the latest reservations that did not fit on the local disk.
+    pub(in crate::replica) fn failed_reservations(&self) -> Vec<u64> {
+        self.lock().failed_reservations.iter().copied().collect()
+    }
+
+    /// Returns whether the reservations `numbers`, which were applied by `since_ms`, fit on the local
+    /// disk and on those of `others`. Returns `None` while that is unknown.
+    fn did_fit(&self, numbers: &[u64], others: &[BrickId], since_ms: u64) -> Option<bool> {
+        let inner = self.lock();
+        let mut fits = !inner
+            .failed_reservations
+            .iter()
+            .any(|it| numbers.contains(it));
+        for brick in others {
+            let report = inner
+                .others
+                .get(brick)
+                .filter(|it| it.queried_ms > since_ms)?;
+            fits &= !report
+                .failed_reservations
+                .iter()
+                .any(|it| numbers.contains(it));
+        }
+        Some(fits)
+    }
+}
+
+impl Replica {
+    /// Allocates the blocks of `planned` on all in-sync replicas, if it is a large change. Returns
+    /// whether it has. The caller holds the change's conflict keys, and has recalled its leases.
+    ///
+    /// # Errors
+    /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime are
+    /// then unchanged.
+    pub(in crate::replica) fn reserve_space(
+        self: &Arc<Self>,
+        planned: &Planned,
+    ) -> Result<bool, ChangeError> {
+        let Some(reservation) = Reservation::of(planned, || self.space_left().bytes_left) else {
+            return Ok(false);
+        };
+        let undo = self
+            .undo_steps(&reservation)
+            .map_err(|_| ChangeError::Failed)?;
+        let steps = reservation.steps.into_iter().map(Step::Fallocate);
+        let numbers = steps.map(|step| self.order_internal(step));
+        if self.wait_until_reported(&numbers.collect::<Result<Vec<_>, _>>()?) {
+            return Ok(true);
+        }
+        for step in undo {
+            self.order_internal(step)?;
+        }
+        // Otherwise other changes would be refused until the next heartbeat.
+        self.refresh_local_disk();
+        self.request_space_reports();
+        Err(ChangeError::NoSpace)
+    }
+
+    /// Returns whether the applied reservations `numbers` fit on all in-sync replicas. A replica
+    /// that neither reports nor is evicted in time counts as full.
+    fn wait_until_reported(&self, numbers: &[u64]) -> bool {
+        let (begin, applied_ms) = (Instant::now(), now_ms());
+        self.refresh_local_disk();
+        let mut pause = Duration::from_millis(1);
+        let mut is_requested = false;
+        while begin.elapsed() < REFRESH_TIMEOUT && !self.is_stopped() {
+            let mut others = self.in_sync_bricks();
+            others.retain(|it| *it != self.setting.me);
+            if let Some(fits) = self.space.did_fit(numbers, &others, applied_ms) {
+                return fits;
+            }
+            // Only a request from a later millisecond is known to follow the reservation.
+            if !is_requested && now_ms() > applied_ms {
+                self.request_space_reports();
+                is_requested = true;
+            }
+            self.wait_for_core_change(pause);
+            pause = (pause + pause / 4).min(REFRESH_POLL);
+        }
+        false
+    }
+
+    /// Returns the steps that will free the blocks of `reservation`, but none that the file has now.
+    fn undo_steps(&self, reservation: &Reservation) -> Result<Vec<Step>, BrickError> {
+        let file = reservation.file;
+        let object = self.store.object(file)?;
+        let kept = self.store.preallocated_ranges(file)?;
+        let (mut steps, mut extents) = (Vec::new(), 0..UNDO_EXTENTS_MAX);
+        for step in &reservation.steps {
+            let (mut at, end) = (step.offset, step.offset + step.len);
+            while at < end
+                && extents.next().is_some()
+                && let Some((start, len, is_hole)) = self.store.next_extent(file, at)?
+            {
+                at = start.saturating_add(len);
+                let holes = is_hole.then(|| without(start..at.min(end), &kept));
+                steps.extend(holes.into_iter().flatten().map(|hole| {
+                    Step::Fallocate(FallocateStep {
+                        mode: PUNCH_HOLE | KEEP_SIZE,
+                        reserve: false,
+                        ..reserve_step(file, hole)
+                    })
+                }));
+            }
+        }
+        let set = |size| {
+            Step::Setattr(SetAttrStep {
+                gfid: Some(file),
+                size,
+                mtime: object.mtime,
+                ..SetAttrStep::default()
+            })
+        };
+        if reservation
+            .steps
+            .iter()
+            .any(|it| it.offset + it.len > object.size)
+        {
+            // ext4 punches no holes past the end of a file. A truncation frees all blocks there.
+            steps.push(set(Some(object.size)));
+            let past_end = kept.iter().map(range_of).filter(|it| it.end > object.size);
+            steps.extend(
+                past_end.map(|it| {
+                    Step::Fallocate(reserve_step(file, it.start.max(object.size)..it.end))
+                }),
+            );
+        }
+        steps.push(set(None));
+        Ok(steps)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn preallocated_ranges_are_left_out_of_a_hole() {
+        let kept = [(0, 12), (20, 5), (40, 10)].map(|(offset, len)| Extent { offset, len });
+        assert_eq!(without(10..30, &kept), [12..20, 25..30]);
+        assert_eq!(without(41..45, &kept), []);
+    }
+}

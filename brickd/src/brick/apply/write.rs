@@ -8,7 +8,7 @@ use rustix::io::Errno;
 
 use super::{ChangeStamp, required_gfid};
 use crate::brick::inner::{Inner, is_full};
-use crate::brick::inode_cache::Touch;
+use crate::brick::inode_cache::{CachedInode, Touch};
 use crate::brick::lost_ranges::FileLosses;
 use crate::brick::{SpaceClass, durable};
 use crate::steps::BLOCK_BYTES;
@@ -28,10 +28,13 @@ impl Inner {
         }
         let gfid = required_gfid(step.gfid)?;
         let (inode, fd) = self.file(gfid)?;
-        let write = || durable::write_all(&fd, step.offset, payload);
         let spans_pages = step.offset % BLOCK_BYTES + u64::from(step.len) > BLOCK_BYTES;
-        let stat = spans_pages.then(|| rustix::fs::fstat(&fd)).transpose()?;
-        match stat.map(|it| it.st_size.max(0).cast_unsigned()) {
+        let size = spans_pages.then(|| size_of_file(&fd)).transpose()?;
+        let write = || {
+            durable::write_all(&fd, step.offset, payload)
+                .or_else(|error| self.fail_partial(error, stamp, (&inode, &fd), size))
+        };
+        match size {
             Some(size) if size < step.offset.saturating_add(step.len.into()) => {
                 inode.growth.extend(size, write)?
             }
@@ -72,11 +75,12 @@ impl Inner {
             self.touch(&inode, Touch::Allocation, stamp.time, stamp.number);
             return reserved;
         }
+        let size = size_of_file(&fd)?;
         match rustix::fs::fallocate(&fd, mode, step.offset, step.len) {
-            Ok(()) => {}
-            Err(Errno::OPNOTSUPP) => emulate_fallocate(&fd, mode, step.offset, step.len)?,
-            Err(error) => return Err(error),
+            Err(Errno::OPNOTSUPP) => emulate_fallocate(&fd, mode, step.offset, step.len),
+            done => done,
         }
+        .or_else(|error| self.fail_partial(error, stamp, (&inode, &fd), Some(size)))?;
         if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
             FileLosses::of(&inode, &fd).clear(step.offset..step.offset.saturating_add(step.len))?;
         }
@@ -94,17 +98,43 @@ impl Inner {
         let (source, from) = self.file(required_gfid(step.from)?)?;
         let (inode, to) = self.file(required_gfid(step.to)?)?;
         let read = step.from_offset..step.from_offset.saturating_add(step.len);
+        let size = size_of_file(&to)?;
         match FileLosses::of(&source, &from).checked_read(read, || copy(&from, &to, step)) {
             Ok(()) => {
                 FileLosses::of(&inode, &to).clear(step.to_offset..step.to_offset + step.len)?
             }
             Err(Errno::IO) => self.copy_readable(step)?,
-            Err(error) => return Err(error),
+            Err(error) => return self.fail_partial(error, stamp, (&inode, &to), Some(size)),
         }
         self.clear_privileges(&inode, &to, step.new_mode, step.drop_capability)?;
         self.touch(&inode, Touch::Content, stamp.time, stamp.number);
         Ok(())
     }
+
+    /// Returns `error`, with which a change of file data has failed. On a full disk the change may be
+    /// partial, and the primary may discard it. So first restores the file's `old_size`, and advances
+    /// its version.
+    fn fail_partial(
+        &self,
+        error: Errno,
+        stamp: ChangeStamp,
+        (inode, fd): (&CachedInode, &OwnedFd),
+        old_size: Option<u64>,
+    ) -> Result<(), Errno> {
+        if is_full(error) {
+            self.touch(inode, Touch::Content, stamp.time, stamp.number);
+            if let Some(size) = old_size
+                && size_of_file(fd)? != size
+            {
+                rustix::fs::ftruncate(fd, size)?;
+            }
+        }
+        Err(error)
+    }
+}
+
+fn size_of_file(fd: &OwnedFd) -> Result<u64, Errno> {
+    Ok(rustix::fs::fstat(fd)?.st_size.max(0).cast_unsigned())
 }
 
 fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno> {
@@ -156,7 +186,7 @@ fn emulate_fallocate(
     offset: u64,
     len: u64,
 ) -> Result<(), Errno> {
-    let size = rustix::fs::fstat(fd)?.st_size.max(0).cast_unsigned();
+    let size = size_of_file(fd)?;
     let end = offset.checked_add(len).ok_or(Errno::FBIG)?;
     if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
         let zeros = vec![0; COPY_BYTES];

@@ -146,6 +146,26 @@ impl Core {
         self.pending.get(&number).is_some_and(has_applied)
     }
 
+    /// Returns whether this primary may complete a change of `epoch` without applying it. No other
+    /// replica that counts as in sync may have the change, not even across a partition.
+    pub fn may_discard(&self, epoch: Option<EpochRef>) -> bool {
+        self.role == Role::Primary
+            && self.newer.is_none()
+            && self.links.is_empty()
+            && (!self.standalone || epoch == Some(self.epoch_ref()))
+    }
+
+    /// Completes change `number` without applying it; see [`Core::may_discard`]. Restarts all heals,
+    /// because their targets may have applied it. Their heal logs must already list it.
+    pub fn on_discarded(&mut self, number: u64, now_ms: u64) -> Vec<Command> {
+        let mut out = Vec::new();
+        for brick in Vec::from_iter(self.syncing.keys().copied()) {
+            self.abort_heal(brick, now_ms, &mut out);
+        }
+        out.extend(self.on_applied(number, now_ms));
+        out
+    }
+
     /// Records that the local apply of change `number` is waiting for free space. Restarts its
     /// stall timer, so that a full disk is not mistaken for a hung one.
     pub fn note_waiting_for_space(&mut self, number: u64, now_ms: u64) {

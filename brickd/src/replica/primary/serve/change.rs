@@ -302,16 +302,22 @@ impl Replica {
             Work::MemoryOnly(_) | Work::Disk(_) => (WaitFor::Everyone, Lease::Confirmed),
         };
         if matches!(operation.op.op, Some(OpKind::Update(_))) {
-            self.order_pipelined(&planned, operation, guard)?;
-            return Ok(Attempt::Applied(planned, lease));
+            return match self.order_pipelined(&planned, operation, guard) {
+                Ok(()) => Ok(Attempt::Applied(planned, lease)),
+                Err(ChangeError::NoSpace) => Ok(Attempt::Refused(FsError::NoSpace)),
+                Err(error) => Err(error.into()),
+            };
         }
         let payload_bytes = operation.payload.len().min(planned.payload_bytes as usize);
         let payload = operation.payload.slice(..payload_bytes);
         let first_origin = planned.origin_of_step(0, origin);
         let is_first_effect = planned.remote_objects.is_empty();
-        let not_served = |error| match error {
-            ChangeError::NotNow(why) if is_first_effect => NotServed::from(why).without_effect(),
-            error => NotServed::from(error),
+        let failed = |error| match error {
+            ChangeError::NoSpace => Ok(Attempt::Refused(FsError::NoSpace)),
+            ChangeError::NotNow(why) if is_first_effect => {
+                Err(NotServed::from(why).without_effect())
+            }
+            error => Err(NotServed::from(error)),
         };
         // A merge would take the reservation for a conflicting change.
         if request.split_work() == SplitWork::SplitNone {
@@ -319,8 +325,7 @@ impl Replica {
                 // The replicas' figures already include it.
                 Ok(true) => planned.space_bytes = 0,
                 Ok(false) => {}
-                Err(ChangeError::NoSpace) => return Ok(Attempt::Refused(FsError::NoSpace)),
-                Err(error) => return Err(not_served(error)),
+                Err(error) => return failed(error),
             }
         }
         let mut step_at = |time| {
@@ -328,12 +333,16 @@ impl Replica {
             planned.step().cloned()
         };
         let ordered = self.order(&mut step_at, payload, first_origin, wait, READY_TIMEOUT);
-        let (numbered, waiter) = ordered.map_err(not_served)?;
+        let (numbered, waiter) = match ordered {
+            Ok(ordered) => ordered,
+            Err(error) => return failed(error),
+        };
         self.space
             .charge(planned.space_bytes, planned.space_objects);
         let (mut guard, last) = (Some(guard), planned.next_steps.len());
-        self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0))
-            .map_err(not_served)?;
+        if let Err(error) = self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0)) {
+            return failed(error);
+        }
         for (at, step) in (1..).zip(&planned.next_steps) {
             let origin = planned.origin_of_step(at, origin);
             self.order_recalled(step.clone(), origin, guard.take_if(|_| at == last))?;

@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use mortar_proto::data::change::Step;
 
-use super::{NotServed, Operation, READY_TIMEOUT};
+use super::{Operation, READY_TIMEOUT};
 use crate::replica::Replica;
 use crate::replica::core::WaitFor;
 use crate::replica::primary::conflict_scheduler::KeyGuard;
+use crate::replica::primary::order::ChangeError;
+use crate::replica::primary::pending::Waiter;
 use crate::replica::primary::plan::Planned;
+use crate::replica::primary::streams::OrderedChange;
 
 impl Replica {
     /// Blocks until all in-sync replicas have applied the steps of `planned`. Releases `guard` once the
@@ -20,7 +23,7 @@ impl Replica {
         planned: &Planned,
         operation: &Operation<'_>,
         guard: KeyGuard<'_>,
-    ) -> Result<(), NotServed> {
+    ) -> Result<(), ChangeError> {
         self.space
             .charge(planned.space_bytes, planned.space_objects);
         let (mut input, mut in_flight) = (operation.payload.clone(), Vec::new());
@@ -45,16 +48,31 @@ impl Replica {
             };
             let ordered = order(Duration::ZERO).or_else(|_| {
                 // A joining replica waits for the changes in flight.
-                in_flight.drain(..).try_for_each(|(change, waiter)| {
-                    self.complete_change(&change, &waiter, None)
-                })?;
+                self.complete_all(&std::mem::take(&mut in_flight), None)?;
                 order(READY_TIMEOUT)
             });
             in_flight.push(ordered?);
         }
-        let mut guard = Some(guard);
-        for (at, (change, waiter)) in (1..).zip(&in_flight) {
-            self.complete_change(change, waiter, guard.take_if(|_| at == in_flight.len()))?;
+        self.complete_all(&in_flight, Some(guard))
+    }
+
+    /// Completes `changes` in sequence. Releases `guard` once the last is applied locally.
+    fn complete_all(
+        self: &Arc<Self>,
+        changes: &[(Arc<OrderedChange>, Arc<Waiter>)],
+        mut guard: Option<KeyGuard<'_>>,
+    ) -> Result<(), ChangeError> {
+        for (done, (change, waiter)) in (1..).zip(changes) {
+            match self.complete_change(change, waiter, guard.take_if(|_| done == changes.len())) {
+                Ok(()) => {}
+                Err(ChangeError::NoSpace) => {
+                    // The last change would record a success in the reply cache.
+                    let mut rest = changes[done..].iter();
+                    rest.try_for_each(|(change, _)| self.discard_when_possible(change))?;
+                    return Err(ChangeError::NoSpace);
+                }
+                Err(error) => return Err(error),
+            }
         }
         Ok(())
     }

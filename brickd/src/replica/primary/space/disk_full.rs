@@ -3,11 +3,14 @@
 //!
 //! Part of the brick's reserve covers this case. If that is not enough, the replica leaves the
 //! epoch once another one has applied the change, and rejoins automatically when space is
-//! available. The last replica waits instead.
+//! available. The last replica cannot leave. It discards a change of file data, which then fails with
+//! ENOSPC and releases the file for its removal. Any other change waits for free space.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mortar_common::FsError;
+use mortar_proto::data::change::Step;
 use tracing::info;
 
 use crate::brick::{BrickError, SpaceClass};
@@ -27,13 +30,25 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Free bytes required to restart a replica that fenced itself on a full disk.
 const START_BYTES_MIN: u64 = 1 << 20;
 
+/// Returns whether `failure` is ENOSPC or EDQUOT.
+pub(super) fn is_disk_full(failure: &BrickError) -> bool {
+    matches!(failure.fs_error(), FsError::NoSpace | FsError::Quota)
+}
+
+/// Returns whether `step` is one of those that leave a file's size unchanged if they do not fit.
+fn adds_file_data(step: &Step) -> bool {
+    matches!(step, Step::Write(_) | Step::CopyRange(_))
+        || matches!(step, Step::Fallocate(it) if !it.lose)
+}
+
 impl Replica {
     /// Applies a replicated change on the primary, retrying while the disk is full. The retries
     /// delay only the changes that conflict with this one. Gives up if this replica stops or is no
     /// longer primary.
     ///
     /// Takes the brick offline if the error is not a lack of resources, or if the disk stays full
-    /// for `STEP_DOWN_AFTER` and another replica has applied the change.
+    /// for `STEP_DOWN_AFTER` and another replica has applied the change. Returns
+    /// [`ChangeError::NoSpace`] if it has discarded the change, which is then complete.
     pub(in crate::replica) fn apply_as_primary(
         self: &Arc<Self>,
         numbered: &OrderedChange,
@@ -49,12 +64,50 @@ impl Replica {
                 self.disk_failed(&failure);
                 return Err(ChangeError::Failed);
             }
+            let adds_data = numbered.change.step.as_ref().is_some_and(adds_file_data);
+            if adds_data && is_disk_full(&failure) && self.discard(numbered) {
+                info!(number, %failure, "the only in-sync replica is full: a change fails with ENOSPC");
+                return Err(ChangeError::NoSpace);
+            }
             wait_guard.get_or_insert_with(|| self.space.register_waiter(number, &failure));
             if self.stop.sleep(RETRY_DELAY) || self.role().0 != Role::Primary {
                 return Err(ChangeError::Abandoned);
             }
             self.lock_core().note_waiting_for_space(number, now_ms());
         }
+    }
+
+    /// Completes an ordered change without applying it, if this is the only in-sync replica. Returns
+    /// whether it has. Heals and migrations copy whatever a failed attempt has left in the file.
+    fn discard(self: &Arc<Self>, numbered: &OrderedChange) -> bool {
+        let change = &numbered.change;
+        if !self.lock_core().may_discard(change.epoch) {
+            return false;
+        }
+        let partners = self.partner_bricks().into_iter();
+        let mut logs = partners.filter_map(|brick| self.heal_tracker.heal_log(brick));
+        if !logs.all(|log| log.mark(change).is_ok()) {
+            return false;
+        }
+        self.write_tracker.record_change(change);
+        self.event(|core, now| core.on_discarded(change.number, now));
+        true
+    }
+
+    /// Discards a change that follows a discarded one of the same operation. Retries while a heal log
+    /// cannot be written, unless this replica stops or is no longer primary.
+    pub(in crate::replica) fn discard_when_possible(
+        self: &Arc<Self>,
+        numbered: &OrderedChange,
+    ) -> Result<(), ChangeError> {
+        while !self.discard(numbered) {
+            if self.stop.sleep(RETRY_DELAY) || self.role().0 != Role::Primary {
+                return Err(ChangeError::Abandoned);
+            }
+            self.lock_core()
+                .note_waiting_for_space(numbered.change.number, now_ms());
+        }
+        Ok(())
     }
 
     /// Runs `write`, a metadata write that this replica cannot continue without, retrying while the

@@ -12,10 +12,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mortar_common::{BrickId, FsError, Gfid};
+use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Extent, FallocateStep, SetAttrStep};
 
+use super::disk_full::is_disk_full;
 use super::{REFRESH_POLL, REFRESH_TIMEOUT, SpaceTracker};
 use crate::brick::BrickError;
 use crate::replica::primary::order::ChangeError;
@@ -106,7 +107,7 @@ impl SpaceTracker {
         failure: &BrickError,
     ) -> bool {
         let has_failed = matches!(&change.step, Some(Step::Fallocate(step)) if step.reserve)
-            && matches!(failure.fs_error(), FsError::NoSpace | FsError::Quota);
+            && is_disk_full(failure);
         if has_failed {
             let failed = &mut self.lock().failed_reservations;
             if failed.len() == FAILURES_MAX {

@@ -287,3 +287,21 @@ fn replica_evicted_for_enospc_rejoins_automatically() {
     fs::remove_file(filler).unwrap();
     finish(volume);
 }
+
+/// The backup is evicted, and the primary has nobody to hand over to.
+#[test(also(WriteBehind))]
+fn admitted_write_that_fits_on_no_disk_fails_and_releases_its_file() {
+    let volume = volume_on_small_disks(["mkfs.ext4 -q -F -m 0"; 2], [2 * DISK_MIB; 2]);
+    let (cluster, mount) = &volume;
+    let file = file_with_unnoticed_hole(mount);
+    let fillers = ["gfs01", "gfs02"].map(|name| fill_disk(&cluster.host(name).brick("disk")));
+    let writer = thread::spawn(move || fill_hole(&file).and_then(|()| file.sync_all()));
+    wait_until(TIMEOUT / 2, "the write returns", || writer.is_finished());
+    let error = writer.join().unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
+    fs::rename(mount.join("much"), mount.join("partial")).unwrap();
+    fillers.iter().for_each(|it| fs::remove_file(it).unwrap());
+    assert_replicas_equal(cluster);
+    fs::remove_file(mount.join("partial")).unwrap();
+    finish(volume);
+}

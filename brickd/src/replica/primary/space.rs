@@ -4,6 +4,9 @@
 //! measurement, so that a fast writer cannot run into the reserve between two measurements. A large
 //! change does not rely on these figures: it first allocates its blocks (`space/reservation.rs`).
 //!
+//! Other bricks on a disk spend the same free space. So a measurement covers only a small share of it,
+//! after which all disks are measured again. Together the bricks then overrun far less than the reserve.
+//!
 //! A change that does not fit is checked once more, against the space that all replicas report
 //! after they have applied every earlier change. Space can lag for two reasons. A replica with a
 //! busy disk frees the space of a removal some time after acknowledging it. And a new primary frees
@@ -22,12 +25,15 @@ use mortar_common::BrickId;
 use mortar_common::placement::policy::is_nearly_full;
 use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};
 
-use super::plan::{Space, min_statfs, per_set_share, reserve_fits_pointer};
+use super::plan::{Planned, Space, min_statfs, per_set_share, reserve_fits_pointer};
 use crate::brick::free_space_of;
 use crate::replica::{Replica, now_ms};
 
 /// Maximum age of the cached measurement of the local disk.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
+/// A measurement covers changes of the free space divided by this, but at least [`COVERED_BYTES_MIN`].
+const COVERED_SHARE: u64 = 32;
+const COVERED_BYTES_MIN: u64 = 8 << 20;
 /// How long a change that does not fit waits for earlier changes to be applied and for fresh free
 /// space reports. A replica that takes longer is evicted.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,6 +60,10 @@ pub enum SelfFenceReason {
 #[derive(Default)]
 struct Inner {
     own: Option<Measured>,
+    /// The bytes of ordered changes that are not complete. A measurement may not include them.
+    in_flight_bytes: u64,
+    /// The bytes that may still be ordered before all disks are measured again.
+    covered_bytes: u64,
     others: HashMap<BrickId, SpaceReport>,
     /// When each heal target was last queried for its free space.
     queried_ms: HashMap<BrickId, u64>,
@@ -63,6 +73,22 @@ struct Inner {
     refused: Option<(Instant, String)>,
     /// The numbers of the latest reservations that did not fit on the local disk.
     failed_reservations: VecDeque<u64>,
+}
+
+/// Counts the bytes of a change as in flight until it is dropped.
+pub(in crate::replica) struct Charge<'a> {
+    tracker: &'a SpaceTracker,
+    bytes: u64,
+    /// The change has used up what the last measurements cover.
+    needs_measurement: bool,
+}
+
+impl Drop for Charge<'_> {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            self.tracker.lock().in_flight_bytes -= self.bytes;
+        }
+    }
 }
 
 /// Measures the local disk, with the reserves subtracted.
@@ -87,6 +113,15 @@ struct SpaceReport {
     failed_reservations: Vec<u64>,
 }
 
+impl Inner {
+    /// Returns the free space of `disk`, less the changes in flight.
+    fn unclaimed(&self, disk: &StatFs) -> DiskSpace {
+        let mut free = free_space_of(disk);
+        subtract(&mut free, self.in_flight_bytes, 0);
+        free
+    }
+}
+
 impl SpaceTracker {
     /// Records the free space that another replica reports in a heartbeat reply. An older release
     /// reports only its free bytes.
@@ -96,25 +131,37 @@ impl SpaceTracker {
             blocks_available: answer.free_bytes,
             ..StatFs::default()
         });
+        let mut inner = self.lock();
         let report = SpaceReport {
             queried_ms: answer.sent,
-            free: free_space_of(&disk),
+            free: inner.unclaimed(&disk),
             disk,
             for_heal: answer.for_heal,
             failed_reservations: answer.failed_reservations.clone(),
         };
         let brick = BrickId(answer.from_brick);
-        self.lock().others.insert(brick, report);
+        inner.others.insert(brick, report);
     }
 
     /// Subtracts the `bytes` and inodes (`objects`) of a newly ordered change from the cached free
     /// space of every replica.
-    pub fn charge(&self, bytes: u64, objects: u64) {
+    fn charge(&self, bytes: u64, objects: u64) -> Charge<'_> {
         let mut inner = self.lock();
         let Inner { own, others, .. } = &mut *inner;
         let own = own.iter_mut().map(|measured| &mut measured.free);
+        let mut least_bytes = u64::MAX;
         for free in own.chain(others.values_mut().map(|report| &mut report.free)) {
             subtract(free, bytes, objects);
+            least_bytes = least_bytes.min(free.bytes);
+        }
+        let share = (least_bytes / COVERED_SHARE).max(COVERED_BYTES_MIN);
+        let covered = inner.covered_bytes.min(share).checked_sub(bytes);
+        inner.covered_bytes = covered.unwrap_or(share);
+        inner.in_flight_bytes += bytes;
+        Charge {
+            tracker: self,
+            bytes,
+            needs_measurement: covered.is_none(),
         }
     }
 
@@ -169,7 +216,7 @@ impl SpaceTracker {
             return own.free;
         }
         let disk = measure();
-        let free = free_space_of(&disk);
+        let free = inner.unclaimed(&disk);
         let at = Instant::now();
         inner.own = Some(Measured { at, free, disk });
         free
@@ -187,6 +234,19 @@ impl Replica {
         let disk = self.measure_disk();
         self.space.local_free(&|| disk, Duration::ZERO);
         disk
+    }
+
+    /// Subtracts the space of `planned`, which is being ordered, from the free space of every replica.
+    /// The caller keeps the result until the change is complete.
+    pub(in crate::replica) fn charge_space(&self, planned: &Planned) -> Charge<'_> {
+        let charge = self
+            .space
+            .charge(planned.space_bytes, planned.space_objects);
+        if charge.needs_measurement {
+            self.refresh_local_disk();
+            self.request_space_reports();
+        }
+        charge
     }
 
     /// Returns the minimum free space (bytes and inodes) across all in-sync replicas. Uses cached
@@ -320,6 +380,39 @@ mod tests {
         assert!(
             left == (600, 0) || left == (1000, 90),
             "{left:?} is neither the accounted nor the measured free space"
+        );
+    }
+
+    #[test]
+    fn a_measurement_does_not_forget_the_changes_in_flight() {
+        let disks = SpaceTracker::default();
+        let charge = disks.charge(200, 0);
+        learned(&disks, OTHER, 1, disk(300, 95));
+        assert_eq!(left(&disks, disk(1000, 90)).0, 100);
+        drop(charge);
+        learned(&disks, OTHER, 2, disk(300, 95));
+        assert_eq!(left(&disks, disk(1000, 90)).0, 300);
+    }
+
+    /// No measurement expires and no heartbeat is due while the bricks write.
+    #[test]
+    fn bricks_on_one_disk_do_not_each_spend_its_free_space() {
+        const WRITE: u64 = 1 << 20;
+        const FREE: u64 = 1000 * WRITE;
+        let (bricks, mut used) = ([(); 4].map(|()| SpaceTracker::default()), 0);
+        let measure = |brick, used| learned(brick, OTHER, 1, disk(FREE.saturating_sub(used), 9));
+        bricks.iter().for_each(|brick| measure(brick, 0));
+        for brick in bricks.iter().cycle().take(4000) {
+            if left(brick, disk(u64::MAX, 9)).0 >= WRITE {
+                used += WRITE;
+                if brick.charge(WRITE, 0).needs_measurement {
+                    measure(brick, used);
+                }
+            }
+        }
+        assert!(
+            (FREE..=FREE + 4 * COVERED_BYTES_MIN).contains(&used),
+            "{used}"
         );
     }
 

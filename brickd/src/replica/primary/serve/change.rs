@@ -337,8 +337,7 @@ impl Replica {
             Ok(ordered) => ordered,
             Err(error) => return failed(error),
         };
-        self.space
-            .charge(planned.space_bytes, planned.space_objects);
+        let _charge = self.charge_space(&planned);
         let (mut guard, last) = (Some(guard), planned.next_steps.len());
         if let Err(error) = self.complete_change(&numbered, &waiter, guard.take_if(|_| last == 0)) {
             return failed(error);

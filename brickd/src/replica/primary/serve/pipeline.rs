@@ -24,8 +24,7 @@ impl Replica {
         operation: &Operation<'_>,
         guard: KeyGuard<'_>,
     ) -> Result<(), ChangeError> {
-        self.space
-            .charge(planned.space_bytes, planned.space_objects);
+        let _charge = self.charge_space(planned);
         let (mut input, mut in_flight) = (operation.payload.clone(), Vec::new());
         for (at, step) in planned.steps().enumerate() {
             let payload = input.split_to(if let Step::Write(write) = step {

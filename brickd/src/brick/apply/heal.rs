@@ -1,6 +1,6 @@
 //! Applies heal steps that make an object's metadata and data match the heal source.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use mortar_common::Gfid;
@@ -19,13 +19,28 @@ use crate::brick::handle::Target;
 use crate::brick::inner::Inner;
 use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
 use crate::brick::lost_ranges::FileLosses;
-use crate::brick::{preallocation, xattr};
+use crate::brick::{SpaceClass, preallocation, xattr};
 
 impl Inner {
     pub(super) fn heal_object(
         &self,
         stamp: ChangeStamp,
         step: &HealObjectStep,
+    ) -> Result<(), Errno> {
+        // Other heals to this disk may have been admitted against the same free space.
+        self.set_object(stamp, step, |fd| {
+            let mut ranges = step.reserved.iter();
+            ranges.try_for_each(|it| self.preallocate_within(SpaceClass::Heal, fd, *it))
+        })
+    }
+
+    /// Makes an object match `step`, apart from its data. `preallocate` recreates its preallocated
+    /// ranges if it is a file.
+    fn set_object(
+        &self,
+        stamp: ChangeStamp,
+        step: &HealObjectStep,
+        preallocate: impl FnOnce(&OwnedFd) -> Result<(), Errno>,
     ) -> Result<(), Errno> {
         let object = step.object.as_ref().ok_or(Errno::INVAL)?;
         let gfid = required_gfid(object.gfid)?;
@@ -49,7 +64,7 @@ impl Inner {
             let fd = self.descriptor(&inode)?;
             rustix::fs::ftruncate(&fd, object.size)?;
             FileLosses::of(&inode, &fd).clear(object.size..u64::MAX)?;
-            preallocation::preallocate(&fd, &step.reserved)?;
+            preallocate(&fd)?;
         }
         let target = self.target(&inode)?;
         self.set_owner(&target, Some(object.uid), Some(object.gid))?;
@@ -163,7 +178,10 @@ impl Inner {
             object,
             ..step.clone()
         };
-        self.heal_object(stamp, &step)
+        // The primary has reserved the space.
+        self.set_object(stamp, &step, |fd| {
+            preallocation::preallocate(fd, &step.reserved)
+        })
     }
 
     pub(super) fn heal_data(&self, step: &HealDataStep, payload: &[u8]) -> Result<(), Errno> {

@@ -10,7 +10,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use tests::cluster::{Cluster, Mount, VOLUME, assert_bricks_equal, wait_until};
 
-use super::{DISK_MIB, SPACE_FREED_TIMEOUT};
+use super::{DISK_MIB, HEAL_TIMEOUT, SPACE_FREED_TIMEOUT};
 
 const MIB: u64 = 1 << 20;
 const HOSTS: [&str; 2] = ["gfs01", "gfs02"];
@@ -121,4 +121,52 @@ fn concurrent_fallocates_of_two_volumes_do_not_overfill_their_disk() {
     drop(file);
     other.unmount();
     assert_never_evicted(&cluster, mount, &disk);
+}
+
+/// Each primary sees enough free space on the disk for its own heal.
+#[test]
+fn heals_of_two_volumes_leave_the_reserve_of_their_disk() {
+    const VOLUMES: [&str; 2] = [VOLUME, "v02"];
+    let cluster = Cluster::new(&["gfs01", "gfs02", "client"]);
+    let [large, small] = HOSTS.map(|name| cluster.host(name));
+    large.small_disk(4 * DISK_MIB, "rw");
+    small.small_disk(2 * DISK_MIB, "rw");
+    let bricks = |volume| [large, small].map(|it| it.brick_spec(&format!("disk/{volume}")));
+    cluster.bootstrap_single_set(&HOSTS, &bricks(VOLUME));
+    let create = format!(
+        "volume create v02 replica 2 {} force",
+        bricks("v02").join(" ")
+    );
+    large.mortar(&create).ok();
+    large.mortar("volume start v02").ok();
+    cluster.wait_in_sync("v02");
+    let mounts = VOLUMES.map(|it| cluster.mount("client", &format!("gfs01,gfs02:/{it}"), ""));
+    let bytes = available(mounts[0].path()) / 100 * 95;
+    small.stop_brickd();
+    for mount in &mounts {
+        assert_eq!(
+            allocate(&File::create(mount.join("image")).unwrap(), bytes),
+            Ok(())
+        );
+    }
+    small.start_brickd();
+    let disk = small.brick("disk");
+    wait_until(HEAL_TIMEOUT, "one of the heals ends", || {
+        assert!(
+            available(&disk) > 64 * MIB,
+            "the heals have filled the disk"
+        );
+        let log = fs::read_to_string(large.log()).unwrap();
+        log.contains("heal ended")
+    });
+    assert!(
+        available(&disk) > 64 * MIB,
+        "the heals have filled the disk"
+    );
+    fs::remove_file(mounts[0].join("image")).unwrap();
+    for volume in VOLUMES {
+        cluster.wait_healed(volume);
+        let [one, other] = [large, small].map(|it| it.brick(&format!("disk/{volume}")));
+        assert_bricks_equal(&one, &other);
+    }
 }

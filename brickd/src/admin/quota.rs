@@ -15,12 +15,13 @@ use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::change_quotas::What;
 use mortar_proto::registry::{
-    ChangeQuotas, Limit, Quota, QuotaState, Quotas, SwapQuota, Volume, VolumeStatus, command,
+    ChangeQuotas, Command, Limit, Quota, QuotaState, Quotas, SwapQuota, View, Volume, VolumeStatus,
+    command,
 };
 
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use crate::options::{Access, Options};
-use crate::registry::quotas_disabled;
+use crate::registry::{apply, quotas_disabled};
 use tree::{Node, Tree, components};
 
 /// How long a command waits for its scan or deletion, and for the bricks to enforce a limit.
@@ -173,11 +174,10 @@ impl AdminService {
                     detach_claim(quota);
                 }
             };
-            let id = self.update_quota(&volume.name, old.clone(), remove).await?;
-            if old.is_provisioned && resource == Resource::Bytes {
-                self.unmark_claim(volume, &old).await;
+            if old.is_provisioned && changed(&old, remove).is_none_or(|it| !it.is_provisioned) {
+                return self.release_claim(volume, old, remove).await;
             }
-            return Ok(id);
+            return self.update_quota(&volume.name, old, remove).await;
         }
         let (quotas, owned) = (enabled(volume)?, path.to_owned());
         let root = self
@@ -190,6 +190,35 @@ impl AdminService {
             }
             None => self.add_quota(volume, root, path, set).await,
         }
+    }
+
+    /// Applies a `change` that detaches a directory from its claim. The mark goes first, so that no
+    /// registry records a cancellation that its own rollback could undo.
+    async fn release_claim(
+        &self,
+        volume: &Volume,
+        old: Quota,
+        change: impl Fn(&mut Quota),
+    ) -> Result<u32, Refusal> {
+        let swap = SwapQuota {
+            new: changed(&old, &change),
+            old: Some(old.clone()),
+        };
+        let what = Some(command::What::ChangeQuotas(ChangeQuotas {
+            volume: volume.name.clone(),
+            what: Some(What::Swap(swap)),
+        }));
+        // A command that the registry refuses must leave the mark.
+        let dry_run = apply(&mut View::clone(&self.registry.view()), &Command { what });
+        if !dry_run.refusal.is_empty() {
+            return Err(Refusal(dry_run.refusal));
+        }
+        self.unmark_claim(volume, &old).await?;
+        // A running deletion detaches the directory itself when it misses the mark.
+        let volume = self.current_volume(&volume.name).await?;
+        let current = enabled(&volume)?.projects.get(&old.id).cloned();
+        self.update_quota(&volume.name, current.unwrap_or(old), change)
+            .await
     }
 
     async fn provision(
@@ -360,22 +389,15 @@ impl AdminService {
         Ok(new)
     }
 
-    /// A quota ends with its last limit.
     async fn update_quota(
         &self,
         name: &str,
         old: Quota,
         change: impl FnOnce(&mut Quota),
     ) -> Result<u32, Refusal> {
-        let (id, mut new) = (old.id, old.clone());
-        change(&mut new);
-        if new != old {
-            self.swap_quota(
-                name,
-                Some(old),
-                Some(new).filter(|it| it.bytes.or(it.objects).is_some()),
-            )
-            .await?;
+        let (id, new) = (old.id, changed(&old, change));
+        if new.as_ref() != Some(&old) {
+            self.swap_quota(name, Some(old), new).await?;
         }
         Ok(id)
     }
@@ -457,6 +479,13 @@ fn quota_of_claim<'a>(quotas: &'a Quotas, request: &VolumeQuotaRequest) -> Optio
     let own = quotas.projects.get(&request.project);
     own.filter(|it| request.path.is_empty() || it.path == request.path)
         .or_else(|| quotas.at(&request.path).filter(|it| !it.is_provisioned))
+}
+
+/// Returns `old` after `change`. A quota ends with its last limit.
+fn changed(old: &Quota, change: impl FnOnce(&mut Quota)) -> Option<Quota> {
+    let mut new = old.clone();
+    change(&mut new);
+    (new == *old || new.bytes.or(new.objects).is_some()).then_some(new)
 }
 
 /// Makes the directory outlive its claim, also if a deletion is in progress.

@@ -4,14 +4,14 @@
 //! walk confirms its order at short intervals, and stops if it cannot.
 //!
 //! A rollback of the registry can revive a cancelled order. So the directory must also carry a mark,
-//! which is replicated with its files, and which a cancellation removes.
+//! which is replicated with its files. A cancellation removes it from every replica, or fails.
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::{BrickState, CopyReason, CopyRole};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{GetXattr, RemoveXattr, RmDir, SetXattr, Unlink};
-use mortar_proto::registry::{Quota, View, Volume};
+use mortar_proto::registry::{Quota, View, Volume, VolumeStatus};
 
 use super::tree::{Node, Tree};
 use super::walks::{is_directory, unless_removed};
@@ -72,14 +72,44 @@ impl AdminService {
         .await
     }
 
-    /// Records a committed cancellation in the directory, if its replica set is available.
-    pub(super) async fn unmark_claim(&self, volume: &Volume, quota: &Quota) {
+    /// Removes the mark from every replica of a claim's directory, or fails.
+    pub(super) async fn unmark_claim(&self, volume: &Volume, quota: &Quota) -> Result<(), Refusal> {
         let root = Node::new(quota.root());
-        let unmarked = self.with_tree(volume, &quota.path, move |tree| tree.unmark_claim(root));
-        if let Err(why) = unmarked.await {
-            tracing::warn!(volume = volume.name, quota.path, %why, "a detached directory keeps its \
-                claim mark, so a rollback of the registry could delete it: rename it");
+        self.check_replicas_follow(volume, quota).await?;
+        self.with_tree(volume, &quota.path, move |tree| tree.unmark_claim(root))
+            .await?;
+        // A replica may have been evicted in the meantime.
+        self.check_replicas_follow(volume, quota).await
+    }
+
+    /// Fails if a replica of a claim's directory would miss a change.
+    async fn check_replicas_follow(&self, volume: &Volume, quota: &Quota) -> Result<(), Refusal> {
+        let (name, view) = (&volume.name, self.registry.view());
+        let refusal = |cause: &str, cure: &str| {
+            Err(Refusal(format!(
+                "{} cannot be detached from its claim while {cause}: pause deletions with 'mortar \
+                 volume set {name} features.read-only on', {cure}, and repeat this command",
+                quota.path
+            )))
+        };
+        if volume.status() != VolumeStatus::VolumeStarted {
+            return refusal("the volume is stopped", "start the volume");
         }
+        let layout = volume.layout().map_err(Refusal::new)?;
+        let states = self.brick_states(&view, name).await;
+        let home = layout.home_of(quota.root());
+        let behind = volume.bricks.iter().find(|brick| {
+            (layout.has_migrated() || volume.set_of(brick.id) == home.0)
+                && !states.get(&brick.id).is_some_and(|it| {
+                    matches!(it.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup)
+                })
+        });
+        let Some(brick) = behind else { return Ok(()) };
+        let host = view.peers.get(&brick.peer).map_or("?", |it| &it.host);
+        refusal(
+            &format!("brick {host}:{} is not in sync", brick.path),
+            "bring that brick back or replace it",
+        )
     }
 
     /// Fails if a brick may know of a cancellation that the primaries or the registry lack.

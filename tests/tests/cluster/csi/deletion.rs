@@ -55,6 +55,49 @@ fn removing_the_byte_limit_detaches_a_claim_that_has_an_object_limit() {
     quota(&cluster, "disable").ok();
 }
 
+fn is_marked(cluster: &Cluster, host: &str, dir: &str) -> bool {
+    let dir = cluster.brick(host).join(dir);
+    match rustix::fs::getxattr(&dir, "trusted.mortar-claim", &mut [0; 8]) {
+        Ok(_) => true,
+        Err(rustix::io::Errno::NODATA) => false,
+        Err(error) => panic!("{}: {error}", dir.display()),
+    }
+}
+
+#[test]
+fn cancellation_fails_unless_every_replica_loses_the_mark() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let mortar = |args: &str| cluster.mortar("gfs01", args).ok();
+    let kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    let assert_refused = |cause: &str| {
+        let before = cluster.volume(VOLUME).quotas;
+        let refusal = quota(&cluster, "remove /csi/claim").refused();
+        assert!(refusal.contains(cause), "{refusal}");
+        assert_eq!(cluster.volume(VOLUME).quotas, before);
+        assert!(is_marked(&cluster, "gfs01", "csi/claim"));
+    };
+    mortar("volume stop v01");
+    kubelet.delete(&claim);
+    assert_refused("the volume is stopped");
+
+    // The cure that the refusal names must not let the deletion begin.
+    mortar("volume set v01 features.read-only on");
+    mortar("volume start v01");
+    cluster.wait_in_sync(VOLUME);
+    cluster.host("gfs02").kill_brickd();
+    wait_until(SOON, "the registry has a leader", || {
+        quota(&cluster, "default-soft-limit 70").status.success()
+    });
+    assert_refused("brick gfs02:");
+    cluster.host("gfs02").start_brickd();
+    cluster.wait_in_sync(VOLUME);
+    quota(&cluster, "remove /csi/claim").ok();
+    for host in &PEERS[..2] {
+        assert!(!is_marked(&cluster, host, "csi/claim"), "{host}");
+    }
+}
+
 /// Orders a deletion while the volume is stopped, runs `rebuild`, and starts the volume.
 fn assert_deletion_is_cancelled_by(rebuild: impl FnOnce(&Cluster, &Path)) {
     let cluster = Cluster::three_peers_and(1, &["node"]);

@@ -377,11 +377,11 @@ impl AdminService {
                     new.set_state(QuotaState::QuotaScanning);
                 }
                 // Whoever has moved a provisioned directory wants to keep it.
-                Ok(Quota {
-                    is_provisioned: new.is_provisioned && path == new.path,
-                    path,
-                    ..new
-                })
+                new.is_provisioned &= path == new.path;
+                if !new.is_provisioned {
+                    tree.drop_stale_mark(Node::new(new.root()))?;
+                }
+                Ok(Quota { path, ..new })
             })
             .await?;
         self.update_quota(&volume.name, old.clone(), |it| it.clone_from(&new))

@@ -154,17 +154,37 @@ impl Tree {
         })
     }
 
-    /// Returns whether the directory is marked, and has not passed to a later claim.
-    fn belongs_to_claim(&self, quota: &Quota) -> Result<bool, FsError> {
+    /// Removes the mark, if any, of a directory that no longer belongs to a claim.
+    pub(super) fn drop_stale_mark(&self, root: Node) -> Result<(), FsError> {
+        match self.project_if_marked(root)? {
+            Some(_) => self.unmark_claim(root),
+            None => Ok(()),
+        }
+    }
+
+    fn project_if_marked(&self, root: Node) -> Result<Option<u32>, FsError> {
         let read = GetXattr {
-            gfid: Some(quota.root()),
+            gfid: Some(root.gfid),
             name: CLAIM_XATTR,
         };
-        match self.call_for_object(Node::new(quota.root()), &Op::Getxattr(read)) {
-            Ok(root) => Ok([0, quota.id].contains(&root.project)),
-            Err(FsError::NoAttribute) => Ok(false),
+        match self.call_for_object(root, &Op::Getxattr(read)) {
+            Ok(root) => Ok(Some(root.project)),
+            Err(FsError::NoAttribute) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns whether the directory, now at `path`, is marked and has not passed to a later claim.
+    /// A renamed directory loses its mark, so that it is also kept if it is renamed back.
+    fn is_deletable(&self, quota: &Quota, path: Option<&str>) -> Result<bool, FsError> {
+        let Some(path) = path else { return Ok(false) };
+        let root = Node::new(quota.root());
+        let project = self.project_if_marked(root)?;
+        let is_own = project.is_some_and(|it| [0, quota.id].contains(&it));
+        if is_own && path != quota.path {
+            return self.unmark_claim(root).map(|()| false);
+        }
+        Ok(is_own)
     }
 
     fn delete(
@@ -172,12 +192,9 @@ impl Tree {
         quota: &Quota,
         update_view: impl Fn() -> Result<(), FsError>,
     ) -> Result<Option<String>, FsError> {
-        let is_deletable = |path: &Option<String>| {
-            Ok::<_, FsError>(path.as_ref() == Some(&quota.path) && self.belongs_to_claim(quota)?)
-        };
         let current_path = || self.path_of(quota.root(), &quota.path);
         let path = current_path()?;
-        if !is_deletable(&path)? {
+        if !self.is_deletable(quota, path.as_deref())? {
             return Ok(path);
         }
         let confirm = || {
@@ -186,7 +203,7 @@ impl Tree {
             if self.with_volume(|it| Options::of(it).access)? == Access::ReadOnly {
                 return Err(FsError::ReadOnly);
             }
-            is_deletable(&current_path()?)?
+            self.is_deletable(quota, current_path()?.as_deref())?
                 .then_some(())
                 .ok_or(FsError::Interrupted)
         };

@@ -98,6 +98,27 @@ fn cancellation_fails_unless_every_replica_loses_the_mark() {
     }
 }
 
+#[test]
+fn renamed_directory_loses_its_mark() {
+    let cluster = Cluster::three_peers_and(1, &["node"]);
+    let kubelet = Kubelet::start(&cluster, "node");
+    let mount = cluster.mount("node", "gfs01:/v01", "");
+    let claims = ["deleted", "listed"].map(|name| {
+        let claim = kubelet.create(name, 1 << 20).unwrap();
+        assert!(is_marked(&cluster, "gfs01", &format!("csi/{name}")));
+        claim
+    });
+    for name in ["deleted", "listed"] {
+        fs::rename(mount.join("csi").join(name), mount.join(name)).unwrap();
+    }
+    kubelet.delete(&claims[0]);
+    wait_until(SOON, "the deletion has removed the mark", || {
+        !is_marked(&cluster, "gfs01", "deleted")
+    });
+    assert!(quota(&cluster, "list").ok().contains("/listed"));
+    assert!(!is_marked(&cluster, "gfs01", "listed"));
+}
+
 /// Orders a deletion while the volume is stopped, runs `rebuild`, and starts the volume.
 fn assert_deletion_is_cancelled_by(rebuild: impl FnOnce(&Cluster, &Path)) {
     let cluster = Cluster::three_peers_and(1, &["node"]);

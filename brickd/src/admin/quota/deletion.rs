@@ -28,16 +28,19 @@ fn can_split(view: &View) -> bool {
     view.peers.len() == 2
 }
 
-/// Returns whether a brick may hold a rename that the primaries lack.
-fn may_have_diverged(view: &View, volume: &Volume, states: &[BrickState]) -> bool {
+/// What a host knows about the replicas of a volume since it, the volume or the registry's generation
+/// has started. Each of these starts can bring back a replica and a registry that predate a cancellation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replicas {
+    SeenInSync,
+    Unconfirmed,
+}
+
+pub(super) fn is_in_sync(volume: &Volume, states: &[BrickState]) -> bool {
     let count = |role| states.iter().filter(|it| it.role() == role).count();
     // Just after a partition, both sides are still primary.
-    let is_in_sync = count(CopyRole::CopyPrimary) == volume.sets.len()
-        && volume.sets.len() + count(CopyRole::CopyBackup) == volume.bricks.len();
-    can_split(view) && !is_in_sync
-        || states
-            .iter()
-            .any(|it| it.reason() == CopyReason::ReasonSplit)
+    count(CopyRole::CopyPrimary) == volume.sets.len()
+        && volume.sets.len() + count(CopyRole::CopyBackup) == volume.bricks.len()
 }
 
 impl AdminService {
@@ -48,8 +51,9 @@ impl AdminService {
         &self,
         volume: &Volume,
         quota: Quota,
+        replicas: Replicas,
     ) -> Result<Option<String>, Refusal> {
-        self.check_bricks_agree(&volume.name).await?;
+        self.check_bricks_agree(&volume.name, replicas).await?;
         let (admin, name) = (self.clone(), volume.name.clone());
         let runtime = tokio::runtime::Handle::current();
         let update_view = move || {
@@ -57,7 +61,7 @@ impl AdminService {
             let update = runtime.spawn(async move {
                 admin.registry_barrier().await?;
                 match can_split(&admin.registry.view()) {
-                    true => admin.check_bricks_agree(&name).await,
+                    true => admin.check_bricks_agree(&name, replicas).await,
                     false => Ok(()),
                 }
             });
@@ -113,7 +117,7 @@ impl AdminService {
     }
 
     /// Fails if a brick may know of a cancellation that the primaries or the registry lack.
-    async fn check_bricks_agree(&self, name: &str) -> Result<(), Refusal> {
+    async fn check_bricks_agree(&self, name: &str, replicas: Replicas) -> Result<(), Refusal> {
         let (view, volume) = (self.registry.view(), self.volume(name)?);
         let states = Vec::from_iter(self.brick_states(&view, name).await.into_values());
         if states.iter().any(|it| it.online && it.has_later_quotas) {
@@ -121,7 +125,9 @@ impl AdminService {
                 "a deletion waits until the registry has adopted the later quotas of a brick",
             ));
         }
-        match may_have_diverged(&view, &volume, &states) {
+        let needs_all = can_split(&view) || replicas == Replicas::Unconfirmed;
+        let is_split = |it: &BrickState| it.reason() == CopyReason::ReasonSplit;
+        match needs_all && !is_in_sync(&volume, &states) || states.iter().any(is_split) {
             true => Err(Refusal::new(
                 "a deletion waits until the replicas are in sync, because they may have diverged",
             )),

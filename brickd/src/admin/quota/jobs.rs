@@ -2,6 +2,7 @@
 //! and its successor resumes them.
 
 use std::collections::HashSet;
+use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use futures::stream::FuturesUnordered;
 use mortar_proto::registry::{Quota, QuotaState, View, Volume, VolumeStatus};
 use tokio::sync::watch;
 
+use super::deletion::{Replicas, is_in_sync};
 use crate::admin::{AdminService, Refusal};
 
 /// Maximum number of concurrent jobs of each kind on one host.
@@ -22,16 +24,27 @@ fn responsible_peer(volume: &Volume) -> Option<u64> {
     (volume.status() == VolumeStatus::VolumeStarted).then_some(brick.peer)
 }
 
+/// Returns whether `peer` is responsible for `volume`, or would be after a failover.
+fn is_candidate(volume: &Volume, peer: u64) -> bool {
+    let first = volume.sets.first().map_or(&[][..], |it| &it.bricks);
+    let mut bricks = volume.bricks.iter();
+    volume.status() == VolumeStatus::VolumeStarted
+        && bricks.any(|it| it.peer == peer && first.contains(&it.id))
+}
+
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Job {
     /// Examines all quota directories once under these epochs. A restore or merge begins an epoch.
     Refresh(Vec<u64>),
+    /// Waits until all replicas are in sync once in this generation of the registry. See [`Replicas`].
+    ConfirmReplicas(u64),
     Walk(u32, QuotaState),
 }
 
 impl Job {
-    fn of(volume: &Volume) -> Vec<(String, Job)> {
-        let Some(quotas) = volume.enabled_quotas() else {
+    /// Returns the jobs of the peer `me` for `volume`.
+    fn of(view: &View, volume: &Volume, me: u64) -> Vec<(String, Job)> {
+        let Some(quotas) = volume.enabled_quotas().filter(|_| is_candidate(volume, me)) else {
             return Vec::new();
         };
         let epochs = volume
@@ -45,15 +58,22 @@ impl Job {
             .map(|it| Job::Walk(it.id, it.state()));
         walks
             .chain([Job::Refresh(epochs.collect())])
+            .filter(|_| responsible_peer(volume) == Some(me))
+            .chain([Job::ConfirmReplicas(view.generation)])
             .map(|it| (volume.name.clone(), it))
             .collect()
     }
 
-    fn kind(&self) -> Option<QuotaState> {
+    /// A walk ends by changing its quota's state. The other jobs stay due, and succeed only once.
+    fn walked_state(&self) -> Option<QuotaState> {
         match self {
-            Job::Refresh(_) => None,
+            Job::Refresh(_) | Job::ConfirmReplicas(_) => None,
             Job::Walk(_, state) => Some(*state),
         }
+    }
+
+    fn kind(&self) -> (Discriminant<Job>, Option<QuotaState>) {
+        (discriminant(self), self.walked_state())
     }
 }
 
@@ -61,7 +81,7 @@ impl AdminService {
     /// Runs until the registry stops.
     pub async fn run_quota_jobs(self, mut views: watch::Receiver<Arc<View>>) {
         let mut jobs = FuturesUnordered::new();
-        let (mut running, mut refreshed) = (HashSet::<(String, Job)>::new(), HashSet::new());
+        let (mut running, mut done) = (HashSet::<(String, Job)>::new(), HashSet::new());
         loop {
             let (view, me) = (
                 Arc::clone(&views.borrow_and_update()),
@@ -71,11 +91,10 @@ impl AdminService {
             let due: HashSet<_> = view
                 .volumes
                 .values()
-                .filter(|it| responsible_peer(it) == Some(me))
-                .flat_map(Job::of)
+                .flat_map(|it| Job::of(&view, it, me))
                 .collect();
-            refreshed.retain(|it| due.contains(it));
-            for job in due.difference(&refreshed) {
+            done.retain(|it| due.contains(it));
+            for job in due.difference(&done) {
                 if running
                     .iter()
                     .filter(|it| it.1.kind() == job.1.kind())
@@ -83,14 +102,19 @@ impl AdminService {
                     < JOBS_MAX
                     && running.insert(job.clone())
                 {
-                    jobs.push(self.attempt(job.clone()));
+                    let confirmation = (job.0.clone(), Job::ConfirmReplicas(view.generation));
+                    let replicas = match done.contains(&confirmation) {
+                        true => Replicas::SeenInSync,
+                        false => Replicas::Unconfirmed,
+                    };
+                    jobs.push(self.attempt(job.clone(), replicas));
                 }
             }
             tokio::select! {
                 Some((job, outcome)) = jobs.next() => {
                     running.remove(&job);
-                    if let (Job::Refresh(_), Ok(())) = (&job.1, outcome) {
-                        refreshed.insert(job);
+                    if job.1.walked_state().is_none() && outcome.is_ok() {
+                        done.insert(job);
                     }
                 }
                 changed = views.changed() => if changed.is_err() { return },
@@ -98,19 +122,41 @@ impl AdminService {
         }
     }
 
-    async fn attempt(&self, (volume, job): (String, Job)) -> ((String, Job), Result<(), Refusal>) {
+    async fn attempt(
+        &self,
+        (volume, job): (String, Job),
+        replicas: Replicas,
+    ) -> ((String, Job), Result<(), Refusal>) {
         let outcome = match job {
             Job::Refresh(_) => self.refresh_all(&volume).await.map(drop),
-            Job::Walk(id, state) => self.walk(&volume, id, state).await,
+            Job::ConfirmReplicas(_) => self.confirm_replicas(&volume).await,
+            Job::Walk(id, state) => self.walk(&volume, id, state, replicas).await,
         };
         if let Err(why) = &outcome {
-            tracing::info!(volume, ?job, %why, "a quota job was interrupted; will retry");
+            // An offline brick is reported elsewhere.
+            if !matches!(job, Job::ConfirmReplicas(_)) {
+                tracing::info!(volume, ?job, %why, "a quota job was interrupted; will retry");
+            }
             tokio::time::sleep(RETRY_DELAY).await;
         }
         ((volume, job), outcome)
     }
 
-    async fn walk(&self, name: &str, id: u32, state: QuotaState) -> Result<(), Refusal> {
+    async fn confirm_replicas(&self, name: &str) -> Result<(), Refusal> {
+        let (view, volume) = (self.registry.view(), self.volume(name)?);
+        let states = Vec::from_iter(self.brick_states(&view, name).await.into_values());
+        is_in_sync(&volume, &states)
+            .then_some(())
+            .ok_or_else(|| Refusal::new("a replica is not in sync"))
+    }
+
+    async fn walk(
+        &self,
+        name: &str,
+        id: u32,
+        state: QuotaState,
+        replicas: Replicas,
+    ) -> Result<(), Refusal> {
         // A stale view must not delete anything.
         let volume = self.current_volume(name).await?;
         let find = |it: &Volume| {
@@ -130,7 +176,7 @@ impl AdminService {
             self.with_tree(&volume, &path, move |tree| tree.tag(&quota).map(|()| None))
                 .await?
         } else {
-            self.delete_claim(&volume, quota).await?
+            self.delete_claim(&volume, quota, replicas).await?
         };
         let Some(old) = find(&self.volume(name)?).filter(|it| it.rescans == rescans) else {
             return Ok(());

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use mortar_proto::control::CopyRole;
 use mortar_proto::registry::{QuotaState, View};
 use rustix::fs::{CWD, Mode};
 use tests::cluster::{Cluster, VOLUME, wait_until};
@@ -172,6 +173,45 @@ fn detached_directory_outlives_its_claim_in_a_restored_registry() {
     assert!(quota(&cluster, "list").ok().contains("/csi/claim"));
     kubelet.delete(&claim);
     wait_for_usage(&cluster, "/csi/claim", [0, 0, 1]);
+}
+
+#[test]
+fn mark_on_a_replica_that_missed_a_rename_is_no_order_to_delete() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let [current, stale, witness] = PEERS.map(|it| cluster.host(it));
+    let mut kubelet = Kubelet::start(&cluster, "node");
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    let mount = cluster.mount("node", "gfs01:/v01", "");
+    let file = File::create(mount.join("csi/claim/file")).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    let backup = cluster.scratch_dir("backup").join("pool.json");
+    let command = format!("registry backup {}", backup.display());
+    current.mortar(&command).ok();
+    stale.stop_brickd();
+    fs::rename(mount.join("csi/claim"), mount.join("rescued")).unwrap();
+    mount.unmount();
+    witness.kill_brickd();
+    current.kill_brickd();
+
+    stale.start_brickd();
+    restore_registry(&cluster, &["gfs02"], &backup);
+    wait_until(SOON, "the stale replica serves", || {
+        let brick = cluster.brick("gfs02");
+        stale.mortar(&format!("volume start v01 force gfs02:{}", brick.display()));
+        let states = stale.brick_states(VOLUME).unwrap_or_default();
+        states.iter().any(|it| it.role() == CopyRole::CopyPrimary)
+    });
+    kubelet
+        .secret
+        .insert("servers".to_owned(), "gfs02".to_owned());
+    kubelet.delete(&claim);
+    let is_kept = || cluster.brick("gfs02").join("csi/claim/file").exists();
+    wait_until(SOON, "the deletion waits or runs", || {
+        let log = fs::read_to_string(stale.log()).unwrap();
+        log.contains("waits until the replicas are in sync") || !is_kept()
+    });
+    assert!(is_kept());
 }
 
 #[test]

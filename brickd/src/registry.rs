@@ -30,6 +30,7 @@ mod peer_clocks;
 mod pool;
 mod preallocated_file;
 mod propose;
+mod revocations;
 mod rollback_detection;
 mod rollback_gate;
 mod serve;

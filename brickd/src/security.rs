@@ -15,8 +15,8 @@ use mortar_proto::control::{
 };
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{
-    AddClient, Authority, ChangeSecurity, Client, Command, RotateAuthority, Security, SetRights,
-    command,
+    AddClient, Authority, ChangeSecurity, Client, Command, Policy, RotateAuthority, Security,
+    SetRights, command,
 };
 use tonic::{Request, Response, Status};
 
@@ -255,6 +255,13 @@ impl Service for SecurityService {
             .await
             .map(Response::new)
             .map_err(|it| Status::internal(it.0))
+    }
+
+    async fn get_policy(&self, _: Request<Empty>) -> RpcResult<Policy> {
+        let policy = self.registry.authenticator().policy();
+        Ok(Response::new(
+            policy.as_deref().cloned().unwrap_or_default(),
+        ))
     }
 
     async fn introduce(&self, request: Request<Introduction>) -> RpcResult<Done> {

@@ -51,7 +51,7 @@ impl Requirement {
                 Requirement::VolumeAdmin
             }
             ("Admin", _) | ("Security", "GetSettings") => Requirement::PoolAdmin,
-            ("Security", "Report") => Requirement::Peer,
+            ("Security", "Report" | "GetPolicy") => Requirement::Peer,
             ("Security", _) => Requirement::AuthenticatedAdmin,
             ("Pool", "Recall") => Requirement::FormerPeer,
             _ => Requirement::Peer,

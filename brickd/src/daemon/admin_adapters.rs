@@ -1,5 +1,7 @@
 //! Adapters that connect the admin service to the registry.
 
+mod admission;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -100,7 +102,7 @@ impl admin::Registry for AdminRegistry {
                 .map_err(Refusal::new)?;
             match &invited {
                 registry::ProbeOutcome::Joined(_) => Ok(ProbeOutcome::Joined),
-                registry::ProbeOutcome::Reinstalled(_)
+                registry::ProbeOutcome::Reinstalled(..)
                 | registry::ProbeOutcome::JoinedWithNotice(..) => {
                     Ok(ProbeOutcome::Rejoined(invited.to_string()))
                 }
@@ -117,12 +119,16 @@ impl admin::Registry for AdminRegistry {
     }
 
     fn restore(&self, view: View) -> BoxFuture<'_, Result<(), Refusal>> {
-        Box::pin(async move { self.0.restore(view).await.map_err(Refusal::new) })
+        Box::pin(async move {
+            let stored = admission::policies_in_bricks(&view, &self.0.local()).await;
+            self.0.restore(view, stored).await.map_err(Refusal::new)
+        })
     }
 
     fn recover(&self) -> BoxFuture<'_, Result<String, Refusal>> {
         Box::pin(async move {
-            self.0.recover(true).await.map_err(Refusal::new)?;
+            let stored = admission::policies_in_bricks(&self.0.view(), &self.0.local()).await;
+            self.0.recover(true, stored).await.map_err(Refusal::new)?;
             let warning = self.0.view().security.as_ref().map_or("", |_| ". Check 'mortar client list': removals and rotations that this peer has missed are undone");
             Ok(format!(
                 "registry recovered with this peer as its only voter; probe the other peers \

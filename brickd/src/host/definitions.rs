@@ -1,6 +1,8 @@
 //! Stores a copy of the volume definition in each brick, and uses it to update a registry that was
 //! restored from an older backup or rolled back.
 
+mod revocations;
+
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
@@ -58,6 +60,7 @@ impl BrickHost {
         if !is_readable {
             return false;
         }
+        self.adopt_revocations(brick);
         if stored(brick).is_ok_and(|it| definition::has_lost_quotas(&it, view, volume)) {
             // This succeeds once the registry has a quorum.
             let _ = self.reconcile_definition(view, volume, brick);
@@ -110,6 +113,12 @@ impl BrickHost {
         if old.as_ref().is_some_and(needs_none) {
             return Ok(());
         }
+        if old
+            .as_ref()
+            .is_some_and(|it| self.has_unadopted_revocations(it))
+        {
+            return Err(io::Error::other("the registry lacks its revocations"));
+        }
         if volume.status() != VolumeStatus::VolumeStarted {
             // A stop alone writes nothing, because the administrator may copy or unmount the brick next.
             return match old.is_some_and(|it| definition::has_other_settings(&it, &view, volume)) {
@@ -138,6 +147,7 @@ impl BrickHost {
         volume: &Volume,
         brick: &reg::Brick,
     ) -> Result<DefinitionStatus, String> {
+        self.adopt_revocations(brick);
         let stored = match stored(brick) {
             Ok(stored) if definition::is_later(&stored, view, volume) => stored,
             Err(error) if volume.restored.is_some() && error.kind() != io::ErrorKind::NotFound => {

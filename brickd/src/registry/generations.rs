@@ -122,7 +122,7 @@ fn next_status(
 /// Periodically polls other peers to detect that `registry recover` has restarted the pool without
 /// this peer. Runs until the registry stops.
 pub async fn run(inner: Weak<Inner>) {
-    let mut queried = 0;
+    let (mut queried, mut asked) = (0, BTreeSet::new());
     loop {
         let Some(inner) = inner.upgrade() else { return };
         if *inner.stopping.borrow() {
@@ -130,6 +130,8 @@ pub async fn run(inner: Weak<Inner>) {
         }
         if let Some(node) = inner.node() {
             inner.poll_generations(&node, queried).await;
+            let returned = node.generation_tracker.peers_in_other_generations();
+            inner.learn_from_returned_peers(returned, &mut asked).await;
         }
         queried += QUERIES_MAX;
         drop(inner);

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
-use mortar_proto::registry::{Command, Peer, command::What};
+use mortar_proto::registry::{ChangeSecurity, Command, Peer, change_security, command::What};
 use mortar_proto::wire::{self, VersionSupport};
 
 use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
@@ -64,6 +64,9 @@ pub fn level_of(command: &Command) -> u32 {
             | What::ReplaceBrick(_),
         ) => 0,
         Some(What::ChangeQuotas(_)) => wire::LEVEL_QUOTA,
+        Some(What::ChangeSecurity(ChangeSecurity {
+            what: Some(change_security::What::Revoke(_)),
+        })) => wire::LEVEL_REVOCATIONS,
         Some(What::ChangeSecurity(_)) => wire::LEVEL_TLS,
         Some(What::ChangeCopies(_)) => wire::LEVEL_COPIES,
         Some(What::AddSets(_) | What::SetRebalance(_)) => wire::LEVEL_SETS,

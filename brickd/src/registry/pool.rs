@@ -16,7 +16,7 @@ use std::time::Duration;
 use mortar_common::ids::random_id;
 use mortar_proto::control::{Done, JoinReply, JoinRequest, LeaveRequest};
 use mortar_proto::registry::{
-    Command, FoundPool, NewGeneration, Peer, PutPeer, View, VolumeStatus, command::What,
+    Command, FoundPool, NewGeneration, Peer, Policy, PutPeer, View, VolumeStatus, command::What,
 };
 use mortar_proto::wire::{self, VersionSupport};
 use tokio::time::Instant;
@@ -65,13 +65,13 @@ impl Registry {
 
     /// Implements `registry recover`, for use after quorum is lost: starts a new Raft cluster (a
     /// new pool generation) from this peer's latest state, with this peer as the only member. The
-    /// other peers rejoin when they are probed.
+    /// other peers rejoin when they are probed. `stored` are the policies in this host's bricks.
     ///
     /// # Errors
     /// [`RegistryError::Refused`] if `force` is false, this peer is in no pool, the registry has
     /// quorum, or another peer has already recovered the pool and is reachable.
-    pub async fn recover(&self, force: bool) -> Result<(), RegistryError> {
-        self.run(move |inner| async move { inner.recover(force).await })
+    pub async fn recover(&self, force: bool, stored: Vec<Policy>) -> Result<(), RegistryError> {
+        self.run(move |inner| async move { inner.recover(force, &stored).await })
             .await
     }
 }
@@ -445,7 +445,11 @@ impl Inner {
         });
     }
 
-    async fn recover(self: &Arc<Self>, force: bool) -> Result<(), RegistryError> {
+    async fn recover(
+        self: &Arc<Self>,
+        force: bool,
+        stored: &[Policy],
+    ) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return refused("this peer is in no pool: there is nothing to recover");
         };
@@ -463,7 +467,7 @@ impl Inner {
         }
         let _pool_guard = self.pool_lock.lock().await;
         self.check_running()?;
-        self.start_generation(0).await
+        self.start_generation(0, stored).await
     }
 
     /// Fails if another peer has already recovered the pool, as described by `newer`, and is still
@@ -491,11 +495,12 @@ impl Inner {
     pub(super) async fn start_generation(
         self: &Arc<Self>,
         after: u64,
+        stored: &[Policy],
     ) -> Result<(), RegistryError> {
         let Some(node) = self.node() else {
             return Err(RegistryError::stopped("this peer is no longer in a pool"));
         };
-        let view = node.state_with_uncommitted(&self.instance().applied).view;
+        let mut view = node.state_with_uncommitted(&self.instance().applied).view;
         let reported = match node.generation_tracker.get() {
             GenerationStatus::Superseded(newer) => newer.generation,
             GenerationStatus::Current | GenerationStatus::Unknown => 0,
@@ -506,6 +511,7 @@ impl Inner {
             .max()
             .unwrap_or_default()
             .saturating_add(1);
+        self.merge_known_revocations(&mut view, stored).await;
         self.bootstrap_generation((node.pool.pool, generation), view, self.local(), 0)
             .await
     }

@@ -8,6 +8,7 @@ mod drain;
 mod quotas;
 mod replace;
 mod replicas;
+pub mod revocations;
 mod security;
 mod sets;
 

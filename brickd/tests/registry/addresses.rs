@@ -39,13 +39,13 @@ async fn a_wiped_host_is_matched_by_name_ignoring_case() {
     drop(dir);
     let fresh = Arc::new(tempfile::tempdir().unwrap());
     let second = Host::restart((fresh, address, timing)).await;
-    first.registry.recover(true).await.unwrap();
+    first.registry.recover(true, Vec::new()).await.unwrap();
     let probed = first
         .registry
         .invite("LOCALHOST", second.port(), None)
         .await;
     let probed = probed.unwrap();
-    assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
+    assert!(matches!(probed, ProbeOutcome::Reinstalled(..)), "{probed}");
     let hosts = vec![first, second];
     wait_for_convergence(&hosts).await;
     let view = hosts[0].registry.view();

@@ -152,7 +152,7 @@ async fn a_lost_quorum_is_recovered_by_force() {
     wait_for_convergence(&hosts).await;
     let error = hosts[0]
         .registry
-        .recover(true)
+        .recover(true, Vec::new())
         .await
         .unwrap_err()
         .to_string();
@@ -162,13 +162,13 @@ async fn a_lost_quorum_is_recovered_by_force() {
     let survivor = hosts.pop().unwrap();
     let error = survivor
         .registry
-        .recover(false)
+        .recover(false, Vec::new())
         .await
         .unwrap_err()
         .to_string();
     assert!(error.contains("Use --force"), "{error}");
     let before = survivor.registry.view();
-    survivor.registry.recover(true).await.unwrap();
+    survivor.registry.recover(true, Vec::new()).await.unwrap();
     let view = survivor.registry.barrier().await.unwrap();
     assert_eq!((view.generation, view.pool), (2, before.pool));
     assert!(

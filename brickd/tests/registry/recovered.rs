@@ -9,7 +9,7 @@ const PROBED_BY: &str = "run 'mortar peer probe 127.0.0.1' on 127.0.0.1";
 
 async fn recover(host: &Host) {
     wait("recovery", || async {
-        host.registry.recover(true).await.ok()
+        host.registry.recover(true, Vec::new()).await.ok()
     })
     .await;
 }
@@ -63,7 +63,12 @@ async fn a_returning_peer_is_superseded_until_it_is_probed() {
 
     let lost = Host::restart(lost).await;
     wait_until_superseded(&lost).await;
-    let error = lost.registry.recover(true).await.unwrap_err().to_string();
+    let error = lost
+        .registry
+        .recover(true, Vec::new())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("generation 2"), "{error}");
     let error = lost.probe(&survivor).await.unwrap_err().to_string();
     assert!(error.contains(PROBED_BY), "{error}");

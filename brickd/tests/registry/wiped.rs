@@ -77,7 +77,7 @@ async fn assert_rejoins_as_new_peer(hosts: &mut Vec<Host>, new: Host, old: u64) 
     .await;
     change(&hosts[0], "without it").await;
     let probed = hosts[0].probe(&new).await.unwrap();
-    assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
+    assert!(matches!(probed, ProbeOutcome::Reinstalled(..)), "{probed}");
     assert!(
         probed
             .to_string()
@@ -198,9 +198,9 @@ async fn in_a_pool_of_two_a_restored_peer_rejoins_after_recovery() {
     .await;
     let error = hosts[0].probe(&restored).await.unwrap_err().to_string();
     assert!(error.contains("quorum is not met"), "{error}");
-    hosts[0].registry.recover(true).await.unwrap();
+    hosts[0].registry.recover(true, Vec::new()).await.unwrap();
     let probed = hosts[0].probe(&restored).await.unwrap();
-    assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
+    assert!(matches!(probed, ProbeOutcome::Reinstalled(..)), "{probed}");
     hosts.push(restored);
     wait("both to vote", || async {
         (hosts[0].voters().await == 2).then_some(())
@@ -279,7 +279,7 @@ async fn a_restore_to_a_single_peer_state_is_detected() {
     .await;
     change(&hosts[0], "without it").await;
     let probed = hosts[0].probe(&restored).await.unwrap();
-    assert!(matches!(probed, ProbeOutcome::Reinstalled(_)), "{probed}");
+    assert!(matches!(probed, ProbeOutcome::Reinstalled(..)), "{probed}");
     hosts.push(restored);
     three_voters(&hosts).await;
     wait_for_convergence(&hosts).await;

@@ -5,6 +5,7 @@ mod clients;
 mod confinement;
 mod fuzzing;
 mod recovery;
+mod revocations;
 mod rights;
 mod securing;
 mod web;

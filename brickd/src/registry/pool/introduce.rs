@@ -94,11 +94,27 @@ impl Inner {
         }
     }
 
-    /// Warns if this host, named `me`, has security settings that the inviter's recovery has lost.
+    /// Warns if this host, named `me`, has security settings that the inviter's recovery has lost. The
+    /// inviter repeats only revocations.
     pub(super) fn security_notice(&self, request: &JoinRequest, me: &str) -> Option<String> {
-        let ours = security_of(&self.authenticator.policy())?.version;
-        (ours > request.policy.as_ref()?.security.as_ref()?.version).then(|| format!("{me} had newer security settings, which are undone: check 'mortar client list', and \
-                 repeat any recent 'pool rotate-ca' or 'pool web-token'"))
+        let policy = self
+            .authenticator
+            .policy()
+            .filter(|it| it.pool == request.pool);
+        let (ours, theirs) = (
+            security_of(&policy)?,
+            request.policy.as_ref()?.security.as_ref()?,
+        );
+        let has_other_ca = ours
+            .authorities
+            .last()
+            .is_some_and(|it| !theirs.authorities.contains(it));
+        (ours.version > theirs.version || has_other_ca).then(|| {
+            format!(
+                "{me} had newer security settings: check 'mortar client list', and repeat any \
+                 recent 'client add', 'client set' or 'pool rotate-ca'"
+            )
+        })
     }
 
     /// Returns what a new peer must enforce until it has received the log.

@@ -39,8 +39,8 @@ pub enum ProbeOutcome {
     /// The peer joined the pool and returned a notice for the administrator.
     JoinedWithNotice(Peer, String),
     /// The host had lost its data directory. It joined as a new peer and took over the old peer's
-    /// bricks.
-    Reinstalled(Peer),
+    /// bricks. The notice may be empty.
+    Reinstalled(Peer, String),
     /// The probed host is this host.
     Localhost,
     /// The peer is already in the pool.
@@ -57,12 +57,13 @@ impl fmt::Display for ProbeOutcome {
         match self {
             ProbeOutcome::Joined(_) => f.write_str("success"),
             ProbeOutcome::JoinedWithNotice(_, note) => write!(f, "success. {note}"),
-            ProbeOutcome::Reinstalled(peer) => write!(
+            ProbeOutcome::Reinstalled(peer, note) => write!(
                 f,
                 "success. {0} had lost its data directory and joined as a new peer, which takes \
                  over the bricks of the old one. Check 'mortar volume status': if a brick was \
-                 lost too, rebuild it with 'mortar volume reset-brick'",
-                peer.host
+                 lost too, rebuild it with 'mortar volume reset-brick'{1}{note}",
+                peer.host,
+                if note.is_empty() { "" } else { ". " }
             ),
             ProbeOutcome::Localhost => f.write_str("Probe on localhost not needed"),
             ProbeOutcome::AlreadyMember { host, port } => {
@@ -177,12 +178,13 @@ impl Inner {
         if let Some(old) = &old {
             self.check_gone(old, greeting.peer, host).await?;
         }
+        let revoked = self.learn_from_invitee(channel.clone(), host).await?;
         if self.needs_new_generation(&node, &greeting) {
             // Do a dry run first: even if it does not join, the peer would see the newer generation
             // and treat itself as superseded.
             let request = self.join_request(&node.pool, &greeting, host, port);
             check_would_join(channel.clone(), request).await?;
-            self.start_generation(greeting.generation).await?;
+            self.start_generation(greeting.generation, &[]).await?;
             node = self
                 .node()
                 .ok_or_else(|| RegistryError::stopped("this peer is no longer in a pool"))?;
@@ -193,7 +195,9 @@ impl Inner {
             Some(peer) if reply.refusal.is_empty() => {
                 // An older release echoes only the fields that it knows.
                 let level = greeting.version_support().level;
-                (Peer { level, ..peer }, reply.note)
+                let notes = revoked.into_iter().chain([reply.note]);
+                let notes = Vec::from_iter(notes.filter(|it| !it.is_empty()));
+                (Peer { level, ..peer }, notes.join(". "))
             }
             _ if reply.refusal.is_empty() => {
                 return refused(format!(
@@ -223,7 +227,7 @@ impl Inner {
                 };
                 let put = put_peer_replacing(peer.clone(), old.id, greeting.key);
                 self.admit(&node.pool, put, peer.clone()).await?;
-                Ok(ProbeOutcome::Reinstalled(peer))
+                Ok(ProbeOutcome::Reinstalled(peer, note))
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mortar_common::ids::random_id;
-use mortar_proto::registry::{Peer, View};
+use mortar_proto::registry::{Peer, Policy, View};
 
 use super::super::error::RegistryError;
 use super::super::host_names::has_host_name;
@@ -13,19 +13,24 @@ use super::refused;
 
 impl Registry {
     /// Restores the pool from the registry backup `view`, with this peer as the only Raft member.
-    /// This peer replaces the peer in the backup that has the same host name and port.
+    /// This peer replaces the peer in the backup that has the same host name and port. `stored` are the
+    /// policies in this host's bricks.
     ///
     /// # Errors
     /// [`RegistryError::Refused`] if this peer is already in a pool, or the backup does not list
     /// this host.
-    pub async fn restore(&self, view: View) -> Result<(), RegistryError> {
-        self.run(move |inner| async move { inner.restore(view).await })
+    pub async fn restore(&self, view: View, stored: Vec<Policy>) -> Result<(), RegistryError> {
+        self.run(move |inner| async move { inner.restore(view, &stored).await })
             .await
     }
 }
 
 impl Inner {
-    async fn restore(self: &Arc<Self>, mut view: View) -> Result<(), RegistryError> {
+    async fn restore(
+        self: &Arc<Self>,
+        mut view: View,
+        stored: &[Policy],
+    ) -> Result<(), RegistryError> {
         let _pool_guard = self.pool_lock.lock().await;
         self.check_running()?;
         if self.node().is_some() {
@@ -54,6 +59,7 @@ impl Inner {
             ..old.clone()
         };
         let (next, replaces) = ((view.pool, view.generation.saturating_add(1)), old.id);
+        self.merge_known_revocations(&mut view, stored).await;
         definition::mark_restored(&mut view, random_id());
         self.bootstrap_generation(next, view, me, replaces).await
     }

@@ -10,6 +10,7 @@ use mortar_proto::registry::{
 use mortar_proto::security::ALL_VOLUMES;
 
 use super::PEERS_MAX;
+use super::revocations::{self, WEB_TOKEN, stamp};
 
 /// Maximum number of clients, and of used tokens that are remembered.
 const CLIENTS_MAX: usize = 8192;
@@ -44,27 +45,28 @@ pub(super) fn change(view: &mut View, command: &ChangeSecurity) -> Result<(), St
                 AUTHORITIES_MAX,
             );
         }
-        What::AddClient(command) => add_client(view, &mut security, command)?,
+        What::AddClient(command) => {
+            add_client(view, &mut security, command)?;
+            stamp(&mut security, &command.key, view.generation);
+        }
         What::SetRights(command) => {
-            let client = security
-                .clients
-                .values_mut()
-                .find(|it| it.name == command.name);
-            set_rights(
-                view,
-                client.ok_or_else(|| no_such_client(&command.name))?,
-                &command.rights,
-            )?;
+            let key = key_of(&security, &command.name)?;
+            let client = security.clients.get_mut(&key).ok_or(MALFORMED)?;
+            set_rights(view, client, &command.rights)?;
+            stamp(&mut security, &key, view.generation);
         }
         What::RemoveClient(name) => {
-            let removed = security.clients.extract_if(|_, it| it.name == *name).next();
-            push_bounded(
-                &mut security.used_tokens,
-                removed.ok_or_else(|| no_such_client(name))?.1.token,
-                CLIENTS_MAX,
-            );
+            let key = key_of(&security, name)?;
+            remove_client(&mut security, &key);
         }
-        What::WebToken(digest) => security.web_token.clone_from(digest),
+        What::WebToken(digest) => {
+            security.web_token.clone_from(digest);
+            stamp(&mut security, WEB_TOKEN, view.generation);
+        }
+        What::Revoke(policy) => {
+            revocations::merge(view, policy);
+            return Ok(());
+        }
     }
     security.version = security.version.saturating_add(1);
     view.security = Some(security);
@@ -121,7 +123,7 @@ fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Resu
         Some(_) | None => {
             let old = security.clients.insert(command.key.clone(), added);
             if let Some(old) = old.filter(|it| it.token != client.token) {
-                push_bounded(&mut security.used_tokens, old.token, CLIENTS_MAX);
+                retire_token(security, old.token);
             }
             Ok(())
         }
@@ -183,8 +185,23 @@ fn set_rights(
     check_rights(view, &client.rights)
 }
 
-fn no_such_client(name: &str) -> String {
-    format!("there is no client {name}: see 'mortar client list'")
+fn key_of(security: &Security, name: &str) -> Result<String, String> {
+    let found = security.clients.iter().find(|it| it.1.name == name);
+    found
+        .map(|it| it.0.clone())
+        .ok_or_else(|| format!("there is no client {name}: see 'mortar client list'"))
+}
+
+/// Removes the client with this key, if there is one.
+pub(super) fn remove_client(security: &mut Security, key: &str) {
+    if let Some(client) = security.clients.remove(key) {
+        security.stamps.remove(key);
+        retire_token(security, client.token);
+    }
+}
+
+fn retire_token(security: &mut Security, token: String) {
+    push_bounded(&mut security.used_tokens, token, CLIENTS_MAX);
 }
 
 /// Refuses a peer that would have no key in a secured pool.
@@ -205,8 +222,8 @@ pub(super) fn set_peer_key(view: &mut View, id: u64, key: Option<&str>) {
         return;
     };
     // The entry would have no effect, and would outlast a detach.
-    if let Some(client) = key.and_then(|it| security.clients.remove(it)) {
-        push_bounded(&mut security.used_tokens, client.token, CLIENTS_MAX);
+    if let Some(key) = key {
+        remove_client(security, key);
     }
     let old = match key {
         Some(key) => security.peer_keys.insert(id, key.to_owned()),

@@ -122,25 +122,3 @@ fn peers_rejoin_after_a_recovery_and_after_losing_their_keys() {
     probe(&peers[0], &peers[1]);
     cluster.assert_healed_and_equal();
 }
-
-#[test]
-fn recovery_that_undoes_a_removal_says_so() {
-    let cluster = secured(&["client"]);
-    let peers = &cluster.hosts()[..3];
-    peers[2].kill_brickd();
-    assert_contains(
-        peers[0].mortar("client remove client").ok(),
-        "not yet in effect on gfs03",
-    );
-    peers[..2].iter().for_each(Host::kill_brickd);
-    peers[2].start_brickd();
-    assert_contains(
-        peers[2].mortar("registry recover --force").ok(),
-        "client list",
-    );
-    peers[0].start_brickd();
-    assert_contains(
-        peers[2].mortar("peer probe gfs01").ok(),
-        "newer security settings",
-    );
-}

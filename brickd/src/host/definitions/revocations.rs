@@ -1,0 +1,27 @@
+//! Uses the security settings in a brick's definition to keep out those whom the registry has
+//! forgotten to refuse.
+
+use mortar_proto::registry::{self as reg, View};
+use tracing::debug;
+
+use super::{BrickHost, stored};
+use crate::auth::policy_of;
+
+impl BrickHost {
+    /// Commits the revocations that only `brick` knows of. After a failure they stay in its
+    /// definition, and the definition writer tries again.
+    pub(super) fn adopt_revocations(&self, brick: &reg::Brick) {
+        let Some(policy) = stored(brick).ok().as_ref().and_then(policy_of) else {
+            return;
+        };
+        let source = format!("brick {}", brick.path);
+        if let Err(error) = self.registry.adopt_revocations(policy, source) {
+            debug!(brick.path, %error, "cannot repeat the brick's revocations; will retry");
+        }
+    }
+
+    /// Returns whether overwriting the definition `stored` would readmit somebody.
+    pub(super) fn has_unadopted_revocations(&self, stored: &View) -> bool {
+        policy_of(stored).is_some_and(|it| self.registry.lacks_revocations(&it))
+    }
+}

@@ -186,9 +186,7 @@ async fn restore(file: &Path, session: &Session<'_>) -> Result<Report, Failure> 
     let (view, Secrets { authority_key: pem }) = read_backup(file).map_err(failed)?;
     let advice = match (&view.security, pem.is_empty()) {
         (None, _) => "",
-        (Some(_), false) => {
-            ". 'mortar token' on each host prints its token. Check 'mortar client list', which is that of the backup"
-        }
+        (Some(_), false) => ". 'mortar token' on each host prints its token",
         (Some(_), true) => {
             ". The file lacks the CA's key: run 'mortar pool rotate-ca', and add each peer and client again with a token from 'mortar token'"
         }

@@ -210,14 +210,15 @@ impl AdminService {
         let probes: Vec<String> = others
             .map(|it| format!("'mortar peer probe {it}{token}'"))
             .collect();
-        Ok(match probes.is_empty() {
+        let done = match probes.is_empty() {
             true => "the pool has been restored from the backup file".to_owned(),
             false => format!(
                 "the pool has been restored from the backup file; add the other hosts again with \
                  {}",
                 probes.join(", ")
             ),
-        })
+        };
+        Ok(done + &admitted(&self.registry.view()))
     }
 
     async fn recover(&self, force: bool) -> Result<String, Refusal> {
@@ -227,7 +228,7 @@ impl AdminService {
                  peers have: use --force to confirm",
             ));
         }
-        self.registry.recover().await
+        Ok(self.registry.recover().await? + &admitted(&self.registry.view()))
     }
 
     /// Runs a mutating admin command on a separate task and converts its result to a `Done` reply.
@@ -250,4 +251,38 @@ impl AdminService {
             ))),
         }
     }
+}
+
+/// Names everybody whom a secured pool admits, as sentences to append to the outcome of a recovery.
+fn admitted(view: &View) -> String {
+    let Some(security) = &view.security else {
+        return String::new();
+    };
+    let list = |mut names: Vec<String>| {
+        names.sort();
+        match names.is_empty() {
+            true => "none".to_owned(),
+            false => names.join(", "),
+        }
+    };
+    let clients = security.clients.values().map(|client| {
+        let right = |volume: &String| {
+            let confined = client.projects.get(volume).map_or("", |_| " confined");
+            format!("{volume}={}{confined}", client.right_on(volume).name())
+        };
+        let rights = list(client.rights.keys().map(right).collect());
+        format!("{} ({rights})", client.name)
+    });
+    let peers = view.peers.values();
+    let peers = peers.filter(|it| security.peer_keys.contains_key(&it.id));
+    let keyless = match security.required {
+        true => "",
+        false => " Every host is admitted until 'mortar pool secure' succeeds.",
+    };
+    format!(
+        ". Admitted peers: {}. Admitted clients: {}.{keyless} Check 'mortar client list', and repeat \
+         any removal or rotation that is missing",
+        list(peers.map(|it| it.host.clone()).collect()),
+        list(clients.collect())
+    )
 }

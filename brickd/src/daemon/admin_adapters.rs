@@ -129,11 +129,11 @@ impl admin::Registry for AdminRegistry {
         Box::pin(async move {
             let stored = admission::policies_in_bricks(&self.0.view(), &self.0.local()).await;
             self.0.recover(true, stored).await.map_err(Refusal::new)?;
-            let warning = self.0.view().security.as_ref().map_or("", |_| ". Check 'mortar client list': removals and rotations that this peer has missed are undone");
-            Ok(format!(
+            Ok(
                 "registry recovered with this peer as its only voter; probe the other peers \
-                 again ('mortar peer probe HOST') so that they rejoin{warning}"
-            ))
+                 again ('mortar peer probe HOST') so that they rejoin"
+                    .to_owned(),
+            )
         })
     }
 }

@@ -142,3 +142,21 @@ fn detached_peer_stays_out_of_a_restored_pool() {
     let restored: View = serde_json::from_slice(&fs::read(back_up(&cluster)).unwrap()).unwrap();
     assert!(!restored.security.unwrap().is_peer(&key));
 }
+
+#[test]
+fn recovery_names_whom_it_admits() {
+    let cluster = with_stale_survivor();
+    let output = cluster.mortar("gfs03", "registry recover --force").ok();
+    assert_contains(
+        output,
+        "Admitted peers: gfs01, gfs02, gfs03. Admitted clients: gone (all=read-write), reader \
+         (all=read-write).",
+    );
+}
+
+#[test]
+fn restore_names_whom_it_admits() {
+    let (cluster, backup) = with_stale_backup();
+    let output = restore(&cluster, "gfs01", &backup);
+    assert_contains(output, "Admitted clients: reader (v01=read-only).");
+}

@@ -148,6 +148,7 @@ impl BrickHost {
         brick: &reg::Brick,
     ) -> Result<DefinitionStatus, String> {
         self.adopt_revocations(brick);
+        self.check_still_secured(brick)?;
         let stored = match stored(brick) {
             Ok(stored) if definition::is_later(&stored, view, volume) => stored,
             Err(error) if volume.restored.is_some() && error.kind() != io::ErrorKind::NotFound => {

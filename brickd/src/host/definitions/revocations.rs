@@ -5,7 +5,7 @@ use mortar_proto::registry::{self as reg, View};
 use tracing::debug;
 
 use super::{BrickHost, stored};
-use crate::auth::policy_of;
+use crate::auth::{policy_of, security_of};
 
 impl BrickHost {
     /// Commits the revocations that only `brick` knows of. After a failure they stay in its
@@ -22,6 +22,26 @@ impl BrickHost {
 
     /// Returns whether overwriting the definition `stored` would readmit somebody.
     pub(super) fn has_unadopted_revocations(&self, stored: &View) -> bool {
-        policy_of(stored).is_some_and(|it| self.registry.lacks_revocations(&it))
+        self.has_lost_security(stored)
+            || policy_of(stored).is_some_and(|it| self.registry.lacks_revocations(&it))
+    }
+
+    /// Fails if `brick` was last served only over TLS, and this host would now admit anybody.
+    pub(super) fn check_still_secured(&self, brick: &reg::Brick) -> Result<(), String> {
+        match stored(brick).is_ok_and(|it| self.has_lost_security(&it)) {
+            true => Err(
+                "the registry is from before the pool was secured, and would admit every host to \
+                 this brick: run 'mortar pool secure', or remove the brick's \
+                 .mortar/definition.json to serve it without TLS"
+                    .to_owned(),
+            ),
+            false => Ok(()),
+        }
+    }
+
+    fn has_lost_security(&self, stored: &View) -> bool {
+        stored.security.as_ref().is_some_and(|it| it.required)
+            && stored.pool == self.registry.view().pool
+            && !security_of(&self.authenticator().policy()).is_some_and(|it| it.required)
     }
 }

@@ -160,3 +160,21 @@ fn restore_names_whom_it_admits() {
     let output = restore(&cluster, "gfs01", &backup);
     assert_contains(output, "Admitted clients: reader (v01=read-only).");
 }
+
+#[test]
+fn brick_of_a_secured_pool_is_not_served_by_an_open_registry() {
+    let cluster = Cluster::three_peers_and(2, &["client"]);
+    let (first, backup) = (cluster.host("gfs01"), back_up(&cluster));
+    cluster.secure();
+    wait_for_definition(&cluster, |it| it.security.is_some_and(|it| it.required));
+    restore(&cluster, "gfs01", &backup);
+    wait_until(SOON, "the brick refuses to start", || {
+        let status = first.mortar("volume status v01").combined_output();
+        status.contains("before the pool was secured")
+    });
+    for peer in ["gfs02", "gfs03"] {
+        first.mortar(&format!("peer probe {peer}")).ok();
+    }
+    first.mortar("pool secure").ok();
+    cluster.wait_in_sync(VOLUME);
+}

@@ -4,6 +4,7 @@ mod generator;
 pub mod grpc;
 
 use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 pub use generator::{Generator, enum_values, message_fields};
@@ -14,13 +15,17 @@ use crate::{report, scale};
 
 /// Limit on each brickd's heap and stacks. An allocation beyond it aborts the process.
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
+/// A dying process closes its connections before it has an exit status.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `round` with a new cluster from `set_up` and a new seed: once, or for `MORTAR_FUZZ_SECONDS`.
 /// The seeds in `regressions`, which have found faults, run first.
 /// `round` returns the number of messages that it sent.
 ///
 /// # Panics
-/// If a brickd has panicked or exited after a round.
+/// If a round fails, or a brickd has panicked or ended. The message has the seed, and the exit status
+/// or signal.
 pub fn run(
     regressions: &[u64],
     set_up: fn() -> Cluster,
@@ -35,10 +40,36 @@ pub fn run(
                 .filter(|it| it.brickd_pid().is_some()),
         );
         servers.iter().copied().for_each(cap_memory);
-        let sent = round(&cluster, &mut generator);
-        servers.into_iter().for_each(assert_alive);
-        sent
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            let sent = round(&cluster, &mut generator);
+            servers.iter().copied().for_each(assert_alive);
+            sent
+        }));
+        // The death of any server explains whatever the round has noticed first.
+        outcome.unwrap_or_else(|failure| match deaths(&servers) {
+            Some(deaths) => panic!("MORTAR_FUZZ_SEED={}: {deaths}", generator.seed),
+            None => resume_unwind(failure),
+        })
     });
+}
+
+/// Describes how the servers on `hosts` have ended, if any has.
+fn deaths(hosts: &[&Host]) -> Option<String> {
+    let began = Instant::now();
+    loop {
+        let describe = |it: &&Host| {
+            Some(format!(
+                "brickd on {} ended with {}",
+                it.name,
+                it.brickd_exit()?
+            ))
+        };
+        let deaths = Vec::from_iter(hosts.iter().filter_map(describe));
+        if !deaths.is_empty() || began.elapsed() >= EXIT_TIMEOUT {
+            return (!deaths.is_empty()).then(|| deaths.join("; "));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Like [`run`], for a round that sets up and checks its own processes.
@@ -82,6 +113,13 @@ pub fn assert_alive(host: &Host) {
     let panic = log.lines().skip_while(|it| !it.contains("panicked"));
     let panic = Vec::from_iter(panic.take(2)).join("\n");
     assert!(panic.is_empty(), "brickd on {}: {panic}", host.name);
-    host.connect(Duration::from_secs(20))
-        .expect("brickd is running");
+    if let Err(error) = host.connect(Duration::from_secs(20)) {
+        let alive = || {
+            format!(
+                "brickd on {} runs, but accepts no connection: {error}",
+                host.name
+            )
+        };
+        panic!("{}", deaths(&[host]).unwrap_or_else(alive));
+    }
 }

@@ -280,6 +280,13 @@ impl Host {
         self.lock_brickd().as_ref().map(Process::pid)
     }
 
+    /// Returns the exit status of a brickd that has ended by itself.
+    pub fn brickd_exit(&self) -> Option<ExitStatus> {
+        let mut brickd = self.lock_brickd();
+        let process = brickd.as_mut()?;
+        (!process.is_running()).then(|| process.wait(Duration::ZERO))
+    }
+
     /// Sends a signal to brickd.
     ///
     /// # Panics

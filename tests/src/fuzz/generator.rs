@@ -60,6 +60,8 @@ pub fn enum_values(name: &str) -> Vec<i32> {
 
 /// A source of random messages.
 pub struct Generator {
+    /// The value of `MORTAR_FUZZ_SEED` that repeats these choices.
+    pub seed: u64,
     /// The seeded source of all choices.
     pub random: StdRng,
     /// Values for fields of the type `Gfid`.
@@ -73,6 +75,7 @@ pub struct Generator {
 impl Generator {
     pub(super) fn new(seed: u64) -> Self {
         Generator {
+            seed,
             random: StdRng::seed_from_u64(seed),
             gfids: vec![Gfid::ROOT],
             ids: vec![1, u64::MAX],

@@ -17,6 +17,7 @@ use mortar_proto::frame::{self, Kind};
 use prost::Message;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
+use rustix::process::Signal;
 use tests::acl::acl;
 use tests::cluster::{Cluster, PORT, Process, VOLUME, program, wait_until};
 use tests::counted::CountedVolume;
@@ -153,6 +154,20 @@ fn requests_to_one_set() {
 #[test(busy)]
 fn requests_to_two_sets() {
     fuzz::run(&[], pool::<2>, send_requests);
+}
+
+#[test]
+fn death_of_a_server_is_reported_with_its_signal_and_seed() {
+    let round = |cluster: &Cluster, _: &mut Generator| {
+        cluster.any_peer().signal_brickd(Signal::KILL);
+        panic!("no reply")
+    };
+    let failure = std::panic::catch_unwind(|| fuzz::run(&[7], Cluster::one_host, round));
+    let message = *failure.unwrap_err().downcast::<String>().unwrap();
+    assert!(
+        message.starts_with("MORTAR_FUZZ_SEED=7: brickd on") && message.contains("SIGKILL"),
+        "{message}"
+    );
 }
 
 /// Returns a Hello and three frames of its role, from the primary to the backup.
@@ -301,6 +316,7 @@ fn replies_to_a_mount() {
     const WORK: &str = "set +e; for i in $(seq 1000); do d=$M/$$-$i; mkdir $d; echo x >$d/a; echo y >>$d/a; \
         ln -s a $d/s; ln $d/a $d/b; mv $d/b $d/c; flock -n $d/a head -c9 $d/s; ls -l $d; stat -f $d; rm -r $d; done";
     fuzz::repeat(&[], |mut generator| {
+        let seed = generator.seed;
         let volume = CountedVolume::new(generator.random.random_range(1..=2));
         let (host, (replied, replies)) = (volume.client(), mpsc::channel());
         let (point, log) = (host.dir.join("fuzzed"), host.dir.join("fuzzed.log"));
@@ -338,10 +354,13 @@ fn replies_to_a_mount() {
             .take_while(|_| began.elapsed() < SOON / 2)
             .map_while(|_| replies.recv_timeout(40 * PATIENCE).ok())
             .count();
-        let is_running = client.is_running();
+        let exit = (!client.is_running()).then(|| client.wait(Duration::ZERO));
         client.kill();
         let log = String::from_utf8_lossy(&fs::read(log).unwrap()).into_owned();
-        assert!(is_running && !log.contains("panicked"), "{log}");
+        if let Some(status) = exit {
+            panic!("MORTAR_FUZZ_SEED={seed}: the client ended with {status}\n{log}");
+        }
+        assert!(!log.contains("panicked"), "MORTAR_FUZZ_SEED={seed}: {log}");
         count
     });
 }

@@ -175,6 +175,8 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     if let Err(error) = reserved {
         info!(%error, "cannot reserve descriptors: check the limit on open files (RLIMIT_NOFILE)");
     }
+    // Otherwise a client that extends a file beyond RLIMIT_FSIZE ends the process, without a log line.
+    signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default())?;
     cpu_latency::set_policy(config.cpu_latency);
     let _lock = lock::acquire(&config.data_dir)?;
     let listener = listen::bind(config.listen).map_err(|source| DaemonError::Listen {

@@ -17,7 +17,7 @@ use mortar_proto::frame::{self, Kind};
 use prost::Message;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use rustix::process::Signal;
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use tests::acl::acl;
 use tests::cluster::{Cluster, PORT, Process, VOLUME, program, wait_until};
 use tests::counted::CountedVolume;
@@ -168,6 +168,32 @@ fn death_of_a_server_is_reported_with_its_signal_and_seed() {
         message.starts_with("MORTAR_FUZZ_SEED=7: brickd on") && message.contains("SIGKILL"),
         "{message}"
     );
+}
+
+#[test]
+fn file_beyond_the_servers_size_limit_does_not_end_it() {
+    const LIMIT: Option<u64> = Some(1 << 30);
+    let cluster = Cluster::three_peers_and(2, &["client"]);
+    let (backup, mount) = (
+        cluster.backup(VOLUME),
+        cluster.mount("client", "gfs03:/v01", ""),
+    );
+    let limit = Rlimit {
+        current: LIMIT,
+        maximum: LIMIT,
+    };
+    let pid = Pid::from_raw(backup.brickd_pid().unwrap() as i32);
+    prlimit(pid, Resource::Fsize, limit).unwrap();
+    let file = fs::File::create(mount.join("file")).unwrap();
+    file.set_len(2 << 30)
+        .and_then(|()| file.sync_all())
+        .unwrap();
+    fuzz::assert_alive(backup);
+    wait_until(SOON, "the server logs the cause", || {
+        fs::read_to_string(backup.log())
+            .unwrap()
+            .contains("too large")
+    });
 }
 
 /// Returns a Hello and three frames of its role, from the primary to the backup.

@@ -74,6 +74,9 @@ pub(super) struct InodeState {
     pub freed: bool,
     /// The object was created, linked or had a metadata change since its last known fsync.
     pub unsynced: bool,
+    /// A scrub may have stored checksums of the current data. The next sync after a data change must
+    /// then persist the data counter, or a power loss would make those checksums valid again.
+    pub may_have_checksums: bool,
 }
 
 /// Which timestamps and change counters a change updates.
@@ -106,6 +109,7 @@ impl InodeState {
             on_dirty_list: false,
             freed: false,
             unsynced: true,
+            may_have_checksums: true,
         }
     }
 
@@ -122,6 +126,7 @@ impl InodeState {
         self.mark_dirty(Dirty::Attributes);
         if what == Touch::Content {
             self.data_counter = self.data_counter.max(number);
+            self.unsynced |= std::mem::take(&mut self.may_have_checksums);
         } else {
             self.unsynced = true;
         }

@@ -315,6 +315,7 @@ impl Inner {
     /// of the file. Fails with EIO if this replica has recorded part of the range as lost.
     pub fn checksum(&self, gfid: Gfid, offset: u64, len: u64) -> Result<u64, Errno> {
         let (inode, fd) = self.file(gfid)?;
+        inode.state().may_have_checksums = true;
         let mut sum = Xxh3::new();
         let mut buffer = Vec::with_capacity(len.min(SUM_BYTES as u64) as usize);
         let mut done = 0;

@@ -132,8 +132,8 @@ fn the_target_of_a_full_heal_repairs_its_source() {
     assert!(has_expected_content(&reader(&cluster).join("summed")));
 }
 
-/// A kill loses the change counter of the write. The checksum from before the write must not become
-/// valid again.
+/// A power loss can lose the timestamps of a write that fdatasync has persisted. The checksum from
+/// before the write must not become valid again.
 #[test]
 fn the_target_of_a_heal_does_not_revert_a_write() {
     let (cluster, mount) = with_two_files();
@@ -151,9 +151,12 @@ fn the_target_of_a_heal_does_not_revert_a_write() {
         .unwrap();
     // The first sync of an open file would write back the counter.
     file.sync_all().unwrap();
+    let mtime = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(b"new", 0).unwrap();
     file.sync_data().unwrap();
     primary.kill_brickd();
+    let stored = File::open(cluster.brick(&primary.name).join("summed")).unwrap();
+    stored.set_modified(mtime).unwrap();
     drop(file);
     // Copying a brick gives its files new ctimes, which hide the crash. Copied bricks are compared
     // in full.

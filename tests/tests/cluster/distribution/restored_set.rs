@@ -1,6 +1,7 @@
 //! A replica set is restored from a backup that predates migrations or renames.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::fs::{XattrFlags, setxattr};
@@ -54,6 +55,52 @@ fn migrated_files_keep_their_current_version_and_old_ones_are_quarantined() {
         "commit",
     );
     assert_eq!(contents(&mount.join("tree")), ["new", "same"]);
+}
+
+#[test]
+fn an_old_version_with_the_current_size_and_mtime_is_quarantined() {
+    let cluster = cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let (tree, old) = (
+        create_dir_in_set(&cluster, &mount, 0, "tree"),
+        "0123456".repeat(700_000),
+    );
+    for (name, text) in [("changed", &*old), ("same", "same")] {
+        write_synced(&tree.join(name), text);
+    }
+    with_brick_stopped(&cluster, "gfs01", "cp -a brick old");
+    cluster.wait_in_sync(VOLUME);
+    drain(&cluster, &cluster.host("gfs01").brick_spec("brick"), "stop");
+    let file = fs::File::options()
+        .write(true)
+        .open(tree.join("changed"))
+        .unwrap();
+    let mtime = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"x", old.len() as u64 - 1).unwrap();
+    file.set_modified(mtime).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    mount.unmount();
+
+    with_brick_stopped(&cluster, "gfs01", "rm -r brick; mv old brick");
+    let mount = cluster.mount("client", SOURCE, "");
+    let log = cluster.host("gfs01").log();
+    let mut summary = None;
+    wait_until(TIMEOUT, "the set is reconciled", || {
+        let log = fs::read_to_string(&log).unwrap();
+        summary = log
+            .lines()
+            .find(|it| it.contains("reconciled a replica set"))
+            .map(str::to_owned);
+        summary.is_some()
+    });
+    assert!(
+        summary.as_ref().unwrap().contains("changed=1"),
+        "{summary:?}"
+    );
+    wait_until(TIMEOUT, "the old version is quarantined", || {
+        contents(&mount.join(".mortar-quarantine-0")) == [&*old]
+    });
 }
 
 #[test]

@@ -89,6 +89,7 @@ async fn execute(
                 .encode_to_vec()
                 .into());
         }
+        Action::Digest(piece) => return Ok(holdings::digest(set, piece).encode_to_vec().into()),
         Action::Query(_) => {
             let found = record::find(set, id).await?;
             found

@@ -6,8 +6,9 @@ use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::migrate::Action;
-use mortar_proto::data::{GfidList, Holding, Holdings};
+use mortar_proto::data::{FilePiece, GfidList, Holding, Holdings, PieceDigest};
 use prost::Message;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::migration::{self, SkipReason, list_records};
 use super::super::quarantine::quarantine_dirs;
@@ -19,6 +20,8 @@ use crate::replica::primary::plan::{is_internal, read_pointer};
 pub(super) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of objects in one request.
 const QUERY_BATCH: usize = 512;
+/// The size of the pieces in which two sets compare a file.
+const PIECE_BYTES: u32 = 4 << 20;
 /// Maximum number of ancestors followed within one set.
 const DEPTH_MAX: usize = 1 << 16;
 
@@ -81,6 +84,59 @@ pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipRea
         }
     }
     Ok(holdings)
+}
+
+/// Returns whether the set `other` has the file `gfid`, with the same data in its first `size` bytes as
+/// this set. Data that either set cannot read or compare counts as different.
+pub(super) async fn has_same_data(
+    set: &impl LocalSet,
+    other: SetIndex,
+    gfid: Gfid,
+    size: u64,
+) -> Result<bool, SkipReason> {
+    let mut piece = FilePiece {
+        gfid: Some(gfid),
+        offset: 0,
+    };
+    while piece.offset < size {
+        let message = (Action::Digest(piece), &[][..]);
+        let theirs =
+            match migration::send(set, (other, Gfid::MIGRATIONS), message, REMOTE_TIMEOUT).await {
+                // That set runs an older release.
+                Err(SkipReason::Transient(FsError::Invalid)) => return Ok(false),
+                reply => PieceDigest::decode(reply?).map_err(|_| FsError::Io)?,
+            };
+        let ours = theirs.sum.map(|_| digest(set, &piece));
+        let Some(ours) = ours.filter(|it| it.sum == theirs.sum) else {
+            return Ok(false);
+        };
+        let end = piece.offset.saturating_add(PIECE_BYTES.into());
+        piece.offset = ours.next_data.min(theirs.next_data).max(end);
+    }
+    Ok(true)
+}
+
+/// Answers a request of [`has_same_data`]. The result has no checksum if the piece cannot be read.
+pub fn digest(set: &impl LocalSet, piece: &FilePiece) -> PieceDigest {
+    let (store, gfid) = (set.store(), piece.gfid.unwrap_or_default());
+    let read = || -> Result<_, BrickError> {
+        let mut data = Vec::new();
+        store.read(gfid, piece.offset, PIECE_BYTES, &mut data)?;
+        let end = piece.offset.saturating_add(PIECE_BYTES.into());
+        let next_data = match store.next_extent(gfid, end)? {
+            Some((start, len, true)) => start.saturating_add(len),
+            Some((_, _, false)) | None => end,
+        };
+        Ok(PieceDigest {
+            sum: Some(xxh3_64(&data)),
+            next_data,
+        })
+    };
+    let is_in_file = store.object(gfid).is_ok_and(|it| piece.offset < it.size);
+    is_in_file
+        .then(read)
+        .and_then(Result::ok)
+        .unwrap_or_default()
 }
 
 fn holding(set: &impl LocalSet, gfid: Gfid) -> Result<Holding, SkipReason> {

@@ -11,7 +11,7 @@ use mortar_proto::data::{LinkStep, Object, Redirects, Repoint, RmDirStep};
 use super::super::migration::{self, SkipReason, unlink_step};
 use super::super::{LocalSet, ensure_link_dir, is_dir, list_entries, make_durable};
 use super::Reconciler;
-use super::holdings::{REMOTE_TIMEOUT, has_root};
+use super::holdings::{REMOTE_TIMEOUT, has_root, has_same_data};
 use super::inventory::Claim;
 use crate::replica::primary::plan::{is_internal, unseen_rename};
 
@@ -121,14 +121,26 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 .await;
         }
         let has_data = old.mode & libc::S_IFMT == libc::S_IFREG && old.size > 0;
-        // An unlinked file ends with its last close.
-        let is_redundant =
-            current.nlink > 0 && (old.size, old.mtime) == (current.size, current.mtime);
-        if has_data && old.nlink <= 1 && !is_redundant {
+        if has_data && old.nlink <= 1 && !self.is_redundant(&old, current).await? {
             self.changed += 1;
             return self.set_aside(&old, (*parent, name)).await;
         }
         self.order(unlink_step(*parent, name, *gfid, false)).await
+    }
+
+    /// Returns whether the superseded file `old` has the content of its `current` version. Size and
+    /// mtime can only disprove that: an application may overwrite a file and restore its mtime.
+    async fn is_redundant(&self, old: &Object, current: &Object) -> Result<bool, SkipReason> {
+        // An unlinked file ends with its last close.
+        if current.nlink == 0 || (old.size, old.mtime) != (current.size, current.mtime) {
+            return Ok(false);
+        }
+        for other in &self.authorities {
+            if has_same_data(self.set, *other, old.gfid.unwrap_or_default(), old.size).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Gives the object of `entry`, which stays in this set, the links that pointers claim. `entry`

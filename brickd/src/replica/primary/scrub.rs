@@ -10,6 +10,7 @@ mod content;
 mod damaged;
 mod directory;
 mod error;
+mod read_lease;
 mod repair;
 #[cfg(test)]
 pub(crate) mod test_fixture;
@@ -482,6 +483,7 @@ impl<'a> Scrubber<'a> {
                 None
             });
         }
+        self.confirm_read_lease()?;
         Ok(all)
     }
 }

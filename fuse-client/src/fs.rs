@@ -107,6 +107,7 @@ pub struct Fs {
     dentries: DentryCache,
     xattrs: XattrCache,
     handles: Handles,
+    unsynced: file_io::data_losses::UnsyncedChanges,
     write_behind: file_io::write_behind::WriteBuffers,
     listings: ListingCache,
     gfids: GfidGenerator,
@@ -182,6 +183,7 @@ impl Fs {
             dentries: DentryCache::default(),
             xattrs: XattrCache::default(),
             handles: Handles::default(),
+            unsynced: Default::default(),
             write_behind: Default::default(),
             listings: ListingCache::default(),
             gfids: GfidGenerator::default(),
@@ -366,6 +368,10 @@ impl Fs {
             }
             let ops = std::mem::take(&mut reply.ops);
             reply = self.session_of(home)?.call(call(ops))?;
+        }
+        match effect {
+            Idempotency::Read | Idempotency::Repeatable => {}
+            Idempotency::Overwrites | Idempotency::NonIdempotent => self.record_unsynced(&reply),
         }
         self.rewrite_placeholder_reply(home, is_stat, &mut reply);
         if allocates_space && reply.results.iter().any(|it| it.errno == libc::ENOSPC) {

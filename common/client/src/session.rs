@@ -112,6 +112,8 @@ pub struct LossCount {
     pub set: SetIndex,
     /// The number of possible losses.
     pub count: u64,
+    /// When the last one was noticed. It may have taken any change that was sent before.
+    pub last: Option<Instant>,
 }
 
 struct OnLostLocks(Box<LostLocksCallback>);
@@ -273,9 +275,11 @@ impl Session {
     /// Returns how many times the replica set may have lost unsynced writes. The next fsync after
     /// each loss must report it once.
     pub fn loss_count(&self) -> LossCount {
+        let (count, last) = self.caches.losses();
         LossCount {
             set: self.set,
-            count: self.caches.losses(),
+            count,
+            last,
         }
     }
 

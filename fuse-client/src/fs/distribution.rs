@@ -1,7 +1,7 @@
 //! Support for volumes of several replica sets.
 
 pub(super) mod dangling_pointers;
-mod homes;
+pub(super) mod homes;
 pub(super) mod migrated_files;
 pub(super) mod placement;
 pub(super) mod rename_lock;

@@ -1,5 +1,6 @@
 //! Open handles and the operations on file data.
 
+pub(super) mod data_losses;
 pub(super) mod deferred_release;
 mod fsync;
 pub(super) mod handles;

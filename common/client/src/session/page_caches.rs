@@ -6,8 +6,8 @@
 //! durable.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
 use mortar_proto::data::PageCache;
@@ -16,7 +16,6 @@ use mortar_proto::data::PageCache;
 #[derive(Debug, Default)]
 pub struct PageCaches {
     state: Mutex<State>,
-    losses: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -25,6 +24,8 @@ struct State {
     seen: HashMap<u64, Bytes>,
     /// Whether a brick has served a request from a page cache that was not seen before.
     saw_new_cache: bool,
+    losses: u64,
+    last_loss: Option<Instant>,
 }
 
 impl PageCaches {
@@ -76,14 +77,22 @@ impl PageCaches {
     pub fn check_for_loss(&self) -> bool {
         let saw_new_cache = self.lock().saw_new_cache;
         if saw_new_cache {
-            self.losses.fetch_add(1, Ordering::AcqRel);
+            self.record_loss();
         }
         saw_new_cache
     }
 
-    /// Returns how many times unsynced writes may have been lost.
-    pub fn losses(&self) -> u64 {
-        self.losses.load(Ordering::Acquire)
+    /// Records that the writes sent so far may be lost.
+    pub fn record_loss(&self) {
+        let mut state = self.lock();
+        state.losses += 1;
+        state.last_loss = Some(Instant::now());
+    }
+
+    /// Returns how many times writes may have been lost, and when that was last noticed.
+    pub fn losses(&self) -> (u64, Option<Instant>) {
+        let state = self.lock();
+        (state.losses, state.last_loss)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -126,7 +135,7 @@ mod tests {
             !loss_after_restart(of(4, "elsewhere")),
             "its host stayed up"
         );
-        assert_eq!(caches.losses(), 2);
+        assert_eq!(caches.losses().0, 2);
     }
 
     #[test]

@@ -146,7 +146,9 @@ impl Fs {
             file.loss_tracker
                 .record_migration(old.loss_count(), new.loss_count());
         }
-        if transfer == Transfer::Missed && files.iter().any(|it| it.check_locks().is_err()) {
+        if transfer == Transfer::Complete {
+            self.unsynced.record_transfer(gfid, &old);
+        } else if files.iter().any(|it| it.check_locks().is_err()) {
             tracing::warn!(
                 inode = gfid.ino(),
                 "a locked file has migrated to another replica set while this client was evicted. \
@@ -178,7 +180,7 @@ impl Fs {
 
 /// Returns the request that asks a replica set whether it stores `gfid`, and whether this mount has it
 /// open there. In the other order, a file that arrives in between would seem to lack its opens.
-pub(super) fn probe(caller: Caller, gfid: Gfid) -> Call<'static> {
+pub(in crate::fs) fn probe(caller: Caller, gfid: Gfid) -> Call<'static> {
     let ops = [false, true].map(|held| Op {
         op: Some(op::Op::Getattr(GetAttr {
             gfid: Some(gfid),

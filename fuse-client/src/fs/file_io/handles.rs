@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foldhash::HashMap;
+use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 
 use crate::cache::NodeId;
@@ -92,7 +93,7 @@ pub struct DataLossTracker(Mutex<SeenLosses>);
 #[derive(Debug)]
 struct SeenLosses {
     losses: LossCount,
-    /// An unreported loss occurred before the file migrated to another replica set.
+    /// There is an unreported loss that `losses` does not show, such as one in a former replica set.
     unreported: bool,
 }
 
@@ -105,6 +106,11 @@ impl DataLossTracker {
             losses,
             unreported: has_unreported,
         }))
+    }
+
+    /// Returns the replica set whose losses are tracked.
+    pub fn set(&self) -> SetIndex {
+        self.lock().losses.set
     }
 
     /// Checks, for fsync, whether unsynced data may have been lost. `losses` is the replica set's
@@ -414,6 +420,17 @@ impl Handles {
         }
     }
 
+    /// Makes the next fsync of every open handle of the file or directory `gfid` fail.
+    pub fn report_loss(&self, gfid: Gfid) {
+        for file in self.files_of(gfid) {
+            file.loss_tracker.lock().unreported = true;
+        }
+        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        for dir in dirs.values().filter(|dir| dir.gfid == gfid) {
+            dir.loss_tracker.lock().unreported = true;
+        }
+    }
+
     /// Registers an open directory and returns its handle number.
     pub fn add_dir(&self, dir: Dir) -> u64 {
         let handle = self.next();
@@ -443,8 +460,6 @@ impl Handles {
 
 #[cfg(test)]
 mod tests {
-    use mortar_common::placement::SetIndex;
-
     use super::*;
 
     #[test]
@@ -452,6 +467,7 @@ mod tests {
         let losses = |set, count| LossCount {
             set: SetIndex(set),
             count,
+            last: None,
         };
         let tracker = DataLossTracker::new(losses(0, 3));
         assert_eq!(tracker.check(losses(0, 3)), Ok(()));

@@ -8,7 +8,7 @@ use tests::runner::Variant;
 use tests::simulator::Random;
 
 use super::*;
-use crate::distribution::fixture::{HOSTS, SOURCE};
+use crate::distribution::fixture::{HOSTS, SOURCE, drain};
 
 /// Creates two single-brick sets on disks that can lose power. Returns the root set's brick too.
 fn cluster_on_power_disks() -> (Cluster, PathBuf) {
@@ -64,4 +64,75 @@ fn whiteout_rename_accepts_the_longest_names() {
     cluster.assert_volume_check_clean(VOLUME);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
+}
+
+/// Cuts the power of the host of `set`, and waits until it serves again.
+fn reboot(cluster: &Cluster, set: usize) {
+    let host = cluster.host(HOSTS[set]);
+    let symptom = PowerCutSymptom::ClosedConnections;
+    cut_power(&[host], symptom, &mut Random::of_this_run());
+    host.power_on();
+    cluster.wait_in_sync(VOLUME);
+}
+
+#[track_caller]
+fn assert_reports_one_loss(file: &File) {
+    assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
+    file.sync_all().unwrap();
+}
+
+/// Creates the directory `name` in the root's set, which has the brick `brick`.
+fn create_local_dir(mount: &Mount, brick: &Path, name: &str) -> PathBuf {
+    let mut names = (0..200).map(|number| format!("{name}{number}"));
+    let local = names.find(|name| {
+        fs::create_dir(mount.join(name)).unwrap();
+        brick.join(name).exists()
+    });
+    mount.join(&local.expect("no directory is placed in the root's set"))
+}
+
+#[test]
+fn fsync_reports_a_power_cut_of_the_set_to_which_its_object_has_migrated() {
+    let (cluster, brick) = cluster_on_power_disks();
+    let mount = cluster.mount("client", SOURCE, "");
+    let path = create_local_dir(&mount, &brick, "dir");
+    let mut file = File::create(path.join("file")).unwrap();
+    let directory = File::open(&path).unwrap();
+    for open in [&file, &directory] {
+        open.sync_all().unwrap();
+    }
+    drain(
+        &cluster,
+        &cluster.host(HOSTS[0]).brick_spec("disk/brick"),
+        "commit",
+    );
+
+    // The lookup learns the new home before any request through the descriptor.
+    fs::metadata(path.join("file")).unwrap();
+    std::io::Write::write_all(&mut file, b"unsynced").unwrap();
+    fs::create_dir(path.join("unsynced")).unwrap();
+    reboot(&cluster, 1);
+    assert_reports_one_loss(&file);
+    assert_reports_one_loss(&directory);
+}
+
+#[test]
+fn fsync_through_a_new_descriptor_reports_an_earlier_power_cut() {
+    let (cluster, brick) = cluster_on_power_disks();
+    let mount = cluster.mount("client", SOURCE, "");
+    let directory = create_local_dir(&mount, &brick, "dir");
+    let [synced, unsynced, rewritten] = ["a", "b", "c"].map(|name| directory.join(name));
+    for path in [&synced, &unsynced, &rewritten] {
+        fs::write(path, "old").unwrap();
+        File::open(path).unwrap().sync_all().unwrap();
+    }
+    for path in [&unsynced, &rewritten] {
+        fs::write(path, "new").unwrap();
+    }
+    reboot(&cluster, 0);
+    assert_reports_one_loss(&File::open(&unsynced).unwrap());
+    fs::write(&rewritten, "newer").unwrap();
+    for path in [&synced, &unsynced, &rewritten] {
+        File::open(path).unwrap().sync_all().unwrap();
+    }
 }

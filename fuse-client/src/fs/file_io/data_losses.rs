@@ -1,0 +1,167 @@
+//! Remembers the objects that this mount has changed and not synced, and in which replica sets.
+//!
+//! A handle notices only the losses of its replica set while it is open. This table outlives handles and
+//! migrations, so that fsync through any descriptor reports a loss that nobody has been told of.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use foldhash::HashMap;
+use mortar_client::routing_target;
+use mortar_client::session::{CallReply, Session};
+use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::op::Op;
+
+use crate::fs::Fs;
+
+/// Maximum number of objects in each of two generations. When the younger is full, the older is forgotten.
+const GENERATION_MAX: usize = 57_000;
+
+/// The most recently changed objects that may have unsynced changes.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct UnsyncedChanges(Mutex<Generations>);
+
+/// An inode number, and the replica set that has acknowledged the changes.
+type Key = (u64, SetIndex);
+
+#[derive(Debug, Default)]
+struct Generations {
+    young: HashMap<Key, Span>,
+    old: HashMap<Key, Span>,
+}
+
+/// The period in which the unsynced changes were made.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    first_sent: Instant,
+    last_replied: Instant,
+}
+
+impl Span {
+    fn is_hit_by(&self, loss: Option<Instant>) -> bool {
+        loss.is_some_and(|at| at >= self.first_sent)
+    }
+}
+
+impl Generations {
+    fn take(&mut self, key: Key) -> Option<Span> {
+        self.young.remove(&key).or_else(|| self.old.remove(&key))
+    }
+
+    fn put(&mut self, key: Key, span: Span) {
+        if self.young.len() >= GENERATION_MAX {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(key, span);
+    }
+}
+
+impl UnsyncedChanges {
+    fn record(&self, gfid: Gfid, set: SetIndex, sent_at: Instant) {
+        let (mut table, key) = (self.lock(), (gfid.ino(), set));
+        let earlier = table.take(key).map(|it| it.first_sent);
+        let span = Span {
+            first_sent: earlier.map_or(sent_at, |it| it.min(sent_at)),
+            last_replied: Instant::now(),
+        };
+        table.put(key, span);
+    }
+
+    /// Returns whether `set` has acknowledged changes to `gfid` that may not be synced.
+    pub fn contains(&self, gfid: Gfid, set: SetIndex) -> bool {
+        let (table, key) = (self.lock(), (gfid.ino(), set));
+        table.young.contains_key(&key) || table.old.contains_key(&key)
+    }
+
+    /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a
+    /// successful fsync began. Returns whether the set may have lost some of them.
+    pub fn settle(&self, gfid: Gfid, session: &Session, synced_from: Instant) -> bool {
+        let checked_at = Instant::now();
+        let losses = session.loss_count();
+        let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
+        let Some(span) = table.take(key) else {
+            return false;
+        };
+        if span.last_replied >= synced_from {
+            let first_sent = checked_at;
+            table.put(key, Span { first_sent, ..span });
+        }
+        span.is_hit_by(losses.last)
+    }
+
+    /// Forgets the changes to `gfid` in the set of `session`, which a migration has just made durable in
+    /// another set. Keeps them if they may have been lost before.
+    pub fn record_transfer(&self, gfid: Gfid, session: &Session) {
+        let losses = session.loss_count();
+        let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
+        if let Some(span) = table.take(key).filter(|it| it.is_hit_by(losses.last)) {
+            table.put(key, span);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Generations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Fs {
+    /// Records the changes that `reply`, the reply to a modification, acknowledges.
+    pub(in crate::fs) fn record_unsynced(&self, reply: &CallReply) {
+        let done = reply.ops.iter().zip(&reply.results);
+        let done = done.filter(|(_, result)| result.errno == 0);
+        let mut done = done.filter_map(|(op, _)| op.op.as_ref());
+        let Some(op) = done.next_back() else {
+            return;
+        };
+        // A read may follow an open that truncates.
+        let change = match op {
+            Op::Read(_) => done.next_back(),
+            Op::Fsync(_) | Op::Release(_) => None,
+            _ => Some(op),
+        };
+        let Some((change, gfid)) = change.and_then(|it| Some((it, routing_target(it)?))) else {
+            return;
+        };
+        if empties_file(change) {
+            for session in self.router.sessions() {
+                self.unsynced.settle(gfid, &session, reply.sent_at);
+            }
+        }
+        self.unsynced.record(gfid, reply.set, reply.sent_at);
+        if let Op::Rename(rename) = change
+            && let Some(parent) = rename.to_parent
+        {
+            self.unsynced
+                .record(parent, self.home_of(parent), reply.sent_at);
+        }
+    }
+}
+
+/// Returns whether `op` discards a file's data, after which earlier losses no longer matter.
+fn empties_file(op: &Op) -> bool {
+    matches!(op, Op::Open(open) if open.truncate)
+        || matches!(op, Op::Setattr(set) if set.size == Some(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_is_bounded_and_keeps_the_objects_that_are_still_changing() {
+        let (table, set, now) = (UnsyncedChanges::default(), SetIndex(0), Instant::now());
+        let gfid = |lo| Gfid { hi: 1, lo };
+        let (busy, idle) = (gfid(1 << 40), gfid(2 << 40));
+        table.record(idle, set, now);
+        for lo in 10..10 + 2 * GENERATION_MAX as u64 {
+            table.record(gfid(lo), set, now);
+            if lo % 1000 == 0 {
+                table.record(busy, set, now);
+            }
+        }
+        assert!(table.contains(busy, set) && !table.contains(idle, set));
+        let table = table.lock();
+        assert!(table.young.len().max(table.old.len()) <= GENERATION_MAX);
+    }
+}

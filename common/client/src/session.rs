@@ -103,6 +103,8 @@ pub struct Session {
     is_denied: AtomicBool,
     /// Whether the primary's host was at a limit on clients when it was last tried.
     is_turned_away: AtomicBool,
+    /// Set when the client learns that the replica set has been removed.
+    was_down_at_removal: OnceLock<bool>,
 }
 
 /// Counts how many times a replica set may have lost unsynced writes.
@@ -228,6 +230,7 @@ impl Session {
             sole_client: AtomicBool::new(false),
             is_denied: AtomicBool::new(false),
             is_turned_away: AtomicBool::new(false),
+            was_down_at_removal: OnceLock::new(),
         })
     }
 
@@ -281,6 +284,18 @@ impl Session {
             count,
             last,
         }
+    }
+
+    /// Returns whether the replica set was removed while this client could not reach it. Nobody can then
+    /// tell whether the set had lost changes before its objects migrated.
+    pub fn has_vanished(&self) -> bool {
+        self.view.is_retired(self.set) && *self.was_down_at_removal.get_or_init(|| self.is_down())
+    }
+
+    /// Records that the replica set has been removed. It cannot report that it had evicted this mount.
+    fn record_removal(&self) {
+        self.was_down_at_removal.get_or_init(|| self.is_down());
+        self.open_state.suspect_lock_holders();
     }
 
     /// Returns whether the primary's last reply reported that no other client has a session with

@@ -103,9 +103,8 @@ impl Heartbeats {
                 }
                 match session.set_view() {
                     Some(set) => hosts.extend(set.bricks.iter().map(host_of)),
-                    // A removed set cannot report that it had evicted this mount.
                     None if session.view.is_retired(session.set) && retired.insert(session.set) => {
-                        session.open_state.suspect_lock_holders();
+                        session.record_removal();
                     }
                     None => {}
                 }

@@ -78,7 +78,7 @@ impl UnsyncedChanges {
     /// successful fsync began. Returns whether the set may have lost some of them.
     pub fn settle(&self, gfid: Gfid, session: &Session, synced_from: Instant) -> bool {
         let checked_at = Instant::now();
-        let losses = session.loss_count();
+        let (losses, has_vanished) = (session.loss_count(), session.has_vanished());
         let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
         let Some(span) = table.take(key) else {
             return false;
@@ -87,7 +87,7 @@ impl UnsyncedChanges {
             let first_sent = checked_at;
             table.put(key, Span { first_sent, ..span });
         }
-        span.is_hit_by(losses.last)
+        has_vanished || span.is_hit_by(losses.last)
     }
 
     /// Forgets the changes to `gfid` in the set of `session`, which a migration has just made durable in

@@ -10,6 +10,9 @@ use tests::simulator::Random;
 use super::*;
 use crate::distribution::fixture::{HOSTS, SOURCE, drain};
 
+/// The length of an outage after which a mount considers a set down.
+const OUTAGE: std::time::Duration = std::time::Duration::from_secs(8);
+
 /// Creates two single-brick sets on disks that can lose power. Returns the root set's brick too.
 fn cluster_on_power_disks() -> (Cluster, PathBuf) {
     let file_system = match Variant::Xfs.is_active() {
@@ -135,4 +138,29 @@ fn fsync_through_a_new_descriptor_reports_an_earlier_power_cut() {
     for path in [&synced, &unsynced, &rewritten] {
         File::open(path).unwrap().sync_all().unwrap();
     }
+}
+
+#[test(long)]
+fn fsync_reports_a_power_cut_of_a_set_that_was_removed_before_the_client_returned() {
+    let (cluster, brick) = cluster_on_power_disks();
+    let mount = cluster.mount("client", SOURCE, "");
+    let directory = create_local_dir(&mount, &brick, "dir");
+    let [synced, mut unsynced] = ["a", "b"].map(|it| File::create(directory.join(it)).unwrap());
+    for file in [&synced, &unsynced] {
+        file.sync_all().unwrap();
+    }
+    std::io::Write::write_all(&mut unsynced, b"lost").unwrap();
+    cluster.host("client").cut_link();
+    let cut_at = std::time::Instant::now();
+    reboot(&cluster, 0);
+    drain(
+        &cluster,
+        &cluster.host(HOSTS[0]).brick_spec("disk/brick"),
+        "commit",
+    );
+    // A simulated host reboots faster than a client considers it down.
+    std::thread::sleep(OUTAGE.saturating_sub(cut_at.elapsed()));
+    cluster.host("client").restore_link();
+    assert_reports_one_loss(&unsynced);
+    synced.sync_all().unwrap();
 }

@@ -145,7 +145,7 @@ impl Session {
             (callback.0)(&lost.files);
         }
         if end == EndReason::UnknownSession {
-            self.caches.reset_loss_check();
+            self.caches.reset_loss_check(old.number());
         }
         let incarnation = self.establish(waiting).map_err(|problem| {
             tracing::debug!("cannot reopen the lost session: {problem}");

@@ -12,6 +12,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use mortar_proto::data::PageCache;
 
+use super::IncarnationNumber;
+
 /// The page cache ids of the bricks that have served this session, and of their in-sync replicas.
 #[derive(Debug, Default)]
 pub struct PageCaches {
@@ -24,6 +26,8 @@ struct State {
     seen: HashMap<u64, Bytes>,
     /// Whether a brick has served a request from a page cache that was not seen before.
     saw_new_cache: bool,
+    /// The session at whose end `saw_new_cache` was last cleared.
+    checked_since: Option<IncarnationNumber>,
     losses: u64,
     last_loss: Option<Instant>,
 }
@@ -65,9 +69,13 @@ impl PageCaches {
 
     /// Clears the flag that unsynced writes may have been lost. Called when no replica knows the
     /// session any more, so that [`PageCaches::check_for_loss`] considers only requests served from
-    /// now on.
-    pub fn reset_loss_check(&self) {
-        self.lock().saw_new_cache = false;
+    /// now on. Does nothing if an earlier attempt to replace the session `ended` has done so, because
+    /// that attempt may have seen the new page cache.
+    pub fn reset_loss_check(&self, ended: IncarnationNumber) {
+        let mut state = self.lock();
+        if state.checked_since.replace(ended) != Some(ended) {
+            state.saw_new_cache = false;
+        }
     }
 
     /// Returns whether unsynced writes may have been lost, and increments the loss count if so.
@@ -104,16 +112,35 @@ impl PageCaches {
 mod tests {
     use super::*;
 
+    fn end_session(caches: &PageCaches) {
+        let ended = caches.lock().checked_since.unwrap_or_default().next();
+        caches.reset_loss_check(ended);
+    }
+
+    fn of(brick: u64, name: &'static str) -> PageCache {
+        PageCache {
+            brick,
+            name: name.into(),
+        }
+    }
+
+    #[test]
+    fn loss_is_reported_although_the_session_is_reopened_at_the_second_attempt() {
+        let caches = PageCaches::default();
+        caches.record_served(&[of(1, "before")]);
+        for _ in 0..2 {
+            caches.reset_loss_check(IncarnationNumber::default());
+            caches.record_served(&[of(1, "after")]);
+        }
+        assert!(caches.check_for_loss());
+    }
+
     #[test]
     fn loss_is_reported_unless_the_page_cache_is_known() {
         let caches = PageCaches::default();
-        let of = |brick, name: &'static str| PageCache {
-            brick,
-            name: name.into(),
-        };
         caches.record_served(&[of(1, "before"), of(2, "beside")]);
         let loss_after_restart = |cache: PageCache| {
-            caches.reset_loss_check();
+            end_session(&caches);
             caches.record_served(&[cache]);
             caches.check_for_loss()
         };
@@ -141,16 +168,12 @@ mod tests {
     #[test]
     fn failover_to_a_replica_that_joined_later_is_no_loss() {
         let caches = PageCaches::default();
-        let of = |brick, name: &'static str| PageCache {
-            brick,
-            name: name.into(),
-        };
         caches.record_served(&[of(1, "old")]);
-        caches.reset_loss_check();
+        end_session(&caches);
         // The report of a brick whose host has rebooted is ignored.
         caches.record_joined(&[of(1, "new"), of(2, "beside the new")]);
         caches.record_joined(&[of(1, "old"), of(3, "beside the old")]);
-        caches.reset_loss_check();
+        end_session(&caches);
         caches.record_served(&[of(3, "beside the old")]);
         assert!(!caches.check_for_loss());
         caches.record_served(&[of(2, "beside the new")]);

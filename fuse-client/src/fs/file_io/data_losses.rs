@@ -36,11 +36,13 @@ struct Generations {
 struct Span {
     first_sent: Instant,
     last_replied: Instant,
+    /// The mount has acknowledged some of them, and the set has not applied them.
+    was_dropped: bool,
 }
 
 impl Span {
     fn is_hit_by(&self, loss: Option<Instant>) -> bool {
-        loss.is_some_and(|at| at >= self.first_sent)
+        self.was_dropped || loss.is_some_and(|at| at >= self.first_sent)
     }
 }
 
@@ -60,10 +62,23 @@ impl Generations {
 impl UnsyncedChanges {
     fn record(&self, gfid: Gfid, set: SetIndex, sent_at: Instant) {
         let (mut table, key) = (self.lock(), (gfid.ino(), set));
-        let earlier = table.take(key).map(|it| it.first_sent);
+        let earlier = table.take(key);
         let span = Span {
-            first_sent: earlier.map_or(sent_at, |it| it.min(sent_at)),
+            first_sent: earlier.map_or(sent_at, |it| it.first_sent.min(sent_at)),
             last_replied: Instant::now(),
+            was_dropped: earlier.is_some_and(|it| it.was_dropped),
+        };
+        table.put(key, span);
+    }
+
+    /// Records that buffered writes to `gfid`, which is stored in `set`, have been dropped.
+    pub fn record_dropped(&self, gfid: Gfid, set: SetIndex) {
+        let (mut table, key, now) = (self.lock(), (gfid.ino(), set), Instant::now());
+        table.take(key);
+        let span = Span {
+            first_sent: now,
+            last_replied: now,
+            was_dropped: true,
         };
         table.put(key, span);
     }
@@ -84,8 +99,12 @@ impl UnsyncedChanges {
             return false;
         };
         if span.last_replied >= synced_from {
-            let first_sent = checked_at;
-            table.put(key, Span { first_sent, ..span });
+            let rest = Span {
+                first_sent: checked_at,
+                was_dropped: false,
+                ..span
+            };
+            table.put(key, rest);
         }
         has_vanished || span.is_hit_by(losses.last)
     }

@@ -164,3 +164,29 @@ fn fsync_reports_a_power_cut_of_a_set_that_was_removed_before_the_client_returne
     assert_reports_one_loss(&unsynced);
     synced.sync_all().unwrap();
 }
+
+#[test]
+fn fsync_through_a_new_descriptor_reports_dropped_buffered_writes() {
+    use rustix::process::Signal;
+    use tests::cluster::{signal_process, wait_until};
+
+    let cluster = crate::distribution::fixture::cluster();
+    let words = format!("volume set {VOLUME} performance.write-behind on");
+    cluster.mortar("gfs03", &words).ok();
+    let [mount, other] = ["client", "gfs03"].map(|host| cluster.mount(host, SOURCE, ""));
+    let mut names = (0..).map(|number| format!("file{number}"));
+    let mut path = PathBuf::new();
+    wait_until(15 * OUTAGE, "a late write is refused", || {
+        let name = names.next().unwrap();
+        path = mount.join(&name);
+        let mut file = File::create(&path).unwrap();
+        std::io::Write::write_all(&mut file, b"old").unwrap();
+        signal_process(mount.pid(), Signal::STOP);
+        fs::write(other.join(&name), "new").unwrap();
+        signal_process(mount.pid(), Signal::CONT);
+        // The stat waits for the buffer, and the next write fails if it was dropped.
+        file.metadata().unwrap();
+        std::io::Write::write_all(&mut file, b"more").is_err()
+    });
+    assert_reports_one_loss(&File::open(path).unwrap());
+}

@@ -244,3 +244,12 @@ fn process_blocked_on_an_unavailable_volume_can_be_killed() {
     mount.fake.restart(0);
     fs::write(mount.path("x"), b"1").unwrap();
 }
+
+#[test_macros::needs_root]
+#[test]
+fn a_name_whose_target_keeps_changing_is_not_reported_missing() {
+    let mount = Mount::new();
+    mount.fake.shared.tree.lock().unwrap().replaces_targets = true;
+    let error = fs::metadata(mount.path("file")).unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(libc::EIO));
+}

@@ -32,6 +32,8 @@ pub struct Tree {
     pub locks: Vec<(Gfid, Lock)>,
     /// If set, every write fails with ENOSPC.
     pub is_full: bool,
+    /// If set, every lookup names another remote file, which is gone by the next request.
+    pub replaces_targets: bool,
 }
 
 impl Default for Tree {
@@ -42,6 +44,7 @@ impl Default for Tree {
             opens: vec![],
             locks: vec![],
             is_full: false,
+            replaces_targets: false,
         };
         let object = Object {
             gfid: Some(Gfid::ROOT),
@@ -174,6 +177,20 @@ impl Tree {
     fn execute_read(&mut self, op: op::Op, output: &mut Vec<u8>) -> Fallible<OpResult> {
         let need = |gfid: Option<Gfid>| gfid.ok_or(FsError::Invalid);
         match op {
+            op::Op::Lookup(_) if self.replaces_targets => {
+                self.clock += 1;
+                let (hi, lo) = (1, self.clock << 8);
+                let objects = vec![Object {
+                    gfid: Some(Gfid { hi, lo }),
+                    mode: libc::S_IFREG,
+                    elsewhere: true,
+                    ..Object::default()
+                }];
+                Ok(OpResult {
+                    objects,
+                    ..OpResult::default()
+                })
+            }
             op::Op::Lookup(o) => {
                 let parent = need(o.parent)?;
                 let child = self.child(parent, &o.name)?;

@@ -94,14 +94,13 @@ impl Fs {
             // The object may have migrated to another replica set between the two requests.
             let target = Some((found.gfid, found.home));
             if std::mem::replace(&mut last, target) == target {
-                if let Some(object) = self.create_placeholder(found) {
-                    return Ok((object, sent_at));
-                }
-                break;
+                // The entry still exists, but every set that may store its target has denied that.
+                let placeholder = self.create_placeholder(found).ok_or(FsError::NotFound)?;
+                return Ok((placeholder, sent_at));
             }
         }
-        // The entry still exists, but its target does not.
-        Err(FsError::NotFound)
+        // The name has existed at every attempt, so ENOENT would be wrong.
+        Err(FsError::Io)
     }
 
     /// Looks up a directory entry and, if it is a regular file, briefly holds it open on the

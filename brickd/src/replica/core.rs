@@ -25,6 +25,7 @@ mod handover;
 mod history;
 mod join;
 mod lease;
+mod lost_epochs;
 mod order;
 mod reconfiguration;
 mod rollback;
@@ -66,6 +67,8 @@ pub struct Core {
     entered: EpochRef,
     /// Ancestors of the current epoch, newest last.
     history: Vec<EpochRef>,
+    /// The ancestors whose changes this replica has taken over without having them.
+    lost_epochs: Vec<EpochRef>,
     /// The current epoch was created standalone, and the registry has not confirmed it.
     standalone: bool,
     /// The registry holds, or must be assumed to hold, an epoch older than the current one.

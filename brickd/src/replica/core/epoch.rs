@@ -183,6 +183,7 @@ impl Core {
             self.become_role(Role::Out, out);
         }
         // Any proposal in flight is obsolete: the epoch it expects has been replaced.
+        self.record_adoption(&epoch, &history);
         self.proposal = None;
         if self.view.is_some() {
             // Another replica continued after the administrator chose this one. Its changes must
@@ -244,6 +245,7 @@ impl Core {
             .into_iter()
             .chain(proposal.unregistered_ancestors.iter().map(epoch_ref));
         let history = extended(&self.history, before.chain([self.epoch_ref()]));
+        self.record_lost_epochs(&history, proposal.chosen_by);
         let storing = StoringEpoch {
             epoch: proposal.next,
             history,

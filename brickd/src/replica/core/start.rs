@@ -46,6 +46,7 @@ impl Core {
             random: seed,
             role: Role::Starting,
             history: history::extended(&stored.history, []),
+            lost_epochs: Vec::new(),
             standalone,
             unregistered: standalone,
             unregistered_ancestors: Vec::new(),

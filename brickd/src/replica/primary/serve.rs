@@ -247,6 +247,9 @@ impl Replica {
             epoch: Some(core.epoch_ref()),
             primary: core.primary().map_or(0, |primary| primary.0),
             alone,
+            lost_changes: request
+                .changed_in
+                .is_some_and(|it| core.lacks_changes_of(it)),
             layout_version,
             page_caches,
             ..Default::default()

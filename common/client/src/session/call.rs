@@ -321,6 +321,7 @@ impl Session {
                 continue;
             };
             request.epoch = self.route.served_epoch();
+            request.changed_in = self.caches.changed_in();
             let ticket = self.stamp_lease(request);
             let sent_at = Instant::now();
             let keep_waiting = || {
@@ -333,6 +334,7 @@ impl Session {
                     ReplyStatus::ReplyOk => {
                         self.callbacks.record_use();
                         self.update_lease(ticket, request, &reply);
+                        self.caches.record_reply(request, &reply, attempts.effect);
                         self.is_denied.store(false, Ordering::Relaxed);
                         self.route
                             .confirm_primary(brick.brick, reply.epoch.as_ref());
@@ -522,8 +524,8 @@ impl EndReason {
 pub(super) struct Attempts {
     /// Whether an attempt was sent whose outcome is unknown.
     outcome_unknown: bool,
-    /// Whether the request is not idempotent.
-    is_non_idempotent: bool,
+    /// The kind of request; `None` while the session is set up.
+    effect: Option<Idempotency>,
     /// When a brick first denied this client access.
     denied_since: Option<Instant>,
 }
@@ -531,7 +533,7 @@ pub(super) struct Attempts {
 impl Attempts {
     fn of(idempotency: Idempotency) -> Self {
         Attempts {
-            is_non_idempotent: idempotency == Idempotency::NonIdempotent,
+            effect: Some(idempotency),
             ..Attempts::default()
         }
     }
@@ -539,7 +541,7 @@ impl Attempts {
     /// Returns whether a retry that bypasses the reply cache could apply this request twice. True if
     /// the request is non-idempotent and an earlier attempt may have been executed.
     fn may_apply_twice(&self) -> bool {
-        self.outcome_unknown && self.is_non_idempotent
+        self.outcome_unknown && self.effect == Some(Idempotency::NonIdempotent)
     }
 
     /// Records that a brick denied access, and returns whether denials have lasted long enough to

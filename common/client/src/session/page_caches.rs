@@ -4,15 +4,18 @@
 //! Nothing is lost while any replica remembers the session. After all replicas have restarted, the
 //! primary must still have its previous page cache; otherwise an fsync would report lost data as
 //! durable.
+//!
+//! Changes can also be lost with their epoch, as in a forced start. So each request names the epoch of the
+//! client's last change, and the primary replies whether it has the changes of that epoch.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use mortar_proto::data::PageCache;
+use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
 
-use super::IncarnationNumber;
+use super::{Idempotency, IncarnationNumber};
 
 /// The page cache ids of the bricks that have served this session, and of their in-sync replicas.
 #[derive(Debug, Default)]
@@ -28,8 +31,18 @@ struct State {
     saw_new_cache: bool,
     /// The session at whose end `saw_new_cache` was last cleared.
     checked_since: Option<IncarnationNumber>,
+    /// The epoch of the last acknowledged modification.
+    changed_in: Option<EpochRef>,
     losses: u64,
     last_loss: Option<Instant>,
+}
+
+impl State {
+    /// Records that the changes sent so far may be lost.
+    fn record_loss(&mut self) {
+        self.losses += 1;
+        self.last_loss = Some(Instant::now());
+    }
 }
 
 impl PageCaches {
@@ -85,16 +98,33 @@ impl PageCaches {
     pub fn check_for_loss(&self) -> bool {
         let saw_new_cache = self.lock().saw_new_cache;
         if saw_new_cache {
-            self.record_loss();
+            self.lock().record_loss();
         }
         saw_new_cache
     }
 
-    /// Records that the writes sent so far may be lost.
-    pub fn record_loss(&self) {
+    /// Returns the epoch of the last acknowledged modification, unless its loss has been recorded.
+    pub fn changed_in(&self) -> Option<EpochRef> {
+        self.lock().changed_in
+    }
+
+    /// Checks a primary's successful `reply` for lost changes, and notes the epoch of a modification.
+    pub fn record_reply(&self, request: &Request, reply: &Reply, effect: Option<Idempotency>) {
         let mut state = self.lock();
-        state.losses += 1;
-        state.last_loss = Some(Instant::now());
+        if reply.lost_changes && state.changed_in == request.changed_in {
+            state.changed_in = None;
+            state.record_loss();
+            tracing::info!(
+                "the primary lacks changes that were acknowledged, after a forced start, a restore or \
+                 a split-brain; the next fsync of each open file or directory returns EIO"
+            );
+        }
+        match effect {
+            Some(Idempotency::Overwrites | Idempotency::NonIdempotent) => {
+                state.changed_in = reply.epoch;
+            }
+            Some(Idempotency::Read | Idempotency::Repeatable) | None => {}
+        }
     }
 
     /// Returns how many times writes may have been lost, and when that was last noticed.

@@ -190,3 +190,24 @@ fn fsync_through_a_new_descriptor_reports_dropped_buffered_writes() {
     });
     assert_reports_one_loss(&File::open(path).unwrap());
 }
+
+#[test]
+fn fsync_reports_that_its_set_was_restored_from_a_backup() {
+    let cluster = crate::distribution::fixture::cluster();
+    let mount = cluster.mount("client", SOURCE, "");
+    let host = cluster.host(HOSTS[0]);
+    let path = create_local_dir(&mount, &host.brick("brick"), "dir").join("file");
+    let mut file = File::create(&path).unwrap();
+    let restart_after = |script| {
+        host.stop_brickd();
+        tests::cluster::run(host.script(&host.brick(""), script), 4 * OUTAGE).ok();
+        host.start_brickd();
+        cluster.wait_in_sync(VOLUME);
+    };
+    restart_after("cp -a brick old");
+    file.sync_all().unwrap();
+    file.write_all(b"lost").unwrap();
+    restart_after("rm -r brick; mv old brick");
+    assert_reports_one_loss(&file);
+    assert_eq!(fs::read(path).unwrap(), b"");
+}

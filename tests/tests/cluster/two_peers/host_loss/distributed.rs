@@ -162,6 +162,7 @@ fn after_a_partition_all_sets_continue_from_the_same_host() {
         let cluster = cluster(&[]);
         let mounts = SIDES.map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
         populate(mounts[0].path());
+        let open = [0, 1].map(|side| File::open(mounts[side].join("folder0/file")).unwrap());
         diverge(&cluster, &mounts, |mount, tag| work(mount.path(), tag));
         let fenced = fenced_host(&cluster);
         let survivor = other_host_name(cluster.host(fenced));
@@ -186,6 +187,12 @@ fn after_a_partition_all_sets_continue_from_the_same_host() {
         for mount in &mounts {
             let what = "the volume has exactly the chosen host's changes";
             wait_until(TIMEOUT, what, || has_work_of(mount.path(), chosen));
+        }
+        for (file, side) in open.into_iter().zip(SIDES) {
+            // The fenced side's changes were out of reach for a time, even if it was chosen.
+            let errno = file.sync_all().err().and_then(|it| it.raw_os_error());
+            let has_lost = side != chosen || side == fenced;
+            assert_eq!(errno, has_lost.then_some(libc::EIO), "fsync on {side}");
         }
         cluster.assert_volume_check_clean(VOLUME);
         mounts.into_iter().for_each(Mount::unmount);

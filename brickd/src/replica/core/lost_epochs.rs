@@ -1,0 +1,46 @@
+//! Tells a client whether this replica lacks changes that its replica set has acknowledged.
+//!
+//! A forced start, the choice of a split-brain side and a restored brick all continue the set's history
+//! without some of its changes. The history lists their epochs as ancestors nevertheless, so that the
+//! other replicas can rejoin.
+
+use mortar_proto::data::EpochRef;
+use mortar_proto::registry::Epoch;
+
+use super::{ChosenBy, Core};
+
+impl Core {
+    /// Returns whether this replica is the primary, and may lack changes that were made in `epoch`.
+    pub fn lacks_changes_of(&self, epoch: EpochRef) -> bool {
+        self.is_primary_without_epoch(epoch) || self.lost_epochs.contains(&epoch)
+    }
+
+    /// Like [`Core::record_lost_epochs`], for an `epoch` from the registry. A forced start makes a replica
+    /// primary without a proposal of its own.
+    pub(super) fn record_adoption(&mut self, epoch: &Epoch, history: &[EpochRef]) {
+        if epoch.primary == self.me.0 {
+            let own = self.proposal.as_ref().filter(|it| it.next.id == epoch.id);
+            let chosen_by = own.map_or(Some(ChosenBy::Operator), |it| it.chosen_by);
+            self.record_lost_epochs(history, chosen_by);
+        }
+    }
+
+    /// Records the epochs whose changes this replica may lack, before it enters an epoch that it has
+    /// proposed. `history` lists the ancestors of that epoch.
+    pub(super) fn record_lost_epochs(&mut self, history: &[EpochRef], chosen_by: Option<ChosenBy>) {
+        let is_in_sync = self.is_member();
+        match chosen_by {
+            Some(ChosenBy::Merge) => return,
+            None if is_in_sync => return,
+            Some(ChosenBy::Operator) | None => {}
+        }
+        // The files of a restored brick can be older than its epoch.
+        let is_restored = !is_in_sync && (self.copied_at_start || self.rolled_back);
+        let is_complete = |epoch: &EpochRef| {
+            let is_own = *epoch == self.epoch_ref() || self.history.contains(epoch);
+            let has_entered = epoch.number < self.entered.number || *epoch == self.entered;
+            is_own && has_entered && !is_restored && !self.lost_epochs.contains(epoch)
+        };
+        self.lost_epochs = Vec::from_iter(history.iter().copied().filter(|it| !is_complete(it)));
+    }
+}

@@ -320,6 +320,7 @@ fn serve_data(
         page_caches: vec![PageCache {
             brick,
             name: shared.page_cache.lock().unwrap().as_bytes().into(),
+            mount: 0,
         }],
         refusal,
         ..Default::default()

@@ -8,8 +8,7 @@ use crate::replica::primary::streams::OutgoingStream;
 impl Replica {
     /// Returns the brick id and host boot id of this replica, and of each in-sync backup whose boot
     /// id is known. Clients use them to detect lost writes: a new boot id means that the host
-    /// rebooted and may have lost unsynced data. Losing a disk without a reboot is detected
-    /// separately, as a brick failure.
+    /// rebooted and may have lost unsynced data. So may a brick whose file system has a new mount id.
     pub fn page_caches(&self) -> Vec<PageCache> {
         self.page_caches_of(self.streams.lock().values())
     }
@@ -33,6 +32,7 @@ impl Replica {
         PageCache {
             brick: self.setting.me.0,
             name: self.heal_tracker.page_cache_id().boot.clone().into(),
+            mount: self.heal_tracker.page_cache_id().mount,
         }
     }
 }

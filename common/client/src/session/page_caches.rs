@@ -12,7 +12,6 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use bytes::Bytes;
 use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
 
 use super::{Idempotency, IncarnationNumber};
@@ -26,7 +25,7 @@ pub struct PageCaches {
 #[derive(Debug, Default)]
 struct State {
     /// Page cache id by brick id. Bounded by the number of bricks in the volume.
-    seen: HashMap<u64, Bytes>,
+    seen: HashMap<u64, PageCache>,
     /// Whether a brick has served a request from a page cache that was not seen before.
     saw_new_cache: bool,
     /// The session at whose end `saw_new_cache` was last cleared.
@@ -55,10 +54,12 @@ impl PageCaches {
         let mut state = self.lock();
         // The backups' ids are recorded for a later failover. Any known id counts: another brick of
         // a host that stayed up has all writes, or it would not be serving.
-        let primary = caches.first();
-        state.saw_new_cache |=
-            primary.is_some_and(|it| !state.seen.values().any(|name| *name == it.name));
-        let named = caches.iter().map(|it| (it.brick, it.name.clone()));
+        state.saw_new_cache |= caches.first().is_some_and(|primary| {
+            let is_known_boot = state.seen.values().any(|it| it.name == primary.name);
+            let last = state.seen.get(&primary.brick);
+            !is_known_boot || last.is_some_and(|it| !is_same_cache(it, primary))
+        });
+        let named = caches.iter().map(|it| (it.brick, it.clone()));
         state.seen.extend(named);
     }
 
@@ -73,10 +74,11 @@ impl PageCaches {
         let [primary, others @ ..] = caches else {
             return;
         };
-        if state.seen.get(&primary.brick) != Some(&primary.name) {
+        let last = state.seen.get(&primary.brick);
+        if !last.is_some_and(|it| is_same_cache(it, primary)) {
             return;
         }
-        let others = others.iter().map(|it| (it.brick, it.name.clone()));
+        let others = others.iter().map(|it| (it.brick, it.clone()));
         state.seen.extend(others);
     }
 
@@ -138,6 +140,11 @@ impl PageCaches {
     }
 }
 
+/// Compares two reports of one brick. Older releases report no mount.
+fn is_same_cache(one: &PageCache, other: &PageCache) -> bool {
+    one.name == other.name && (one.mount == other.mount || one.mount == 0 || other.mount == 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -151,6 +158,7 @@ mod tests {
         PageCache {
             brick,
             name: name.into(),
+            mount: 0,
         }
     }
 

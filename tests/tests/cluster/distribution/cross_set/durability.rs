@@ -211,3 +211,18 @@ fn fsync_reports_that_its_set_was_restored_from_a_backup() {
     assert_reports_one_loss(&file);
     assert_eq!(fs::read(path).unwrap(), b"");
 }
+
+#[test]
+fn fsync_reports_that_the_disk_of_its_set_was_mounted_again() {
+    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
+    let bricks = HOSTS.map(|host| cluster.host(host).brick_disk(FileSystem::Ext4));
+    cluster.bootstrap_with_bricks(&["gfs01", "gfs02", "gfs03"], &bricks, 1);
+    let (mount, host) = (cluster.mount("client", SOURCE, ""), cluster.host(HOSTS[0]));
+    let directory = create_local_dir(&mount, &host.brick("disk/brick"), "dir");
+    let mut file = File::create(directory.join("file")).unwrap();
+    file.write_all(b"unsynced").unwrap();
+    host.kill_brickd();
+    host.repair_disk();
+    host.start_brickd();
+    assert_reports_one_loss(&file);
+}

@@ -41,7 +41,11 @@ fn evict_holder_and_remove_its_set(cluster: &Cluster) -> EvictedHolder {
     wait_until(TIMEOUT, "the holder is evicted", || {
         flock(&rival, FlockOperation::NonBlockingLockExclusive).is_ok()
     });
-    drain(cluster, &cluster.host("gfs02").brick_spec("brick"), "commit");
+    drain(
+        cluster,
+        &cluster.host("gfs02").brick_spec("brick"),
+        "commit",
+    );
     EvictedHolder {
         mount,
         other,

@@ -1,9 +1,27 @@
 //! Serializes requests whose conflict keys overlap, with a FIFO queue per key.
+//!
+//! Keys exclude only the changes that this replica orders. If another replica is primary in between,
+//! its changes arrive regardless. So a thread may order changes only in the tenure in which it has
+//! acquired its keys: whatever it has read and planned under them may be outdated in a later one.
 
+use std::cell::Cell;
 use std::collections::HashMap;
+use std::marker::PhantomData;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use crate::replica::core::Tenure;
 use crate::replica::keys::{KeyQueue, Keys};
+
+thread_local! {
+    /// The number of this thread's guards, and the tenure in which it acquired the first.
+    static HELD: Cell<(usize, u64)> = const { Cell::new((0, 0)) };
+}
+
+/// Returns whether the calling thread holds conflict keys from before the tenure `current`.
+pub fn holds_outdated_keys(current: Tenure) -> bool {
+    let (guards, tenure) = HELD.get();
+    guards > 0 && tenure != current.number
+}
 
 /// Admits requests with conflicting keys one at a time, in arrival order.
 #[derive(Default)]
@@ -28,6 +46,29 @@ struct Grant {
 pub struct KeyGuard<'a> {
     scheduler: &'a ConflictScheduler,
     ticket: u64,
+    tenure: Option<TenureBinding>,
+}
+
+/// One count in [`HELD`]. It stays on its thread.
+struct TenureBinding(PhantomData<*const ()>);
+
+impl Drop for TenureBinding {
+    fn drop(&mut self) {
+        let (guards, tenure) = HELD.get();
+        HELD.set((guards - 1, tenure));
+    }
+}
+
+impl KeyGuard<'_> {
+    /// Binds the keys to `tenure`, the replica's current one. See [`holds_outdated_keys`].
+    pub fn in_tenure(mut self, tenure: Tenure) -> Self {
+        HELD.set(match HELD.get() {
+            (0, _) => (1, tenure.number),
+            (guards, first) => (guards + 1, first),
+        });
+        self.tenure = Some(TenureBinding(PhantomData));
+        self
+    }
 }
 
 impl ConflictScheduler {
@@ -59,6 +100,7 @@ impl ConflictScheduler {
         KeyGuard {
             scheduler: self,
             ticket,
+            tenure: None,
         }
     }
 

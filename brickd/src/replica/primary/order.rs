@@ -110,6 +110,9 @@ impl Replica {
         let mut streams = self.streams.lock();
         let (ordered, waiter) = {
             let mut core = self.lock_core();
+            if super::conflict_scheduler::holds_outdated_keys(core.tenure()) {
+                return Err(NotServing::NotPrimary(core.primary()));
+            }
             let ordered = core.order(wait, now_ms())?;
             let waiter = self.pending.insert(ordered.number);
             (ordered, waiter)

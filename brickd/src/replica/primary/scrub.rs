@@ -377,7 +377,7 @@ impl<'a> Scrubber<'a> {
             Mismatch::Attributes | Mismatch::Bytes(_) => keys.add(Key::Object(gfid), Mode::Remove),
             Mismatch::Name(name) => keys.add(Key::Name(gfid, name_hash(gfid, name)), Mode::Change),
         }
-        let guard = self.replica.scheduler.acquire(keys);
+        let guard = self.replica.lock_keys(keys);
         let number = self.replica.lock_core().last_number();
         let deadline_ms = now_ms() + DRAIN_TIMEOUT_MS;
         while self.replica.lock_core().complete() < number {

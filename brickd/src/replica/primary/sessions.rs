@@ -119,7 +119,7 @@ impl Replica {
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
     /// replicas have applied it. Skips freeing an object that is linked or open again.
     fn run_internal_step(self: &Arc<Self>, step: &Step) -> Result<(), ChangeError> {
-        let guard = self.scheduler.acquire(keys_of(step, SessionId(0)));
+        let guard = self.lock_keys(keys_of(step, SessionId(0)));
         if let Step::Free(FreeStep { gfid: Some(gfid) }) = step
             && !self.lock_session_state().may_free(*gfid)
         {

@@ -211,7 +211,7 @@ impl HealPort for DriverPort {
                 }
             }
         }
-        let guard = replica.scheduler.acquire(wanted);
+        let guard = replica.lock_keys(wanted);
         work();
         drop(guard);
         Ok(())

@@ -112,7 +112,7 @@ impl Scrubber<'_> {
             for piece in pieces(range.clone(), FINE_SUM_BYTES) {
                 let mut keys = Keys::none();
                 keys.add(Key::Object(gfid), Mode::Change);
-                let guard = self.replica.scheduler.acquire(keys);
+                let guard = self.replica.lock_keys(keys);
                 let bytes = self.read(0, gfid, &piece)?;
                 self.repair(gfid, &piece, bytes)?;
                 drop(guard);
@@ -216,7 +216,7 @@ impl Scrubber<'_> {
             data_only: false,
             whole_brick: false,
         });
-        let guard = self.replica.scheduler.acquire(keys_of(&step, SessionId(0)));
+        let guard = self.replica.lock_keys(keys_of(&step, SessionId(0)));
         match self.replica.object_exists(gfid) {
             true => self.order(step, Bytes::new(), Some(guard)),
             false => Ok(()),

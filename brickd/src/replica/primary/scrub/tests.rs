@@ -25,6 +25,38 @@ fn write(gfid: Gfid, bytes: &[u8]) -> Step {
 
 #[test_macros::needs_root]
 #[test]
+fn a_change_that_was_planned_in_an_earlier_tenure_is_not_ordered() {
+    let node = TestReplica::with_others(&[]);
+    let (replica, gfid) = (&node.replica, file());
+    node.create_file(gfid, 5, &[(0, b"newer")]);
+    let step = write(gfid, b"stale");
+    let order = || {
+        let (payload, origin) = (Bytes::from_static(b"stale"), Origin::default());
+        let mut step_at = |_| Some(step.clone());
+        replica.order(
+            &mut step_at,
+            payload,
+            origin,
+            WaitFor::Everyone,
+            ORDER_TIMEOUT,
+        )
+    };
+    // The default tenure precedes the first.
+    let outdated = replica
+        .scheduler
+        .acquire(keys_of(&step, SessionId(7)))
+        .in_tenure(Default::default());
+    assert!(order().is_err(), "an outdated change was ordered");
+    drop(outdated);
+    let guard = replica.lock_keys(keys_of(&step, SessionId(7)));
+    let (numbered, waiter) = order().unwrap();
+    replica
+        .complete_change(&numbered, &waiter, Some(guard))
+        .unwrap();
+}
+
+#[test_macros::needs_root]
+#[test]
 fn fsync_does_not_overtake_an_unapplied_write() {
     let node = TestReplica::with_others(&[]);
     let replica = &node.replica;
@@ -32,7 +64,7 @@ fn fsync_does_not_overtake_an_unapplied_write() {
     node.create_file(gfid, 5, &[(0, b"right")]);
     // A client's write is ordered, but its thread has not applied it yet.
     let step = write(gfid, b"newer");
-    let pass = replica.scheduler.acquire(keys_of(&step, SessionId(7)));
+    let pass = replica.lock_keys(keys_of(&step, SessionId(7)));
     let (numbered, waiter) = replica
         .order(
             &mut |_| Some(step.clone()),

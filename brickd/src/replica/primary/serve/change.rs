@@ -192,7 +192,8 @@ impl Replica {
 
     /// Acquires conflict keys, blocking until no earlier request conflicts with them.
     pub fn lock_keys(&self, keys: Keys) -> KeyGuard<'_> {
-        self.scheduler.acquire(keys)
+        let guard = self.scheduler.acquire(keys);
+        guard.in_tenure(self.lock_core().tenure())
     }
 
     fn plan_change(

@@ -19,6 +19,7 @@ use mortar_proto::data::{Change, Extent, FallocateStep, SetAttrStep};
 use super::disk_full::is_disk_full;
 use super::{REFRESH_POLL, REFRESH_TIMEOUT, SpaceTracker};
 use crate::brick::BrickError;
+use crate::replica::core::{NotServing, Role};
 use crate::replica::primary::order::ChangeError;
 use crate::replica::primary::plan::{Planned, Space};
 use crate::replica::{Replica, now_ms};
@@ -164,7 +165,7 @@ impl Replica {
             .map_err(|_| ChangeError::Failed)?;
         let steps = reservation.steps.into_iter().map(Step::Fallocate);
         let numbers = steps.map(|step| self.order_internal(step));
-        if self.wait_until_reported(&numbers.collect::<Result<Vec<_>, _>>()?) {
+        if self.wait_until_reported(&numbers.collect::<Result<Vec<_>, _>>()?)? {
             return Ok(true);
         }
         for step in undo {
@@ -176,18 +177,22 @@ impl Replica {
         Err(ChangeError::NoSpace)
     }
 
-    /// Returns whether the applied reservations `numbers` fit on all in-sync replicas. A replica
-    /// that neither reports nor is evicted in time counts as full.
-    fn wait_until_reported(&self, numbers: &[u64]) -> bool {
+    /// Returns whether the applied reservations `numbers` fit on all in-sync replicas. Fails
+    /// if a replica neither reports nor is evicted in time, or if this one is no longer the primary.
+    /// The client then retries.
+    fn wait_until_reported(&self, numbers: &[u64]) -> Result<bool, ChangeError> {
         let (begin, applied_ms) = (Instant::now(), now_ms());
         self.refresh_local_disk();
         let mut pause = Duration::from_millis(1);
         let mut is_requested = false;
-        while begin.elapsed() < REFRESH_TIMEOUT && !self.is_stopped() {
+        while begin.elapsed() < REFRESH_TIMEOUT
+            && !self.is_stopped()
+            && self.role().0 == Role::Primary
+        {
             let mut others = self.in_sync_bricks();
             others.retain(|it| *it != self.setting.me);
             if let Some(fits) = self.space.did_fit(numbers, &others, applied_ms) {
-                return fits;
+                return Ok(fits);
             }
             // Only a request from a later millisecond is known to follow the reservation.
             if !is_requested && now_ms() > applied_ms {
@@ -197,7 +202,7 @@ impl Replica {
             self.wait_for_core_change(pause);
             pause = (pause + pause / 4).min(REFRESH_POLL);
         }
-        false
+        Err(ChangeError::NotNow(NotServing::Wait))
     }
 
     /// Returns the steps that will free the blocks of `reservation`, but none that the file has now.
@@ -253,6 +258,20 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::primary::scrub::test_fixture::TestReplica;
+
+    #[test_macros::needs_root]
+    #[test]
+    fn a_missing_report_is_not_a_full_disk() {
+        let node = TestReplica::with_others(&[]);
+        assert!(matches!(node.replica.wait_until_reported(&[1]), Ok(true)));
+        node.replica.halt();
+        let outcome = node.replica.wait_until_reported(&[1]);
+        assert!(
+            matches!(outcome, Err(ChangeError::NotNow(_))),
+            "{outcome:?}"
+        );
+    }
 
     #[test]
     fn preallocated_ranges_are_left_out_of_a_hole() {

@@ -177,6 +177,8 @@ pub struct StoredState {
     pub healed_in: u64,
     /// Earlier epochs, newest last.
     pub history: Vec<EpochRef>,
+    /// The earlier epochs whose changes the replica set may lack, as after a forced start.
+    pub lost_epochs: Vec<EpochRef>,
     /// The epoch that this replica created without quorum, if the registry has not committed it.
     pub alone: Option<EpochRef>,
     /// Every change up to this number is durable on this replica.

@@ -107,6 +107,9 @@ pub(super) struct VolumeFile {
     /// No unsynced change was applied after this time. 0 if an older release wrote the file.
     #[prost(uint64, tag = "22")]
     pub clock_ceiling_ms: u64,
+    /// See [`StoredState::lost_epochs`].
+    #[prost(message, repeated, tag = "23")]
+    pub lost_epochs: Vec<EpochRef>,
 }
 
 /// A crash window: objects modified on disk within it may have lost their cached metadata.
@@ -269,6 +272,7 @@ impl StateFile {
         StoredState {
             epoch: self.file.epoch.clone(),
             history: self.file.history.clone(),
+            lost_epochs: self.file.lost_epochs.clone(),
             entered: self.file.entered,
             healed_in: self.file.healed_in,
             alone: self.file.alone,
@@ -285,6 +289,7 @@ impl StateFile {
         let next = VolumeFile {
             epoch: state.epoch.clone(),
             history: state.history.clone(),
+            lost_epochs: state.lost_epochs.clone(),
             entered: state.entered,
             healed_in: state.healed_in,
             alone: state.alone,

@@ -37,6 +37,7 @@ impl Replica {
             *newest = epoch.number;
             let mut state = self.store.stored_state();
             state.history = history.clone();
+            state.lost_epochs = self.lock_core().lost_epochs().to_vec();
             state.alone = standalone.then_some(reference);
             state.set_epoch(epoch.clone(), self.setting().me, self.setting().incarnation);
             state.last_number = state.last_number.max(self.lock_core().last_number());

@@ -2,17 +2,30 @@
 //!
 //! A forced start, the choice of a split-brain side and a restored brick all continue the set's history
 //! without some of its changes. The history lists their epochs as ancestors nevertheless, so that the
-//! other replicas can rejoin.
+//! other replicas can rejoin. Those learn the lost epochs before they do, and store them with each epoch.
 
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
-use super::{ChosenBy, Core};
+use super::{ChosenBy, Core, PartnerState, history};
 
 impl Core {
     /// Returns whether this replica is the primary, and may lack changes that were made in `epoch`.
     pub fn lacks_changes_of(&self, epoch: EpochRef) -> bool {
         self.is_primary_without_epoch(epoch) || self.lost_epochs.contains(&epoch)
+    }
+
+    /// Returns the ancestors of the current epoch whose changes the replica set may lack.
+    pub fn lost_epochs(&self) -> &[EpochRef] {
+        &self.lost_epochs
+    }
+
+    /// Takes over the lost epochs of a serving `partner`, from which this replica may be healed.
+    pub(super) fn adopt_lost_epochs(&mut self, partner: &PartnerState) {
+        if partner.serving && !self.is_member() {
+            let theirs = partner.lost_epochs.iter().copied();
+            self.lost_epochs = history::extended(&self.lost_epochs, theirs);
+        }
     }
 
     /// Like [`Core::record_lost_epochs`], for an `epoch` from the registry. A forced start makes a replica

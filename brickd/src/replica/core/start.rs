@@ -46,7 +46,7 @@ impl Core {
             random: seed,
             role: Role::Starting,
             history: history::extended(&stored.history, []),
-            lost_epochs: Vec::new(),
+            lost_epochs: history::extended(&stored.lost_epochs, []),
             standalone,
             unregistered: standalone,
             unregistered_ancestors: Vec::new(),
@@ -123,6 +123,7 @@ impl Core {
             self.remember_dead(brick, old, Death { how, at_ms: now_ms });
         }
         self.detect_rollback(&state);
+        self.adopt_lost_epochs(&state);
         if self
             .states
             .get(&brick)

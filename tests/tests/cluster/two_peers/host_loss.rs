@@ -372,3 +372,36 @@ fn fsync_reports_writes_that_a_forced_replica_lacks() {
     assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
     file.sync_all().unwrap();
 }
+
+#[test]
+fn fsync_reports_a_forced_start_after_a_restart_and_a_change_of_primary() {
+    let cluster = Cluster::three_peers();
+    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
+    let mut file = File::create(mount.join("file")).unwrap();
+    file.sync_all().unwrap();
+    let (lost, left) = (cluster.host("gfs01"), cluster.host("gfs02"));
+    left.kill_brickd();
+    file.write_all(b"on one replica").unwrap();
+    cluster.host("client").cut_link();
+    lost.kill_brickd();
+    left.start_brickd();
+    let force_start = format!("volume start {VOLUME} force {}", default_brick_spec(left));
+    wait_for_note(left, &force_start);
+    left.mortar(&force_start).ok();
+    left.stop_brickd();
+    left.start_brickd();
+    let [old, new] = [lost, cluster.host("gfs03")].map(default_brick_spec);
+    let replace = format!("volume replace-brick {VOLUME} {old} {new} commit force");
+    wait_until(
+        Duration::from_secs(60),
+        "the lost brick is replaced",
+        || left.mortar(&replace).status.success(),
+    );
+    cluster.wait_in_sync(VOLUME);
+    // The registry needs this peer's vote.
+    lost.start_brickd();
+    left.stop_brickd();
+    cluster.host("client").restore_link();
+    assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
+    assert_eq!(fs::read(mount.join("file")).unwrap(), b"");
+}

@@ -48,6 +48,7 @@
 //! survives and the other is healed from it.
 
 pub mod decide;
+mod linked_file;
 pub mod merge;
 pub mod resolve;
 pub mod routed;

@@ -22,6 +22,7 @@ use crate::brick::BrickError;
 use crate::heal::dirty::Link;
 use crate::replica::primary::plan::{Planned, Work};
 use crate::split::version::PATH_XATTR;
+use crate::split::version::Version;
 use crate::steps::{Effect, step_info};
 pub use conflicts::{Conflicts, versions};
 pub use merge_wait::MergeWait;
@@ -182,6 +183,14 @@ impl Replica {
                 Ok(loses.then_some(FsError::ChangedByBoth))
             }
             SplitWork::SplitNone => {
+                if let Step::Rename(rename) = step
+                    && rename.from_parent == Some(Gfid::SPLIT)
+                    && let Some(version) = Version::parse(&rename.from_name)
+                    && let Some(replaced) = rename.replaced
+                    && version.would_split_links_of(&self.store.object(replaced)?)
+                {
+                    return Ok(Some(FsError::TooManyLinks));
+                }
                 // Steps before the commit only prepare it.
                 let steps = planned.next_steps.iter().take(planned.commit_step);
                 for gfid in std::iter::once(step)

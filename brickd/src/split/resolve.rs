@@ -5,6 +5,7 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{Object, SplitWork};
 
+use super::linked_file;
 use super::survivor::{Dentry, Survivor, SurvivorOps};
 use super::version::{self, PATH_XATTR, Version};
 
@@ -245,7 +246,20 @@ fn apply_resolution(
              anything you want to keep from /{SPLIT_DIR}/{name} elsewhere, then remove that entry"
         ));
     }
+    let mut chosen = None;
+    for saved in &found.saved {
+        if linked_file::is_chosen(survivor, &saved.object)? {
+            chosen = Some(saved);
+        }
+    }
     let winner = match choice {
+        ResolutionPolicy::Brick(brick) if chosen.is_some_and(|it| it.version.brick != brick) => {
+            return refused(
+                "an interrupted resolution has begun to overwrite this file with another brick's \
+                 version: repeat that command",
+            );
+        }
+        _ if chosen.is_some() => chosen,
         ResolutionPolicy::Brick(brick) => found
             .saved
             .iter()
@@ -259,7 +273,13 @@ fn apply_resolution(
             best_version_by(found, "No bigger file", |object| object.size)?
         }
     };
-    if let Some(winner) = winner {
+    let copied =
+        winner.filter(|it| chosen.is_some() || it.version.would_split_links_of(&found.object));
+    if let Some(winner) = copied {
+        linked_file::overwrite(survivor, winner.version.survivor, &winner.object)?;
+    }
+    let renamed = winner.filter(|_| copied.is_none());
+    if let Some(winner) = renamed {
         let gfid = winner.object.gfid.unwrap_or_default();
         survivor.remove_xattr(gfid, PATH_XATTR)?;
         let from = Dentry::in_versions_dir(winner.version.name());
@@ -267,7 +287,7 @@ fn apply_resolution(
         survivor.sync(found.dentry.parent)?;
     }
     for saved in &found.saved {
-        if winner.is_none_or(|winner| winner.version != saved.version) {
+        if renamed.is_none_or(|winner| winner.version != saved.version) {
             let gfid = saved.object.gfid.unwrap_or_default();
             survivor.unlink(&Dentry::in_versions_dir(saved.version.name()), gfid)?;
         }

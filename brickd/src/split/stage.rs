@@ -14,7 +14,7 @@ use crate::brick::HealSource;
 use crate::replica::primary::plan::COPY_RANGE_BYTES_MAX;
 
 /// Bytes copied or compared per request.
-const CHUNK_BYTES: u32 = 512 << 10;
+pub(super) const CHUNK_BYTES: u32 = 512 << 10;
 /// Unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 /// Files with more blocks than this (1 MiB) are copied only after checking the survivor's free

@@ -3,7 +3,7 @@
 
 use mortar_common::name::SPLIT_TEMP_SUFFIX;
 use mortar_common::{BrickId, Gfid};
-use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
+use mortar_proto::data::{DirEntry, Object, ReadDir, ReadDirPage};
 
 /// Size of one readdir page.
 pub(super) const PAGE_BYTES: u32 = 64 << 10;
@@ -36,6 +36,15 @@ impl Version {
     /// copied.
     pub fn temp_name(&self) -> Vec<u8> {
         [&self.name()[..], SPLIT_TEMP_SUFFIX].concat()
+    }
+
+    /// Returns whether this is a version of `file` itself, and a rename over it would leave the other
+    /// content under its further hard links.
+    pub fn would_split_links_of(&self, file: &Object) -> bool {
+        file.mode & libc::S_IFMT == libc::S_IFREG
+            && file.nlink > 1
+            && file.gfid == Some(self.survivor)
+            && self.other == self.survivor
     }
 
     /// Parses the name of an entry in `/.split-brain`. Returns `None` if it does not name a

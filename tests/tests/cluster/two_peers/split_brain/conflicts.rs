@@ -1,6 +1,8 @@
 //! Files that both sides of a split-brain changed, and how the conflicts are resolved.
 
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::mpsc;
 
 use mortar_proto::control::CopyRole;
@@ -119,6 +121,42 @@ fn conflicting_files_return_eio_until_resolved() {
             read(root.join(name)).as_deref() == Some(text)
         });
     }
+    assert_eq!(split.conflict_versions(), Vec::new());
+    split.finish();
+}
+
+/// Returns the host whose version of the only conflict is saved, and that version's path.
+/// Each side has written its host name.
+fn saved_version(split: &SplitBrain) -> (String, PathBuf) {
+    split.wait_merged();
+    let saved = split.conflict_versions().remove(0).1;
+    (read(saved.clone()).unwrap(), saved)
+}
+
+#[test]
+fn a_saved_version_wins_under_all_hard_links_of_its_file() {
+    let split = SplitBrain::new(|root| {
+        fs::write(root.join("file"), "the content before").unwrap();
+        fs::hard_link(root.join("file"), root.join("link")).unwrap();
+    });
+    split.diverge(
+        |root| fs::write(root.join("file"), SIDES[0]).unwrap(),
+        |root| fs::write(root.join("file"), SIDES[1]).unwrap(),
+    );
+    let (host, saved) = saved_version(&split);
+    let moved = fs::rename(saved, split.mounts[0].join("file"));
+    assert_eq!(moved.unwrap_err().raw_os_error(), Some(libc::EMLINK));
+    let brick = split
+        .cluster
+        .host(&host)
+        .brick_spec("glusterfs/distributed");
+    split.heal(&format!("split-brain source-brick {brick} /file"));
+    split.wait_on_both_mounts("both names have the chosen version", |root| {
+        ["file", "link"].iter().all(|name| {
+            read(root.join(name)).as_ref() == Some(&host)
+                && fs::metadata(root.join(name)).unwrap().nlink() == 2
+        })
+    });
     assert_eq!(split.conflict_versions(), Vec::new());
     split.finish();
 }

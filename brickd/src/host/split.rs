@@ -28,7 +28,9 @@ use crate::options::{Options, merges_splits};
 use crate::replica::Replica;
 use crate::replica::core::{Pairing, StandaloneChanges};
 use crate::split::merge::{MergeError, MergeParams, MergeStats, Merger};
-use crate::split::resolve::{ResolutionPolicy, refuse_foreign_brick, resolve, resolve_all};
+use crate::split::resolve::{
+    ResolutionPolicy, refuse_foreign_brick, refuse_versions_of_former_bricks, resolve, resolve_all,
+};
 use crate::split::routed::RoutedSurvivor;
 use crate::split::survivor::{RemoteSurvivor, Survivor};
 
@@ -333,15 +335,24 @@ impl BrickHost {
         let survivor = RoutedSurvivor::new(&router);
         let is_foreign =
             choice == ResolutionPolicy::Brick(brick) && volume.set_of(brick.0) != set.0;
-        let decided = if is_foreign {
+        // `heal info` lists a brick path if it cannot convert it in time.
+        let path = match file.is_empty() {
+            true => String::new(),
+            false => paths().convert(set, file).unwrap_or_else(|| file.clone()),
+        };
+        let bricks = Vec::from_iter(volume.bricks.iter().map(|it| BrickId(it.id)));
+        let decided = if choice == ResolutionPolicy::Brick(brick)
+            && let Err(why) =
+                refuse_versions_of_former_bricks(&survivor, &path_resolver, &path, &bricks)
+        {
+            Err(why)
+        } else if is_foreign {
             refuse_foreign_brick(&survivor, file, set)
                 .map(|()| "Number of healed entries: 0".to_owned())
         } else if file.is_empty() {
             resolve_all(&survivor, &path_resolver, brick)
                 .map(|healed| format!("Number of healed entries: {healed}"))
         } else {
-            // `heal info` lists a brick path if it cannot convert it in time.
-            let path = paths().convert(set, file).unwrap_or_else(|| file.clone());
             resolve(&survivor, &path_resolver, &path, choice).map(|()| format!("Healed {file}."))
         };
         router.close();

@@ -136,6 +136,35 @@ pub fn refuse_foreign_brick(
     }
 }
 
+/// Fails if a conflict of `file`, or any conflict if `file` is empty, has a version from a brick that is
+/// not among the volume's `bricks`. That brick's replacement has no version, so naming it would select
+/// the opposite side.
+///
+/// # Errors
+/// Also as [`resolve`].
+pub fn refuse_versions_of_former_bricks(
+    survivor: &dyn Survivor,
+    path_resolver: PathResolver<'_>,
+    file: &str,
+    bricks: &[BrickId],
+) -> Result<(), ResolveError> {
+    let survivor = SurvivorOps::new(survivor, SplitWork::SplitResolve);
+    let mut former = versions(survivor)?;
+    former.retain(|it| !bricks.contains(&it.brick));
+    if !former.is_empty() && !file.is_empty() {
+        let found = find_conflict(survivor, path_resolver, &versions(survivor)?, file)?;
+        former.retain(|it| found.object.gfid == Some(it.survivor));
+    }
+    let Some(version) = former.first() else {
+        return Ok(());
+    };
+    let name = String::from_utf8_lossy(&version.name()).into_owned();
+    refused(format!(
+        "/{SPLIT_DIR}/{name} is from a brick that has been replaced or removed, so a source brick \
+         identifies no side: on a mount, move that version over its file to keep it, or remove it"
+    ))
+}
+
 fn versions(survivor: SurvivorOps<'_>) -> Result<Vec<Version>, ResolveError> {
     version::list(|page| match survivor.read_dir(page) {
         Ok(listed) => Ok(Some(listed)),

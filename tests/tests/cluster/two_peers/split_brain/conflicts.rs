@@ -162,6 +162,28 @@ fn a_saved_version_wins_under_all_hard_links_of_its_file() {
 }
 
 #[test]
+fn the_replacement_of_a_brick_does_not_select_the_other_side() {
+    let split = SplitBrain::new(|root| fs::write(root.join("file"), "before").unwrap());
+    split.diverge(
+        |root| fs::write(root.join("file"), SIDES[0]).unwrap(),
+        |root| fs::write(root.join("file"), SIDES[1]).unwrap(),
+    );
+    let (host, saved) = saved_version(&split);
+    let peer = split.cluster.host(&host);
+    let [old, new] = ["glusterfs/distributed", "new"].map(|it| peer.brick_spec(it));
+    let replace = format!("volume replace-brick {VOLUME} {old} {new} commit force");
+    peer.mortar(&replace).ok();
+    split.wait_merged();
+    for file in ["/file", ""] {
+        let choose = format!("volume heal {VOLUME} split-brain source-brick {new} {file}");
+        let refusal = peer.mortar(choose.trim()).refused();
+        assert!(refusal.contains("has been replaced"), "{refusal}");
+    }
+    fs::rename(saved, split.mounts[0].join("file")).unwrap();
+    assert_eq!(read(split.mounts[0].join("file")), Some(host));
+}
+
+#[test]
 fn favorite_child_policy_resolves_conflicts_automatically() {
     let (split, _) = cause_conflicts("cluster.favorite-child-policy mtime");
     split.wait_merged();

@@ -88,7 +88,7 @@ fn with_heal_findings(
             path: entry.path,
             gfid: entry.gfid,
             what: format!(
-                "in conflict since a split-brain: 'mortar volume heal {name} info split-brain' \
+                "in conflict since a split-brain or a scrub: 'mortar volume heal {name} info split-brain' \
                  lists the conflicting versions of this file"
             ),
             ..CheckFinding::default()

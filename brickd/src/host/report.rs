@@ -184,7 +184,8 @@ fn heal_status_note(replica: &Replica) -> String {
     if let Some(what) = replica.missing_heal_resource() {
         return format!(
             "heal is waiting for {what}: this brick's disk is full, apart from the reserve \
-             (storage.reserve); remove files from the volume or enlarge the disk"
+             (storage.reserve); enlarge the disk, or remove files of this volume, of other volumes \
+             or of other programs from it"
         );
     }
     match replica.recent_no_space_error() {

@@ -267,8 +267,10 @@ impl Inner {
         let left = self.bricks_unknown_to_inviter(request);
         if !left.is_empty() {
             notes.push(format!(
-                "{me} has bricks that no longer belong to this pool: {}. They are left untouched \
-                 and are not served; copy any data that you still need from them",
+                "{me} has bricks that this registry does not list: {}. They are left untouched. \
+                 Those that were added to a listed volume return to it within a minute: check \
+                 'mortar volume info'. The others are not served; copy any data that you still need \
+                 from them",
                 left.join(", ")
             ));
         }

@@ -297,6 +297,12 @@ impl<'a> Healer<'a> {
             });
         }
         if !self.try_reserve_preallocation(gfid)? {
+            // Only a pending record brings the object back, and its data is done.
+            self.heal_log().record_progress(self.attempt, |dirty| {
+                if !dirty.pending_parts(gfid).attributes {
+                    dirty.set_attributes_sent(gfid, DirtyState::Pending);
+                }
+            });
             return self.postpone_for_space(gfid);
         }
         if self.send_object(gfid, DirtyState::Sent(0))?.is_none() {

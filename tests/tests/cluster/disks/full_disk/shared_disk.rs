@@ -163,7 +163,11 @@ fn heals_of_two_volumes_leave_the_reserve_of_their_disk() {
         available(&disk) > 64 * MIB,
         "the heals have filled the disk"
     );
-    fs::remove_file(mounts[0].join("image")).unwrap();
+    // The other heal must resume when the first has given up its space.
+    let allocated =
+        |volume| fs::metadata(disk.join(volume).join("image")).map_or(0, |it| it.blocks());
+    let healed = usize::from(allocated(VOLUMES[1]) > allocated(VOLUMES[0]));
+    fs::remove_file(mounts[healed].join("image")).unwrap();
     for volume in VOLUMES {
         cluster.wait_healed(volume);
         let [one, other] = [large, small].map(|it| it.brick(&format!("disk/{volume}")));

@@ -314,8 +314,12 @@ fn versions_in_a_backup_from_before_the_root_migrated_are_quarantined() {
     let volume = Volume::new();
     let with_bricks_stopped = |script: &str| {
         let hosts = HOSTS.map(|it| volume.cluster.host(it));
+        // A replica that served alone after the backup would need a forced start.
         for host in hosts {
-            host.stop_brickd();
+            host.freeze_brickd();
+        }
+        for host in hosts {
+            host.kill_brickd();
         }
         for host in hosts {
             run(host.script(&host.brick(""), script), CLI_TIMEOUT).ok();

@@ -15,7 +15,7 @@ const FLUSH_WAIT_MAX_MS: u64 = 30_000;
 /// How long a healthy client may need to reach the primary after an outage: it waits for a heartbeat,
 /// a probe or a TCP retransmission. With the default ping timeout, a failover stays below 10 s even if
 /// the writer has failed too.
-pub const WRITER_GRACE_MS: u64 = 3_000;
+pub const WRITER_GRACE_MS: u64 = 2_500;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writer {

@@ -297,5 +297,9 @@ fn last_replica_blocks_writes_while_its_disk_is_read_only() {
         text: "its outcome is unknown",
         why: "all replicas restarted while the write was blocked",
     };
-    pool.finish(&[&DISK_FAILURE_LOGS[..], &[unknown]].concat());
+    let remounted = AllowedLogLine {
+        text: "the primary's page cache did not survive",
+        why: "the disk of the last replica was mounted again",
+    };
+    pool.finish(&[&DISK_FAILURE_LOGS[..], &[unknown, remounted]].concat());
 }

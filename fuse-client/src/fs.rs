@@ -39,7 +39,7 @@ pub use coherence::invalidations;
 pub use coherence::path_retries::PathRetries;
 pub use coherence::recalls::RecallNotifier;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
-pub use file_io::range_ops::page_bytes;
+pub use file_io::range_ops::{RangeOutcome, page_bytes};
 pub use file_io::read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
 pub use locking::lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
 pub use locking::pending_releases::PendingReleases;
@@ -49,7 +49,6 @@ pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
 pub use metadata::setgid::supplementary_groups;
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
-pub use page_cache::range_changes::RangeChangeGuard;
 
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.

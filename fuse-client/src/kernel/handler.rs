@@ -21,7 +21,7 @@ use crate::cache::NodeId;
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
-    NewNode, OpenOutcome, PendingReleases, RangeChangeGuard, WriteOutcome, XattrReply,
+    NewNode, OpenOutcome, PendingReleases, RangeOutcome, WriteOutcome, XattrReply,
 };
 use crate::options::{InodeWidth, MountOptions, WritePolicy};
 
@@ -246,14 +246,15 @@ impl Handler {
     /// If `outcome` holds a guard, the reply is deferred until a background thread has invalidated
     /// the kernel's cached pages of the range. Until then, the guard keeps page writeback from
     /// overwriting the range.
-    fn finish_range_change(
+    fn finish_range_change<T>(
         &self,
         node: NodeId,
-        outcome: FsResult<(Reply, Option<RangeChangeGuard>)>,
+        outcome: FsResult<RangeOutcome<T>>,
+        reply: impl FnOnce(T) -> Reply,
         response: impl Responder,
     ) {
         let (reply, change) = match outcome {
-            Ok(changed) => changed,
+            Ok(outcome) => (or_error(outcome.result, reply), outcome.change),
             Err(error) => return response.complete(Reply::Error(error)),
         };
         let Some(change) = change else {
@@ -388,11 +389,7 @@ impl Handler {
             } => {
                 let range = (offset, len);
                 let outcome = self.fs.fallocate(caller, node, handle, mode, range);
-                self.finish_range_change(
-                    node,
-                    outcome.map(|change| (Reply::Done, change)),
-                    response,
-                );
+                self.finish_range_change(node, outcome, |()| Reply::Done, response);
             }
             Operation::CopyRange {
                 handle,
@@ -404,8 +401,7 @@ impl Handler {
             } => {
                 let (from, target) = ((handle, offset), (dest, to_handle, to_offset));
                 let outcome = self.fs.copy_range(caller, from, target, len);
-                let outcome = outcome.map(|(len, change)| (Reply::Written(len), Some(change)));
-                self.finish_range_change(dest, outcome, response);
+                self.finish_range_change(dest, outcome, Reply::Written, response);
             }
             Operation::Seek {
                 handle,

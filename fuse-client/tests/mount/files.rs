@@ -252,3 +252,22 @@ fn o_excl_and_o_trunc() {
     assert_eq!(fs::read(mount.path("g")).unwrap(), b"second");
     mount.assert_no_warnings();
 }
+
+#[test_macros::needs_root]
+#[test]
+fn a_range_that_was_zeroed_before_enospc_is_not_read_from_the_cache() {
+    let mount = Mount::new();
+    let path = mount.path("file");
+    fs::write(&path, [1; 8_192]).unwrap();
+    let file = File::options().read(true).write(true).open(&path).unwrap();
+    let first_byte = || {
+        let mut byte = [9];
+        file.read_exact_at(&mut byte, 0).unwrap();
+        byte[0]
+    };
+    assert_eq!(first_byte(), 1);
+    mount.fake.shared.tree.lock().unwrap().is_full = true;
+    let zeroed = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::ZERO_RANGE, 0, 4_096);
+    assert_eq!(zeroed, Err(rustix::io::Errno::NOSPC));
+    assert_eq!(first_byte(), 0);
+}

@@ -30,7 +30,7 @@ pub struct Tree {
     /// Open files, as (session, gfid).
     pub opens: Vec<(u64, Gfid)>,
     pub locks: Vec<(Gfid, Lock)>,
-    /// If set, every write fails with ENOSPC.
+    /// If set, every write fails with ENOSPC. So does a fallocate, after it has taken effect.
     pub is_full: bool,
     /// If set, every lookup names another remote file, which is gone by the next request.
     pub replaces_targets: bool,
@@ -381,6 +381,9 @@ impl Tree {
                 } else if o.mode != 0 {
                     let end = end.min(node.data.len());
                     node.data[o.offset as usize..end].fill(0);
+                }
+                if self.is_full {
+                    return Err(FsError::NoSpace);
                 }
                 self.result_with_attrs(&[gfid])
             }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::cache::NodeId;
-use crate::fs::RangeChangeGuard;
+use crate::fs::page_cache::range_changes::RangeChangeGuard;
 
 /// Maximum number of recently seen files kept as eviction candidates for the inode limit.
 const CANDIDATES_MAX: usize = 65_536;

@@ -35,10 +35,26 @@ fn server_side_copy_len(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
     (whole && len > 0).then_some(len)
 }
 
+/// The outcome of a server-side change of a range.
+pub struct RangeOutcome<T> {
+    /// The result for the application.
+    pub result: FsResult<T>,
+    /// Set if the range's content may have changed. It excludes the range from page writeback. The
+    /// caller must invalidate the range's cached pages before dropping it.
+    pub change: Option<RangeChangeGuard>,
+}
+
+impl<T> RangeOutcome<T> {
+    /// A change that ran out of space may be partly applied, so it keeps its guard.
+    fn new(result: FsResult<T>, change: Option<RangeChangeGuard>) -> Self {
+        let change = change.filter(|_| matches!(result, Ok(_) | Err(FsError::NoSpace)));
+        RangeOutcome { result, change }
+    }
+}
+
 impl Fs {
     /// Allocates, punches or zeroes `range` (offset, length) of an open file, with `mode` as in
-    /// fallocate(2). For punching and zeroing, returns a guard that excludes the range from page
-    /// writeback. The caller must invalidate the range's cached pages before dropping the guard.
+    /// fallocate(2).
     pub fn fallocate(
         &self,
         caller: Caller,
@@ -46,7 +62,7 @@ impl Fs {
         handle: u64,
         mode: u32,
         range: (u64, u64),
-    ) -> FsResult<Option<RangeChangeGuard>> {
+    ) -> FsResult<RangeOutcome<()>> {
         let file = self.handles.file(handle)?;
         let clears = mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32 != 0;
         let bytes = range.0..range.0.saturating_add(range.1);
@@ -60,13 +76,14 @@ impl Fs {
             len: range.1,
             kill_suidgid: is_unprivileged(&caller),
         };
-        let (result, _) =
-            self.change_op_for_files(&[&file], caller, op::Op::Fallocate(fallocate))?;
-        if let Some(object) = object_of(&result, file.gfid) {
-            self.inodes
-                .record_write(node, object.data_counter, WriteOrigin::Syscall);
-        }
-        Ok(change)
+        let sent = self.change_op_for_files(&[&file], caller, op::Op::Fallocate(fallocate));
+        let result = sent.map(|(result, _)| {
+            if let Some(object) = object_of(&result, file.gfid) {
+                self.inodes
+                    .record_write(node, object.data_counter, WriteOrigin::Syscall);
+            }
+        });
+        Ok(RangeOutcome::new(result, change))
     }
 
     /// Returns whether the file behind `handle` may have dirty mapped pages, that is, whether any
@@ -104,8 +121,7 @@ impl Fs {
     }
 
     /// Copies up to 64 MiB server-side from `from` (handle, offset) to `to` (node, handle, offset).
-    /// Returns the number of bytes copied and a guard that excludes the target range from page
-    /// writeback. The caller must invalidate the range's cached pages before dropping the guard.
+    /// The result is the number of bytes copied.
     ///
     /// Refuses a copy across replica sets or of a partial target page; the kernel then falls back
     /// to reads and writes.
@@ -115,7 +131,7 @@ impl Fs {
         from: (u64, u64),
         to: (NodeId, u64, u64),
         len: u64,
-    ) -> FsResult<(u32, RangeChangeGuard)> {
+    ) -> FsResult<RangeOutcome<u32>> {
         let to_size = self
             .inodes
             .last_attrs(to.0)
@@ -136,17 +152,17 @@ impl Fs {
             kill_suidgid: is_unprivileged(&caller),
         };
         let files: [&File; 2] = [&from_file, &to_file];
-        let (result, _) = self.change_op_for_files(&files, caller, op::Op::CopyRange(copy))?;
-        if let Some(object) = object_of(&result, to_file.gfid) {
-            self.inodes
-                .record_write(to.0, object.data_counter, WriteOrigin::Syscall);
-        }
-        match result.ok {
-            Some(result::Ok::Count(count)) => {
-                let count = u32::try_from(count).map_err(|_| FsError::Io)?;
-                Ok((count, change))
+        let sent = self.change_op_for_files(&files, caller, op::Op::CopyRange(copy));
+        let result = sent.and_then(|(result, _)| {
+            if let Some(object) = object_of(&result, to_file.gfid) {
+                self.inodes
+                    .record_write(to.0, object.data_counter, WriteOrigin::Syscall);
             }
-            _ => Err(FsError::Io),
-        }
+            match result.ok {
+                Some(result::Ok::Count(count)) => u32::try_from(count).map_err(|_| FsError::Io),
+                _ => Err(FsError::Io),
+            }
+        });
+        Ok(RangeOutcome::new(result, Some(change)))
     }
 }

@@ -91,7 +91,7 @@ fn create_local_dir(mount: &Mount, brick: &Path, name: &str) -> PathBuf {
         fs::create_dir(mount.join(name)).unwrap();
         brick.join(name).exists()
     });
-    mount.join(&local.expect("no directory is placed in the root's set"))
+    mount.join(local.expect("no directory is placed in the root's set"))
 }
 
 #[test]

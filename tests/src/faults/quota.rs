@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mortar_proto::registry::ReplicaSet;
 use serde_json::Value;
 
 use super::Counts;
@@ -75,7 +76,15 @@ fn compare(cluster: &Cluster, recounted: &Usage) -> Result<(), String> {
             directories: row["directories"].as_u64()?,
         })
     };
-    if listed().as_ref() != Some(recounted) {
+    let empty = empty_remote_objects(cluster);
+    let is_within =
+        |listed: u64, seen: u64, surplus: u64| (seen..=seen + surplus).contains(&listed);
+    let is_explained = |listed: Usage| {
+        listed.bytes == recounted.bytes
+            && is_within(listed.files, recounted.files, empty.files)
+            && is_within(listed.directories, recounted.directories, empty.directories)
+    };
+    if !listed().is_some_and(is_explained) {
         return Err(format!(
             "the quota's directory has {recounted:?}, but {output}"
         ));
@@ -85,6 +94,39 @@ fn compare(cluster: &Cluster, recounted: &Usage) -> Result<(), String> {
         true => Ok(()),
         false => Err(check.to_string()),
     }
+}
+
+/// Counts the empty objects that are stored apart from their directory entry, or in quarantine. An
+/// interrupted create leaves such an object without an entry, and the quota counts it.
+fn empty_remote_objects(cluster: &Cluster) -> Usage {
+    let (volume, mut empty) = (cluster.volume(VOLUME), Usage::default());
+    let first_brick =
+        |set: &ReplicaSet| volume.bricks.iter().find(|it| set.bricks.contains(&it.id));
+    let mut directories = Vec::from_iter(
+        volume
+            .sets
+            .iter()
+            .filter_map(first_brick)
+            .map(|it| PathBuf::from(&it.path)),
+    );
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let (name, path) = (entry.file_name(), entry.path());
+            let is_remote = name.as_encoded_bytes().contains(&b'~');
+            match fs::read_dir(&path) {
+                Ok(_) if name == ".mortar" => {}
+                Ok(entries) => {
+                    empty.directories += u64::from(is_remote && entries.count() == 0);
+                    directories.push(path);
+                }
+                Err(_) => {
+                    empty.files +=
+                        u64::from(is_remote && entry.metadata().is_ok_and(|it| it.len() == 0))
+                }
+            }
+        }
+    }
+    empty
 }
 
 /// Adds the tree at `directory` to `usage`. The workloads create no hard links.

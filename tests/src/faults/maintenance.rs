@@ -61,7 +61,7 @@ struct Resizer<'a> {
     random: Random,
     /// The drain in progress.
     draining: Option<Drain>,
-    /// The bricks of the last removed set, which are added again.
+    /// The bricks of the last removed set, which are added again if they are empty.
     free_bricks: Option<String>,
     outcome: Outcome,
 }
@@ -192,6 +192,7 @@ impl<'a> Resizer<'a> {
             let bricks = self
                 .free_bricks
                 .take()
+                .filter(|it| are_empty(it))
                 .unwrap_or_else(|| self.new_bricks(volume));
             if self.command(peer, &format!("add-brick {VOLUME} {bricks} force")) {
                 self.outcome.counts.add("sets added", 1);
@@ -299,4 +300,13 @@ fn mortar(peer: &Host, words: &str) -> Result<String, String> {
 /// Waits for `delay`. Returns `false` as soon as the sender of `stopped` is dropped.
 fn is_running_after(stopped: &Receiver<()>, delay: Duration) -> bool {
     stopped.recv_timeout(delay) == Err(RecvTimeoutError::Timeout)
+}
+
+/// Returns whether all `bricks` (`HOST:/PATH`) are empty. A replica that missed the end of a drain keeps
+/// its files, and a forced `add-brick` would leave them as strays.
+fn are_empty(bricks: &str) -> bool {
+    let paths = bricks.split(' ').filter_map(|it| it.split_once(':'));
+    paths
+        .flat_map(|(_, path)| std::fs::read_dir(path))
+        .all(|mut entries| entries.next().is_none())
 }

@@ -63,7 +63,11 @@ const ALLOWED: [AllowedLogLine<'static>; 5] = [
 ];
 
 /// Further log messages that are expected with [`Features::Combined`].
-const ALLOWED_COMBINED: [AllowedLogLine<'static>; 2] = [
+const ALLOWED_COMBINED: [AllowedLogLine<'static>; 3] = [
+    AllowedLogLine {
+        text: "object quarantined",
+        why: "a drain finds the leftover of an interrupted create; the quota's recount proves it empty",
+    },
     AllowedLogLine {
         text: "buffered writes are lost",
         why: "the application gets EIO, which the checker verifies",

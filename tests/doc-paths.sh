@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # The docs abbreviate paths relative to these directories.
-bases=(. brickd/src brickd/src/replica tests/tests/cluster packaging/monitoring)
+bases=(. brickd brickd/src tests/tests/cluster packaging/monitoring)
 # Names in examples and at run time that look like repository paths.
 foreign='^(target/.*|pool\.json)$'
 

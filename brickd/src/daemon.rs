@@ -18,6 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use brickd_pool::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
+use brickd_pool::security::SecurityService;
+use brickd_pool::{admin, web};
+use brickd_replica::core::Timing as ReplicaTiming;
+use brickd_replica::link;
 use mortar_common::{CpuLatency, Incarnation, cpu_latency};
 use mortar_proto::control::security_server::SecurityServer;
 use sd_notify::NotifyState;
@@ -28,9 +33,6 @@ use tracing::info;
 use self::connection_limits::ConnectionLimits;
 use self::control_connection::ControlConnection;
 use crate::host::BrickHost;
-use crate::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
-use crate::security::SecurityService;
-use crate::{admin, link, web};
 
 /// Worker threads of the control plane (registry views, administration). Raft has its own.
 const CONTROL_THREADS: usize = 2;
@@ -74,6 +76,12 @@ pub struct Config {
         value_name = "N"
     )]
     pub max_clients: NonZeroU32,
+    /// For tests: replaces [`ReplicaTiming::session_timeout_ms`]
+    #[arg(long, hide = true)]
+    pub session_timeout_ms: Option<u64>,
+    /// For tests: replaces [`ReplicaTiming::reclaim_ms`]
+    #[arg(long, hide = true)]
+    pub reclaim_ms: Option<u64>,
     /// Maximum number of mounts whose latencies /metrics reports, the busiest first
     #[arg(
         long,
@@ -105,6 +113,17 @@ pub struct Config {
 }
 
 impl Config {
+    fn timing(&self) -> ReplicaTiming {
+        let default = ReplicaTiming::default();
+        ReplicaTiming {
+            session_timeout_ms: self
+                .session_timeout_ms
+                .unwrap_or(default.session_timeout_ms),
+            reclaim_ms: self.reclaim_ms.unwrap_or(default.reclaim_ms),
+            ..default
+        }
+    }
+
     /// Returns the path of the admin socket that the CLI connects to.
     pub fn socket_path(&self) -> PathBuf {
         self.socket
@@ -178,65 +197,109 @@ pub fn run(config: &Config) -> Result<(), DaemonError> {
     // Otherwise a client that extends a file beyond RLIMIT_FSIZE ends the process, without a log line.
     signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default())?;
     cpu_latency::set_policy(config.cpu_latency);
-    let _lock = lock::acquire(&config.data_dir)?;
-    let listener = listen::bind(config.listen).map_err(|source| DaemonError::Listen {
-        address: config.listen,
-        source,
-    })?;
-    let (advertise_host, port) = config.advertised()?;
-    let control = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(CONTROL_THREADS)
-        .thread_name("control")
-        .enable_all()
-        .build()?;
-    let registry = control
-        .block_on(Registry::start(RegistryConfig {
-            data_dir: config.data_dir.clone(),
-            advertise_host: advertise_host.clone(),
-            port,
-            timing: Timing::default(),
-        }))
-        .map_err(|error| DaemonError::Registry(error.to_string()))?;
-    let security = SecurityService::start(registry.clone(), control.handle());
-    let host = BrickHost::start(
-        registry.clone(),
-        control.handle().clone(),
-        Incarnation::random(),
-    );
-    let stopping = Arc::new(AtomicBool::new(false));
-    let limits = Arc::new(ConnectionLimits::new(config.max_clients));
-    let grpc = listen::start(
-        listener,
-        Arc::clone(&limits),
-        Arc::clone(&host),
-        Arc::clone(&stopping),
-    )?;
-    let (stop, stopped) = tokio::sync::watch::channel(false);
-    serve_control(
-        &control,
-        config,
-        &registry,
-        &host,
-        security,
-        (grpc, limits),
-        stopped,
-    );
-    log_startup(config, &registry, &advertise_host, port);
+    let server = Server::start(config)?;
+    server.serve_admin_socket(config.socket_path());
     warn_if_old_kernel();
     notify_systemd(NotifyState::Ready);
     wait_for_signal()?;
-    info!("stopping");
     notify_systemd(NotifyState::Stopping);
-    stopping.store(true, Ordering::Relaxed);
-    let _ = stop.send(true);
-    let halted = host.halt();
-    control.block_on(registry.shutdown());
-    host.finish_shutdown(halted);
-    control.shutdown_timeout(Duration::from_secs(1));
-    info!("stopped");
+    server.stop();
     Ok(())
 }
 
+/// A running server, without what belongs to the process: logging, signals and limits.
+pub struct Server {
+    control: tokio::runtime::Runtime,
+    registry: Registry,
+    host: Arc<BrickHost>,
+    local_services: Routes,
+    is_stopping: Arc<AtomicBool>,
+    stop: tokio::sync::watch::Sender<bool>,
+    _lock: lock::DataDirLock,
+}
+
+impl Server {
+    /// Opens the registry and the bricks, and serves the TCP port.
+    pub fn start(config: &Config) -> Result<Server, DaemonError> {
+        let lock = lock::acquire(&config.data_dir)?;
+        let listener = listen::bind(config.listen).map_err(|source| DaemonError::Listen {
+            address: config.listen,
+            source,
+        })?;
+        let (advertise_host, port) = config.advertised()?;
+        let control = mortar_sys::runtime("control", CONTROL_THREADS)?;
+        let registry = control
+            .block_on(Registry::start(RegistryConfig {
+                data_dir: config.data_dir.clone(),
+                advertise_host: advertise_host.clone(),
+                port,
+                timing: Timing::default(),
+            }))
+            .map_err(|error| DaemonError::Registry(error.to_string()))?;
+        let security = SecurityService::start(registry.clone(), control.handle());
+        let host = BrickHost::start(
+            registry.clone(),
+            control.handle().clone(),
+            Incarnation::random(),
+            config.timing(),
+        );
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let limits = Arc::new(ConnectionLimits::new(config.max_clients));
+        let grpc = listen::start(
+            listener,
+            Arc::clone(&limits),
+            Arc::clone(&host),
+            Arc::clone(&is_stopping),
+        )?;
+        let (stop, stopped) = tokio::sync::watch::channel(false);
+        let connections = (grpc, limits);
+        let local_services = serve_control(
+            &control,
+            config,
+            &registry,
+            &host,
+            security,
+            connections,
+            stopped,
+        );
+        log_startup(config, &registry, &advertise_host, port);
+        Ok(Server {
+            control,
+            registry,
+            host,
+            local_services,
+            is_stopping,
+            stop,
+            _lock: lock,
+        })
+    }
+
+    fn serve_admin_socket(&self, socket: PathBuf) {
+        let (services, mut stopped) = (self.local_services.clone(), self.stop.subscribe());
+        self.control.spawn(async move {
+            let until = async move {
+                let _ = stopped.wait_for(|stop| *stop).await;
+            };
+            if let Err(error) = admin::serve_socket(&socket, services, until).await {
+                tracing::error!(%error, "the admin socket failed: local 'mortar' commands cannot reach this brickd");
+            }
+        });
+    }
+
+    /// Hands the primary roles to other hosts, and closes the bricks.
+    pub fn stop(self) {
+        info!("stopping");
+        self.is_stopping.store(true, Ordering::Relaxed);
+        let _ = self.stop.send(true);
+        let halted = self.host.halt();
+        self.control.block_on(self.registry.shutdown());
+        self.host.finish_shutdown(halted);
+        self.control.shutdown_timeout(Duration::from_secs(1));
+        info!("stopped");
+    }
+}
+
+/// Serves gRPC and HTTP on `connections`. Returns the services of the admin socket.
 fn serve_control(
     control: &tokio::runtime::Runtime,
     config: &Config,
@@ -247,8 +310,8 @@ fn serve_control(
         tokio::sync::mpsc::Receiver<ControlConnection>,
         Arc<ConnectionLimits>,
     ),
-    stopped: tokio::sync::watch::Receiver<bool>,
-) {
+    mut stopped: tokio::sync::watch::Receiver<bool>,
+) -> Routes {
     let local: Arc<dyn LocalBricks> = Arc::clone(host) as Arc<dyn LocalBricks>;
     let (raft, pool) = registry::services(registry, Arc::clone(&local));
     let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
@@ -283,7 +346,6 @@ fn serve_control(
         ));
     let clients = heartbeats::HeartbeatService::server(Arc::clone(host), limits);
     let guarded = Arc::clone(host);
-    let mut ended = stopped.clone();
     control.spawn(async move {
         let services = Routes::new(raft).add_service(pool).add_service(admin).add_service(security);
         let services = services.add_service(claims).add_service(clients).into_axum_router();
@@ -294,7 +356,7 @@ fn serve_control(
             .accept_http1(true)
             .add_routes(Routes::from(services.merge(pages)))
             .serve_with_incoming_shutdown(incoming, async move {
-                let _ = ended.wait_for(|stop| *stop).await;
+                let _ = stopped.wait_for(|stop| *stop).await;
             })
             .await;
         if let Err(error) = served {
@@ -302,16 +364,7 @@ fn serve_control(
                  requests on its TCP port");
         }
     });
-    let socket = config.socket_path();
-    let mut ended = stopped;
-    control.spawn(async move {
-        let until = async move {
-            let _ = ended.wait_for(|stop| *stop).await;
-        };
-        if let Err(error) = admin::serve_socket(&socket, local_services, until).await {
-            tracing::error!(%error, "the admin socket failed: local 'mortar' commands cannot reach this brickd");
-        }
-    });
+    local_services
 }
 
 /// Logs the startup line: version, peer UUID, addresses, data directory, socket and local bricks.

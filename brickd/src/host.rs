@@ -26,15 +26,22 @@ mod split;
 mod volume_paths;
 
 use std::collections::{HashMap, HashSet};
-
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use brickd_distribute::Distributor;
+use brickd_options::Options;
+use brickd_pool::registry::{GenerationStatus, Registry};
+use brickd_replica::core::Timing;
+use brickd_replica::link::{ConnectTarget, Links};
+use brickd_replica::{Replica, ReplicaSettings};
+use brickd_store::brick::{Brick, BrickIdentity, HealSource, Reserve};
 use mortar_common::{BrickId, Incarnation, PeerId};
 use mortar_proto::data::{Goodbye, Hello, Role};
 use mortar_proto::registry::{self as reg, BrickStatus, View, Volume, VolumeStatus};
+use mortar_sys::{Mutex, MutexGuard};
 use tracing::{error, info};
 
 use self::admission::DenialLog;
@@ -44,13 +51,6 @@ use self::settings::{
     brick_identity, layout_of, limits_of, rebalance_of, reserve_from_options, set_migration_of,
 };
 use self::shared_disks::OpenBrick;
-use crate::brick::{Brick, BrickIdentity, HealSource, Reserve};
-use crate::distribute::Distributor;
-use crate::link::{ConnectTarget, Links};
-use crate::options::Options;
-use crate::registry::{GenerationStatus, Registry};
-use crate::replica::core::Timing;
-use crate::replica::{Replica, ReplicaSettings};
 
 pub use self::admission::{Access, AccessDenied};
 pub use self::overload::Overload;
@@ -68,6 +68,8 @@ pub struct BrickHost {
     this: Weak<BrickHost>,
     registry: Registry,
     control: tokio::runtime::Handle,
+    /// The timing of all replicas, before their volume's options.
+    timing: Timing,
     links: OnceLock<Arc<Links>>,
     /// The top layer of each running brick.
     running: Mutex<HashMap<BrickId, Arc<Distributor>>>,
@@ -103,7 +105,7 @@ pub struct BrickHost {
     routers: cross_set::Routers,
     /// Cached root directory listings of volumes with several replica sets.
     roots: root_names::RootListingCache,
-    stop: crate::link::StopFlag,
+    stop: brickd_replica::link::StopFlag,
     /// Wakes the registry watcher thread at shutdown.
     wake: tokio::sync::Notify,
     registry_watcher: Mutex<Option<std::thread::JoinHandle<()>>>,
@@ -133,12 +135,14 @@ impl BrickHost {
         registry: Registry,
         control: tokio::runtime::Handle,
         process: Incarnation,
+        timing: Timing,
     ) -> Arc<Self> {
         let roots = root_names::RootListingCache::new(registry.data_dir());
         let host = Arc::new_cyclic(|this| BrickHost {
             this: Weak::clone(this),
             registry,
             control,
+            timing,
             links: OnceLock::new(),
             running: Mutex::default(),
             start_failures: Mutex::default(),
@@ -159,7 +163,7 @@ impl BrickHost {
             merge_failures: Mutex::default(),
             routers: cross_set::Routers::default(),
             roots,
-            stop: crate::link::StopFlag::default(),
+            stop: brickd_replica::link::StopFlag::default(),
             wake: tokio::sync::Notify::new(),
             registry_watcher: Mutex::default(),
         });
@@ -167,11 +171,9 @@ impl BrickHost {
         let _ = host.links.set(links);
         host.control.spawn(Arc::clone(&host).end_revoked_sessions());
         let follower = Arc::clone(&host);
-        let spawned = std::thread::Builder::new()
-            .name("host".to_owned())
-            .spawn(move || follower.watch_registry());
+        let spawned = mortar_sys::spawn("host", move || follower.watch_registry());
         match spawned {
-            Ok(thread) => *lock(&host.registry_watcher) = Some(thread),
+            Ok(thread) => *host.registry_watcher.lock() = Some(thread),
             Err(error) => error!(%error, "cannot spawn the registry watcher thread"),
         }
         let tasks = [
@@ -179,8 +181,8 @@ impl BrickHost {
             ("definitions", Self::run_definition_writer),
         ];
         for (name, task) in tasks {
-            let (host, thread) = (Arc::clone(&host), std::thread::Builder::new());
-            if let Err(error) = thread.name(name.to_owned()).spawn(move || task(&host)) {
+            let host = Arc::clone(&host);
+            if let Err(error) = mortar_sys::spawn(name, move || task(&host)) {
                 error!(name, %error, "cannot spawn a background thread of the brick host");
             }
         }
@@ -265,7 +267,7 @@ impl BrickHost {
     pub fn halt(&self) -> Vec<Arc<Replica>> {
         self.stop.stop();
         self.wake.notify_one();
-        if let Some(thread) = lock(&self.registry_watcher).take()
+        if let Some(thread) = self.registry_watcher.lock().take()
             && thread.join().is_err()
         {
             error!("the registry watcher thread panicked");
@@ -442,7 +444,9 @@ impl BrickHost {
             volume_name: volume.name.clone(),
             set: set.index,
             brick_dir: std::path::PathBuf::from(&brick.path),
-            timing: Timing::with_timeouts(options.ping_timeout_ms, options.stall_timeout_ms),
+            timing: self
+                .timing
+                .with_timeouts(options.ping_timeout_ms, options.stall_timeout_ms),
         };
         let ports = ports::SetPorts::new(self, &setting);
         let replica = Replica::start(
@@ -469,8 +473,10 @@ impl BrickHost {
         replica.set_write_behind(Options::of(volume).write_behind);
         let options = Options::of(volume);
         replica.enable_heal(options.self_heal);
-        self.scrub_if_due(replica, crate::options::scrub_interval(volume));
-        let open = lock(&self.bricks)
+        self.scrub_if_due(replica, brickd_options::scrub_interval(volume));
+        let open = self
+            .bricks
+            .lock()
             .get(&replica.setting().me)
             .and_then(|open| open.brick.upgrade());
         if let Some(brick) = open {
@@ -490,9 +496,9 @@ impl BrickHost {
         let id = BrickId(brick.id);
         let failure = match Brick::open(Path::new(&brick.path), identity, reserve) {
             Ok(opened) => {
-                lock(&self.liveness_tokens).insert(id, opened.open_token());
+                self.liveness_tokens.lock().insert(id, opened.open_token());
                 let brick = Arc::new(opened);
-                let mut bricks = lock(&self.bricks);
+                let mut bricks = self.bricks.lock();
                 bricks.retain(|_, open| open.brick.strong_count() > 0);
                 bricks.insert(id, OpenBrick::new(&brick, identity));
                 return Some(brick);
@@ -509,7 +515,7 @@ impl BrickHost {
         let attempts = same.map_or(1, |old| old.attempts.saturating_add(1));
         let failure = StartFailure {
             message: words.to_owned(),
-            since: Instant::now(),
+            since: mortar_sys::now(),
             attempts,
         };
         failures.insert(BrickId(brick.id), failure);
@@ -524,10 +530,6 @@ impl BrickHost {
     }
 
     fn lock_start_failures(&self) -> MutexGuard<'_, HashMap<BrickId, StartFailure>> {
-        lock(&self.start_failures)
+        self.start_failures.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,29 +1,8 @@
-//! Mortar's storage server.
+//! Mortar's storage server. It assembles the crates beside this one: see `ARCHITECTURE.md`.
 //!
-//! Layers, lowest first: [`steps`] (the effect of each kind of change), [`brick`] (one directory on
-//! one disk), [`heal`], [`check`], [`replica`] (ordering, sessions, failover), [`split`]
-//! (split-brain merge), [`distribute`] (operations between replica sets), [`link`] (peer messaging
-//! and failure detection), [`auth`] (callers' identities),
-//! [`registry`] (the pool's peers and volumes), [`options`] (volume
-//! options), [`host`] (all bricks on this host), [`admin`] (commands),
-//! [`security`] (the commands for TLS).
+//! [`daemon`] starts the process and accepts connections. `host` runs this host's bricks.
 
-pub mod admin;
-pub mod auth;
-pub mod brick;
-pub mod check;
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod daemon;
-pub mod distribute;
-pub mod heal;
-pub mod host;
-pub mod link;
-pub mod options;
-pub mod registry;
-pub mod replica;
-pub mod salvage;
-pub mod security;
-pub mod split;
-pub mod steps;
-pub mod web;
-mod workers;
-mod xattr_size;
+mod host;

@@ -4,7 +4,7 @@
 //! FUSE request of a system call. Polling backs off while it finds nothing: the sender is then far
 //! away, or needs this CPU.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::{CpuLatency, cpu_latency};
 
@@ -26,7 +26,7 @@ impl BusyPoll {
             self.skips_left = self.skips_left.saturating_sub(1);
             return false;
         }
-        let began = Instant::now();
+        let began = mortar_sys::now();
         while !is_ready() {
             if began.elapsed() > SPIN_MAX {
                 self.skips_left = self.backoff;

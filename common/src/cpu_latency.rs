@@ -15,8 +15,9 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use mortar_sys::Mutex;
 
 const DEVICE: &str = "/dev/cpu_dma_latency";
 const DRIVER: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
@@ -115,18 +116,15 @@ impl QosRequest {
     }
 
     fn on_burst(&'static self) {
-        let now = Instant::now();
-        let mut last = self
-            .last_burst
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let now = mortar_sys::now();
+        let mut last = self.last_burst.lock();
         let is_busy = last.is_some_and(|last| now - last < BUSY_WINDOW);
         *last = Some(now);
-        if is_busy && !self.is_held.swap(true, Ordering::Relaxed) {
-            let thread = std::thread::Builder::new().name("cpu-latency".to_owned());
-            if thread.spawn(|| self.hold()).is_err() {
-                self.is_held.store(false, Ordering::Relaxed);
-            }
+        if is_busy
+            && !self.is_held.swap(true, Ordering::Relaxed)
+            && mortar_sys::spawn("cpu-latency", || self.hold()).is_err()
+        {
+            self.is_held.store(false, Ordering::Relaxed);
         }
     }
 
@@ -138,7 +136,7 @@ impl QosRequest {
             Ok(_held) => {
                 let mut seen = self.requests.load(Ordering::Relaxed);
                 loop {
-                    std::thread::sleep(IDLE_WINDOW);
+                    mortar_sys::sleep(IDLE_WINDOW);
                     let now = self.requests.load(Ordering::Relaxed);
                     if now - seen < BURST || self.is_disabled.load(Ordering::Relaxed) {
                         break;

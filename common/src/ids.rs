@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use crate::placement::{Layout, Slot};
 
@@ -207,7 +207,7 @@ impl GfidGenerator {
     /// Returns the current wall-clock time as a gfid timestamp: µs since 1970, truncated to 50
     /// bits.
     pub fn clock_us() -> u64 {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now = mortar_sys::wall_clock().duration_since(UNIX_EPOCH);
         now.map_or(1, |since| since.as_micros() as u64 & CLOCK_MASK)
     }
 
@@ -317,6 +317,14 @@ id64!(
     /// The id of a client's session, valid until it expires or the client unmounts.
     SessionId
 );
+
+impl SessionId {
+    /// Decodes the session field of a message. It is 0 for work that no client has requested.
+    pub fn from_wire(session: u64) -> Option<SessionId> {
+        (session != 0).then_some(SessionId(session))
+    }
+}
+
 id64!(
     /// The id of a pool of peers.
     PoolId
@@ -364,7 +372,7 @@ impl ProjectId {
 
 /// Returns a random nonzero 64-bit id.
 pub fn random_id() -> u64 {
-    rand::random::<u64>().max(1)
+    mortar_sys::random().max(1)
 }
 
 fn write_uuid(f: &mut fmt::Formatter<'_>, bytes: &[u8; 16]) -> fmt::Result {

@@ -4,9 +4,12 @@
 //! This crate accesses neither the network nor bricks. It reads a clock only in [`ids::GfidGenerator`],
 //! [`busy_poll`] and [`cpu_latency`].
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod busy_poll;
 pub mod cancellation;
 pub mod cpu_latency;
+pub mod destruction;
 pub mod directory_move;
 pub mod errors;
 pub mod ids;
@@ -20,7 +23,6 @@ pub mod nss;
 pub mod placement;
 pub mod pointer;
 pub mod private;
-pub mod signal;
 pub mod values;
 
 pub use cancellation::StillWanted;
@@ -28,4 +30,3 @@ pub use cpu_latency::CpuLatency;
 pub use errors::FsError;
 pub use ids::{BrickId, Gfid, Incarnation, PeerId, PoolId, ProjectId, SessionId, VolumeId};
 pub use pointer::Pointer;
-pub use signal::Signal;

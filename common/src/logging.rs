@@ -7,8 +7,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use mortar_sys::RwLock;
 use signal_hook::consts::SIGHUP;
 use signal_hook::iterator::Signals;
 use tracing_subscriber::EnvFilter;
@@ -17,6 +18,31 @@ use tracing_subscriber::EnvFilter;
 const TARGETS: [&str; 7] = [
     "brickd", "mortar", "fuse", "openraft", "h2", "hyper", "tonic",
 ];
+
+/// The log targets of releases up to 0.3.0, without the prefix `brickd::`, and what they are now.
+const MOVED_TARGETS: [(&str, &str); 13] = [
+    ("admin", "brickd_pool::admin"),
+    ("auth", "brickd_pool::auth"),
+    ("brick", "brickd_store::brick"),
+    ("check", "brickd_repair::check"),
+    ("distribute", "brickd_distribute"),
+    ("heal", "brickd_repair::heal"),
+    ("link", "brickd_replica::link"),
+    ("registry", "brickd_pool::registry"),
+    ("replica::primary::plan", "brickd_namespace::plan"),
+    ("replica", "brickd_replica"),
+    ("security", "brickd_pool::security"),
+    ("split", "brickd_repair::split"),
+    ("web", "brickd_pool::web"),
+];
+
+fn with_current_target(directive: &str) -> String {
+    let moved = MOVED_TARGETS.iter().find_map(|(old, new)| {
+        let rest = directive.strip_prefix("brickd::")?.strip_prefix(old)?;
+        Some(format!("{new}{rest}"))
+    });
+    moved.unwrap_or_else(|| directive.to_owned())
+}
 
 /// Returns the level that `word` names, in Mortar's or GlusterFS's terms.
 pub fn level_named(word: &str) -> Option<&'static str> {
@@ -35,6 +61,7 @@ pub fn level_named(word: &str) -> Option<&'static str> {
 /// target, and log nothing.
 fn filter_of(level: &str) -> Result<String, String> {
     let directives = level.split(',').map(str::trim).map(|directive| {
+        let directive = &*with_current_target(directive);
         let is_target = TARGETS.iter().any(|it| directive.starts_with(it));
         match (level_named(directive), directive.rsplit_once('=')) {
             (Some(level), _) => Ok(level.to_owned()),
@@ -114,14 +141,14 @@ impl LogFile {
     }
 
     fn current(&self) -> Arc<File> {
-        let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
+        let file = self.file.read();
         Arc::clone(&file)
     }
 
     /// Reopens the log file by path. Logging continues to the old file until the new one is open.
     fn reopen(&self) -> io::Result<()> {
         let new = Arc::new(append_to(&self.path)?);
-        *self.file.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self.file.write() = new;
         Ok(())
     }
 }
@@ -135,8 +162,7 @@ fn append_to(path: &Path) -> io::Result<File> {
 
 fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {
     let mut hangups = Signals::new([SIGHUP])?;
-    let thread = std::thread::Builder::new().name("hangup".to_owned());
-    thread.spawn(move || {
+    mortar_sys::spawn("hangup", move || {
         for _ in hangups.forever() {
             match file.as_deref().map(LogFile::reopen) {
                 None => tracing::info!("SIGHUP ignored: there is no log file to reopen"),
@@ -160,7 +186,7 @@ mod tests {
     fn levels_are_translated_and_typos_refused() {
         assert_eq!(filter_of("WARNING\r").unwrap(), "warn");
         let filter = filter_of("None,brickd::heal=WARNING,openraft");
-        assert_eq!(filter.unwrap(), "off,brickd::heal=warn,openraft");
+        assert_eq!(filter.unwrap(), "off,brickd_repair::heal=warn,openraft");
         assert!(
             filter_of("wraning")
                 .unwrap_err()

@@ -5,13 +5,13 @@
 //! kernel's cache of the file is then invalidated first.
 
 mod attrs;
-mod dentries;
 mod inodes;
+mod kernel_names;
 mod xattrs;
 
 pub use attrs::{Attrs, Timestamp};
-pub use dentries::DentryCache;
 pub use inodes::{ForgetOutcome, Inodes, PageCacheState, WriteOrigin};
+pub use kernel_names::{DirLocation, KernelNames, Place};
 pub use xattrs::XattrCache;
 
 /// A FUSE node ID, by which the kernel identifies an inode.

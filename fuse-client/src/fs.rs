@@ -18,26 +18,24 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mortar_client::router::Router;
+use mortar_client::session::{Call, CallReply, Idempotency, Session, WaitPolicy};
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, Object, Op, Result as OpResult, SplitWork, op};
+use mortar_proto::{Requester, routing_target};
 
-use crate::cache::{Attrs, DentryCache, Inodes, NodeId, XattrCache};
+use crate::cache::{Attrs, Inodes, KernelNames, NodeId, XattrCache};
 use crate::options::{ListingAttributes, PageCache, RootSquash, WriteBehind};
-use coherence::estale_retries::EstaleRetries;
 use coherence::invalidations::{Invalidation, InvalidationQueue};
 use coherence::listing_cache::ListingCache;
-use coherence::moved_dirs::DirLocations;
 use file_io::handles::{File, Handles};
 use locking::lock_fence::{Fence, NeededLocks};
-use mortar_client::router::Router;
-use mortar_client::routing_target;
-use mortar_client::session::{Call, CallReply, Idempotency, Requester, Session, WaitPolicy};
 
 pub use coherence::invalidations;
-pub use coherence::path_retries::PathRetries;
 pub use coherence::recalls::RecallNotifier;
+pub use coherence::syscall_retries::SyscallRetries;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
 pub use file_io::range_ops::{RangeOutcome, page_bytes};
 pub use file_io::read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
@@ -103,7 +101,7 @@ pub struct Fs {
     router: Arc<Router>,
     settings: Settings,
     inodes: Inodes,
-    dentries: DentryCache,
+    names: mortar_sys::Mutex<KernelNames>,
     xattrs: XattrCache,
     handles: Handles,
     unsynced: file_io::data_losses::UnsyncedChanges,
@@ -115,15 +113,7 @@ pub struct Fs {
     dentry_invalidations: Arc<InvalidationQueue>,
     can_map_direct_files: AtomicBool,
     recalls: OnceLock<coherence::recalls::Recalls>,
-    retries: EstaleRetries,
-    /// ESTALE retries of renames. Tracked separately, because their lookups are not followed by an
-    /// open.
-    rename_retries: EstaleRetries,
-    /// ESTALE retries of operations on or in a directory.
-    dir_retries: EstaleRetries,
-    path_retries: Arc<PathRetries>,
-    kernel_dentries: coherence::dentry_revalidation::KernelDentries,
-    dir_locations: DirLocations,
+    retries: Arc<SyscallRetries>,
     dangling: distribution::dangling_pointers::Placeholders,
     lock_waiters: locking::lock::Waiters,
     pending_releases: Arc<PendingReleases>,
@@ -174,12 +164,9 @@ impl Fs {
         }
         let fs = Arc::new(Fs {
             router,
-            kernel_dentries: coherence::dentry_revalidation::KernelDentries::new(
-                settings.entry_timeout,
-            ),
+            names: mortar_sys::Mutex::new(KernelNames::new(settings.entry_timeout)),
             settings,
             inodes,
-            dentries: DentryCache::default(),
             xattrs: XattrCache::default(),
             handles: Handles::default(),
             unsynced: Default::default(),
@@ -190,11 +177,7 @@ impl Fs {
             dentry_invalidations: Arc::default(),
             can_map_direct_files: AtomicBool::new(false),
             recalls: OnceLock::new(),
-            retries: EstaleRetries::default(),
-            rename_retries: EstaleRetries::default(),
-            dir_retries: EstaleRetries::default(),
-            path_retries: Arc::default(),
-            dir_locations: DirLocations::default(),
+            retries: Arc::default(),
             dangling: distribution::dangling_pointers::Placeholders::default(),
             lock_waiters: locking::lock::Waiters::default(),
             pending_releases: Arc::default(),
@@ -209,7 +192,7 @@ impl Fs {
             session.set_lost_locks_callback(move |files| {
                 if let Some(fs) = of_locks.upgrade() {
                     // Called for every lost session, even one that held no locks.
-                    fs.path_retries.session_lost();
+                    fs.retries.session_lost();
                     fs.invalidate_after_lock_loss(files);
                 }
             });
@@ -238,13 +221,9 @@ impl Fs {
         &self.pending_releases
     }
 
-    /// Returns the tracker that chooses between ESTALE and EIO when a path operation finds its file
-    /// gone.
-    ///
-    /// ESTALE makes the kernel resolve the path again and retry once. The retry gets EIO if the
-    /// mount has lost a session in the meantime.
-    pub fn path_retries(&self) -> &Arc<PathRetries> {
-        &self.path_retries
+    /// Returns the record of the system calls that the kernel may be retrying.
+    pub fn retries(&self) -> &Arc<SyscallRetries> {
+        &self.retries
     }
 
     /// Returns whether root is mapped to `nobody`, by a mount option or by the volume's setting.
@@ -264,7 +243,7 @@ impl Fs {
     pub fn stop(&self) {
         // A killed process may have left buffered writes. Their loss is logged.
         let _ = self.write_behind.flush(None, |_| {
-            WaitPolicy::until(Instant::now() + UNMOUNT_FLUSH_TIMEOUT)
+            WaitPolicy::until(mortar_sys::now() + UNMOUNT_FLUSH_TIMEOUT)
         });
         self.invalidations.stop();
         self.dentry_invalidations.stop();
@@ -324,7 +303,7 @@ impl Fs {
         ops.iter()
             .take_while(|op| !matches!(op, op::Op::Update(_)))
             .try_for_each(|op| self.flush_before(caller, op))?;
-        if let Some(file) = ops.first().and_then(mortar_client::cached_dentry_target) {
+        if let Some(file) = ops.first().and_then(mortar_proto::cached_dentry_target) {
             self.revalidate_dentries(caller, file)?;
         }
         let home = ops.first().and_then(routing_target).unwrap_or(Gfid::ROOT);
@@ -466,10 +445,7 @@ impl Fs {
     /// that read completes, which needs a new session.
     fn invalidate_after_lock_loss(&self, files: &[Gfid]) {
         for gfid in files {
-            self.handles
-                .files_of(*gfid)
-                .iter()
-                .for_each(|file| file.discard_prefetched());
+            self.handles.discard_prefetched(*gfid);
             let node = self.inodes.node(*gfid);
             self.inodes.expire(node);
             // The empty callback keeps a full queue from discarding this. Locked files are few.

@@ -40,11 +40,13 @@ use crate::fs::Fs;
 use crate::fs::invalidations::KernelCache;
 use crate::options::{FuseLoop, MountOptions};
 use fuser::FuserLoop;
-use handler::Handler;
 use own::OwnLoop;
 use prune::Pruner;
 
+pub use handler::{Handler, RequestHandler};
 pub use mounting::{LoopError, Mounted, Unmounter, mount};
+pub use reply::{Reply, Responder};
+pub use request::{Operation, Request};
 
 const DEVICE: &str = "/dev/fuse";
 /// Number of worker threads that read and serve FUSE requests.
@@ -130,12 +132,10 @@ impl Loop {
         // Stop the file system on unmount. Otherwise a request blocked on an unavailable brick
         // would keep its thread, and so the process, alive although nobody waits for the reply.
         let watched_fs = fs.clone();
-        std::thread::Builder::new()
-            .name("watch".to_owned())
-            .spawn(move || {
-                mounting::wait_for_unmount(&device);
-                watched_fs.stop();
-            })?;
+        mortar_sys::spawn("watch", move || {
+            mounting::wait_for_unmount(&device);
+            watched_fs.stop();
+        })?;
         match engine {
             Engine::Own(own) => run_with_invalidator(&fs, own.notifier(), pruner, || own.run()),
             Engine::Fuser(fuser) => {
@@ -156,13 +156,11 @@ fn run_with_invalidator(
 ) -> io::Result<()> {
     let (kernel, dentries) = (Arc::new(kernel), fs.dentry_invalidations().clone());
     let notifier = kernel.clone();
-    std::thread::Builder::new()
-        .name("dentries".to_owned())
-        .spawn(move || dentries.serve(&*notifier, drop))?;
+    mortar_sys::spawn("dentries", move || dentries.serve(&*notifier, drop))?;
     let notes = fs.invalidations().clone();
-    let thread = std::thread::Builder::new()
-        .name("notes".to_owned())
-        .spawn(move || notes.serve(&*kernel, |node| pruner.evict(node)))?;
+    let thread = mortar_sys::spawn("notes", move || {
+        notes.serve(&*kernel, |node| pruner.evict(node))
+    })?;
     let outcome = run();
     fs.stop();
     let _ = thread.join();

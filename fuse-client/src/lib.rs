@@ -4,6 +4,8 @@
 //! a `common/client` session and stores the results in [`cache`]. [`mount`] handles startup and
 //! shutdown.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod cache;
 pub mod fs;
 pub mod kernel;

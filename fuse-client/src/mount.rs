@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use mortar_client::router::Router;
+use mortar_client::session::MountInfo;
+use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch, Volume, VolumeView};
 use mortar_common::{cpu_latency, nss};
 use mortar_net::{Dialer, KeyDir};
 use mortar_proto::registry::VolumeStatus;
@@ -20,9 +23,6 @@ use crate::kernel::{self, Unmounter};
 use crate::mounts;
 use crate::namespace::Namespace;
 use crate::options::{Action, CommandLine, FuseLoop, INODE_LIMIT, MountOptions};
-use mortar_client::router::Router;
-use mortar_client::session::MountInfo;
-use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch, Volume, VolumeView};
 
 /// Exit status for an invalid command line, as in mount(8).
 const EXIT_USAGE: u8 = 1;
@@ -104,6 +104,35 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
     start_log(options)?;
     cpu_latency::set_policy(options.cpu_latency);
     adjust_oom_score(options.oom_score);
+    let fs = connect(options)?;
+    let router = fs.router().clone();
+    let serving = kernel::mount(options)
+        .and_then(|mount| kernel::init_loop(mount, fs.clone(), options))
+        .map_err(|error| error.to_string())
+        .inspect_err(|_| router.close())?;
+    let unmounter = serving.unmounter();
+    let started = unmount_on_signal(unmounter.clone(), fs).and_then(|()| mounted());
+    if let Err(message) = started {
+        unmounter.unmount();
+        router.close();
+        return Err(message);
+    }
+    warn_about_request_timeouts();
+    tracing::info!(
+        "mount.mortar {}: {} is mounted on {}",
+        env!("CARGO_PKG_VERSION"),
+        options.source,
+        options.mount_point.display()
+    );
+    let outcome = serving
+        .run()
+        .map_err(|error| format!("the FUSE loop failed: {error}"));
+    tracing::info!("{} is unmounted", options.mount_point.display());
+    outcome
+}
+
+/// Opens sessions with the volume, and returns the file system that the kernel's requests go to.
+pub fn connect(options: &MountOptions) -> Result<Arc<Fs>, String> {
     let (router, volume) = open_volume(options)?;
     let names_timeout = match options.fuse_loop {
         FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
@@ -124,37 +153,7 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
         root_squash: options.root_squash,
         write_behind: options.write_behind,
     };
-    let served = Fs::new(router.clone(), settings, &options.subdir).and_then(|fs| {
-        let mount = kernel::mount(options).map_err(|error| error.to_string())?;
-        let serving = kernel::init_loop(mount, fs.clone(), options);
-        Ok((serving.map_err(|error| error.to_string())?, fs))
-    });
-    let (serving, fs) = match served {
-        Ok(served) => served,
-        Err(message) => {
-            router.close();
-            return Err(message);
-        }
-    };
-    let unmounter = serving.unmounter();
-    let started = unmount_on_signal(unmounter.clone(), fs).and_then(|()| mounted());
-    if let Err(message) = started {
-        unmounter.unmount();
-        router.close();
-        return Err(message);
-    }
-    warn_about_request_timeouts();
-    tracing::info!(
-        "mount.mortar {}: {} is mounted on {}",
-        env!("CARGO_PKG_VERSION"),
-        options.source,
-        options.mount_point.display()
-    );
-    let outcome = serving
-        .run()
-        .map_err(|error| format!("the FUSE loop failed: {error}"));
-    tracing::info!("{} is unmounted", options.mount_point.display());
-    outcome
+    Fs::new(router.clone(), settings, &options.subdir).inspect_err(|_| router.close())
 }
 
 /// Prints a line that does not end the mount.
@@ -244,12 +243,11 @@ fn unmount_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
         |error: std::io::Error| format!("cannot install the SIGTERM and SIGINT handler: {error}");
     let mut signals = signal_hook::iterator::Signals::new([SIGINT, SIGTERM]).map_err(describe)?;
     let fs = Arc::downgrade(&fs);
-    let thread = std::thread::Builder::new().name("signals".to_owned());
-    let spawned = thread.spawn(move || {
+    let spawned = mortar_sys::spawn("signals", move || {
         if let Some(signal) = signals.forever().next() {
             tracing::info!("received signal {signal}; unmounting");
             unmounter.unmount();
-            std::thread::sleep(SIGNAL_GRACE);
+            mortar_sys::sleep(SIGNAL_GRACE);
             if let Some(fs) = fs.upgrade() {
                 tracing::info!(
                     "files are still open after the unmount grace period; exiting anyway"

@@ -3,16 +3,34 @@
 //!
 //! The messages also serve as the domain types; no other crate duplicates them.
 
+mod client;
 pub mod frame;
 mod latency;
 pub mod layout;
+pub mod lease;
+mod listing;
+mod op_class;
+mod op_target;
 pub mod quota;
 mod rebalance;
 mod results;
 pub mod security;
 pub mod wire;
 
+pub use client::Client;
 pub use handshake::Program;
+pub use op_class::OpClass;
+pub use op_target::{cached_dentry_target, routing_target};
+
+/// The kind of sender of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Requester {
+    /// An ordinary client.
+    #[default]
+    Client,
+    /// Another replica set of the volume, which may access objects that are hidden from clients.
+    ReplicaSet,
+}
 
 /// Handshake messages shared by both planes.
 #[allow(missing_docs)] // Documented in proto/ids.proto.

@@ -1,7 +1,8 @@
 //! Maps an operation to its target object, whose home set serves the operation.
 
 use mortar_common::Gfid;
-use mortar_proto::data::op::Op;
+
+use crate::data::op::Op;
 
 /// Returns the object by which `op` is routed: `op` goes to the replica set that stores this
 /// object. For an operation on a directory entry, that is the parent directory. Returns `None` if

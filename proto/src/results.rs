@@ -1,6 +1,30 @@
-//! Accessors for operation results.
+//! Accessors for operation results, and for the objects and directory entries in them.
 
-use crate::data::{self, Object, result};
+use crate::data::{self, DirEntry, Object, result};
+
+impl Object {
+    /// Returns whether this is a directory.
+    pub fn is_dir(&self) -> bool {
+        self.mode & libc::S_IFMT == libc::S_IFDIR
+    }
+
+    /// Returns whether this is a regular file.
+    pub fn is_file(&self) -> bool {
+        self.mode & libc::S_IFMT == libc::S_IFREG
+    }
+
+    /// Returns whether this is a symbolic link.
+    pub fn is_symlink(&self) -> bool {
+        self.mode & libc::S_IFMT == libc::S_IFLNK
+    }
+}
+
+impl DirEntry {
+    /// Returns whether the entry names a directory.
+    pub fn is_dir(&self) -> bool {
+        self.r#type << 12 == libc::S_IFDIR
+    }
+}
 
 impl data::Result {
     /// Returns whether all file sizes and offsets fit in an `off_t`, so that adding a length to one

@@ -1,10 +1,10 @@
 //! A deterministic, single-threaded simulation of a whole cluster, driven by one seed.
 //!
-//! Each replica runs the product's own replication core ([`brickd::replica::core::Core`]), conflict
-//! queue ([`brickd::replica::keys::KeyQueue`]), heal log with its journals
-//! ([`brickd::replica::heal_tracker::HealTracker`]), sessions, reply cache and locks
-//! ([`brickd::replica::clients::session_state::SessionTable`]), and timestamp source
-//! ([`brickd::replica::primary::times::ChangeClock`]). The registry, network, disks, healer,
+//! Each replica runs the product's own replication core ([`brickd_replica::core::Core`]), conflict
+//! queue ([`brickd_namespace::keys::KeyQueue`]), heal log with its journals
+//! ([`brickd_replica::heal_tracker::HealTracker`]), sessions, reply cache and locks
+//! ([`brickd_namespace::session_state::SessionTable`]), and timestamp source
+//! ([`brickd_replica::primary::times::ChangeClock`]). The registry, network, disks, healer,
 //! clients and faults are simulated.
 //!
 //! - Checked at each step: an acknowledged change is on every in-sync replica; only one incarnation
@@ -26,12 +26,12 @@ mod client;
 mod driver;
 mod faults;
 mod heal;
-mod heal_store;
 mod message;
 mod migration;
 mod network;
 mod primary;
 mod random;
+mod registers;
 mod registry;
 mod sessions;
 mod split;

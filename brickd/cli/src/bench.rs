@@ -12,7 +12,7 @@ use fuse_client::mounts;
 use mortar_proto::control::Empty;
 use serde_json::{Value, json};
 
-use super::connect::Session;
+use super::session::Session;
 use super::{Failure, Report, print_status};
 use workload::{Bench, WORKLOADS, Workload};
 

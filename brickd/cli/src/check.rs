@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_proto::control::{
     BrickHeal, CheckFinding, CheckedBrick, HealAction, HealEntry, VolumeCheckReply,
@@ -10,9 +10,9 @@ use mortar_proto::control::{
 };
 use serde_json::{Value, json};
 
-use super::connect::Session;
 use super::format::{brick_name, format_bytes, format_hms};
 use super::query::{check_name, query_status};
+use super::session::Session;
 use super::set_headings::SetHeadings;
 use super::{Failure, Next, Report, Verdict, print_progress};
 
@@ -26,7 +26,7 @@ pub async fn run(name: String, session: &Session<'_>) -> Result<Report, Failure>
         volume: name.clone(),
     };
     let used = used_bytes(&name, session).await;
-    let began = Instant::now();
+    let began = mortar_sys::now();
     let mut stream = session.call(client.volume_check(request)).await?;
     loop {
         // The timeout applies to each message, not to the whole check, which may take hours.

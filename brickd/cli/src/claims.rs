@@ -17,10 +17,11 @@ use tokio::time::Instant;
 
 use super::grammar::{Cli, Command, Global, Holder, Lock, MemberCommand};
 use super::{Failure, Report, print_status};
-pub use child::kill_on_parent_exit;
 use child::{ChildCommand, Signals};
 use renewal::{ClaimRenewer, GrantedClaim, PoolClient};
 use service::{Service, ServiceExit};
+
+pub use child::kill_on_parent_exit;
 
 /// Interval between polls of a held lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,9 +63,7 @@ pub fn run_holding_claim(cli: &Cli) -> Option<Result<ExitCode, Failure>> {
 fn block_on_current_thread(
     work: impl Future<Output = Result<ExitCode, Failure>>,
 ) -> Result<ExitCode, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
+    let runtime = mortar_sys::runtime("cli", 0)
         .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
     LocalSet::new().block_on(&runtime, work)
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use mortar_proto::control::{DoctorReply, Empty, Finding};
 use serde_json::{Value, json};
 
-use super::connect::Session;
+use super::session::Session;
 use super::{Failure, Report};
 
 /// Runs `mortar doctor`: requests a diagnosis from brickd, which queries all other peers. The exit

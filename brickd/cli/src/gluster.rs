@@ -22,7 +22,7 @@ pub enum Dialect {
 impl Dialect {
     /// Returns the dialect of this process.
     pub fn current() -> Self {
-        match crate::local_commands::is_called("gluster") {
+        match is_called("gluster") {
             true => Dialect::Gluster,
             false => Dialect::Mortar,
         }
@@ -35,4 +35,12 @@ impl Dialect {
             Dialect::Gluster => crate::print_status(note.trim()),
         }
     }
+}
+
+/// Returns whether this program was invoked under the file name `name`.
+pub fn is_called(name: &str) -> bool {
+    let called = std::env::args_os().next().unwrap_or_default();
+    std::path::Path::new(&called)
+        .file_name()
+        .is_some_and(|it| it == name)
 }

@@ -7,10 +7,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use brickd_pool::admin::{DATA_DIR, SOCKET_NAME};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-
-use brickd::admin::{DATA_DIR, PORT, SOCKET_NAME};
 use mortar_net::KeyDir;
+
 pub use pool::{ClientCommand, PeerCommand, PoolCommand};
 
 /// The group used when none is given.
@@ -173,9 +173,9 @@ pub enum Command {
     #[command(subcommand, infer_subcommands = true)]
     Member(MemberCommand),
     /// Run a part of the CSI driver for Kubernetes
-    Csi(super::csi::CsiArgs),
+    Csi(mortar_csi::CsiArgs),
     /// Run a demo on this machine: start three peers, mount a volume, kill a brick and heal it
-    Demo(super::demo::DemoArgs),
+    Demo(mortar_demo::DemoArgs),
     /// Run brickd in this process
     #[command(hide = true, disable_help_flag = true)]
     Daemon {
@@ -531,19 +531,6 @@ pub enum Shell {
     Zsh,
     /// fish
     Fish,
-}
-
-/// Converts `HOST[:PORT]` to a connectable address, adding the default port if none is given and
-/// brackets around a bare IPv6 address.
-pub fn host_and_port(host: &str) -> String {
-    let port_of = |text: &str| text.parse::<u16>().is_ok();
-    match host.rsplit_once(':') {
-        Some((name, port)) if port_of(port) && (!name.contains(':') || name.ends_with(']')) => {
-            host.to_owned()
-        }
-        Some(_) if !host.starts_with('[') => format!("[{host}]:{PORT}"),
-        _ => format!("{host}:{PORT}"),
-    }
 }
 
 fn time(text: &str) -> Result<Duration, String> {

@@ -5,16 +5,14 @@ use std::fmt::Write;
 use mortar_proto::control::{BrickHeal, HealAction, HealEntry, VolumeHealReply, VolumeHealRequest};
 use serde_json::{Value, json};
 
-use super::connect::Session;
-use super::format::{brick_name, escape_controls};
-use super::gluster::{Dialect, schema};
-use super::prompt::Prompter;
-use super::query::check_name;
-use super::set_headings::SetHeadings;
-use super::{Failure, Report, keywords};
-
-/// The status of a reachable brick.
-const CONNECTED: &str = "Connected";
+use crate::format::brick_name;
+use crate::gluster::{Dialect, schema};
+use crate::prompt::Prompter;
+use crate::query::check_name;
+use crate::session::Session;
+use crate::set_headings::SetHeadings;
+use crate::states::heal::{entry_label, format_count, is_connected, pending_count};
+use crate::{Failure, Report, keywords};
 
 /// Runs `mortar volume heal` on volume `name`. The arguments `words` select the action: launch,
 /// enable or disable healing, report on it, or resolve split-brain. An interactive user must
@@ -151,13 +149,6 @@ fn info(text: &mut String, brick: &BrickHeal) {
     progress(text, brick);
 }
 
-/// Returns the number of entries that are neither in split-brain nor being healed.
-pub(super) fn pending_count(brick: &BrickHeal) -> u64 {
-    brick
-        .total
-        .saturating_sub(brick.split_brain + brick.healing)
-}
-
 fn summary(text: &mut String, brick: &BrickHeal) {
     let _ = write!(
         text,
@@ -202,15 +193,6 @@ fn progress(text: &mut String, brick: &BrickHeal) {
     }
 }
 
-/// Formats a heal entry as its path, or as `<gfid:…>` if the path is unknown. Control characters
-/// are escaped to keep the entry on one line.
-pub(super) fn entry_label(entry: &HealEntry) -> String {
-    if entry.path.is_empty() {
-        return format!("<gfid:{}>", entry.gfid);
-    }
-    escape_controls(&entry.path)
-}
-
 fn entry_suffix(entry: &HealEntry) -> String {
     if entry.split_brain {
         return "- Is in split-brain".to_owned();
@@ -226,19 +208,6 @@ fn reason_suffix(entry: &HealEntry) -> String {
     match (entry.why.as_str(), Dialect::current()) {
         ("", _) | (_, Dialect::Gluster) => String::new(),
         (why, Dialect::Mortar) => format!("- {why}"),
-    }
-}
-
-fn is_connected(brick: &BrickHeal) -> bool {
-    brick.status == CONNECTED
-}
-
-/// Formats an entry `count` for a heal report, or `-` if the brick is disconnected.
-pub(super) fn format_count(brick: &BrickHeal, count: u64) -> String {
-    if is_connected(brick) {
-        count.to_string()
-    } else {
-        "-".to_owned()
     }
 }
 

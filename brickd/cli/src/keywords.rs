@@ -1,5 +1,7 @@
 //! Parsers for gluster's keyword arguments, which follow the volume name.
 
+use brickd_pool::admin::BrickSpec;
+use brickd_pool::admin::bricks::{check_request, parse};
 use mortar_common::name::volume_name_error;
 use mortar_common::values;
 use mortar_proto::control::{
@@ -8,8 +10,6 @@ use mortar_proto::control::{
 };
 
 use super::Failure;
-use brickd::admin::BrickSpec;
-use brickd::admin::bricks::{check_request, parse};
 
 /// Whether 'force' was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,12 +9,11 @@
 //! With `--json`, each command prints one object. It has `ok`, and also `message` if `ok` is false
 //! or the command reports nothing else. The other fields are documented with each command's code.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod bench;
 mod check;
 mod claims;
-mod connect;
-mod csi;
-mod demo;
 mod doctor;
 mod format;
 mod gluster;
@@ -33,7 +32,9 @@ mod registry;
 mod remove_brick;
 mod salvage;
 mod security;
+mod session;
 mod set_headings;
+mod states;
 mod top;
 mod volume;
 mod volume_options;
@@ -46,14 +47,15 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::error::ErrorKind;
+pub use mortar_admin::Failure;
 use mortar_common::nss;
 use mortar_proto::control::Done;
 use serde_json::{Value, json};
 
-use connect::Session;
 use gluster::Dialect;
 use gluster::xml::{self, Element};
 use grammar::{BrickCommand, Cli, Command, Global, MemberCommand};
+use session::Session;
 
 /// The output of a command, as text and as JSON.
 #[derive(Debug)]
@@ -102,12 +104,6 @@ enum Verdict {
     /// The command ran, but found a problem. The exit status is nonzero.
     Bad,
 }
-
-/// The error message of a failed command: one sentence, though gluster's wording may put the cause
-/// on a second line.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Failure(pub String);
 
 impl Report {
     /// Creates a successful report from a plain message, whose JSON form is `{"message": text}`.
@@ -171,12 +167,6 @@ impl Report {
     }
 }
 
-impl From<brickd::admin::Refusal> for Failure {
-    fn from(refusal: brickd::admin::Refusal) -> Self {
-        Failure(refusal.0)
-    }
-}
-
 /// Runs the `mortar` CLI: parses this process's arguments, runs the command, prints its output, and
 /// returns the exit status. If invoked through a link such as `mount.mortar`, acts as the mount(8)
 /// helper instead.
@@ -213,7 +203,19 @@ pub fn main() -> ExitCode {
                 ExitCode::FAILURE
             };
         }
-        std::thread::sleep(WATCH_INTERVAL);
+        mortar_sys::sleep(WATCH_INTERVAL);
+    }
+}
+
+/// Runs one command within this process, and returns its output. `arguments` begins with the name of
+/// the program.
+pub fn execute<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<String, Failure> {
+    let cli = Cli::try_parse_from(arguments).map_err(|error| Failure(error.to_string()))?;
+    let format = Format::from_flags(cli.global.json, cli.global.xml);
+    let report = run(cli)?;
+    match report.verdict {
+        Verdict::Good => Ok(report.render(format)),
+        Verdict::Bad => Err(Failure(report.render(format))),
     }
 }
 
@@ -285,7 +287,7 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
 fn run(cli: Cli) -> Result<Report, Failure> {
     let global = &cli.global;
     match cli.command {
-        Command::Demo(args) => demo::run(&args)
+        Command::Demo(args) => mortar_demo::run(&args)
             .map(|()| Report::message(""))
             .map_err(Failure),
         Command::Daemon { options } => local_commands::daemon(options),
@@ -298,9 +300,7 @@ fn run(cli: Cli) -> Result<Report, Failure> {
             destination,
         } => salvage::run(&bricks, &destination),
         command => {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
+            let runtime = mortar_sys::runtime("cli", 0)
                 .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
             runtime.block_on(run_admin_command(command, global))
         }
@@ -316,7 +316,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Brick(command) => brick(command, &session).await,
         Command::Registry(command) => registry::run(command, &session).await,
         Command::Client(command) => security::client(command, &session).await,
-        Command::Csi(args) => csi::run(args, global).await,
+        Command::Csi(args) => mortar_csi::run(args).await.map(|exited| match exited {}),
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {
             directory,
@@ -346,7 +346,7 @@ async fn brick(command: BrickCommand, session: &Session<'_>) -> Result<Report, F
         BrickCommand::Stop { brick } => ("stop", brick),
         BrickCommand::Start { brick } => ("start", brick),
     };
-    let spec: brickd::admin::BrickSpec = name.parse()?;
+    let spec: brickd_pool::admin::BrickSpec = name.parse()?;
     let request = mortar_proto::control::BrickName {
         brick: spec.to_string(),
     };

@@ -20,13 +20,9 @@ const REMOUNT_HELPER: &str = "mount.fuse.mortar";
 /// Returns whether this program was invoked as a mount(8) helper, through a link named
 /// `mount.mortar` or `mount.fuse.mortar`.
 pub fn is_mount_helper() -> bool {
-    is_called(HELPER) || is_called(REMOUNT_HELPER)
-}
-
-/// Returns whether this program was invoked under the file name `name`.
-pub fn is_called(name: &str) -> bool {
-    let called = std::env::args_os().next().unwrap_or_default();
-    Path::new(&called).file_name().is_some_and(|it| it == name)
+    [HELPER, REMOUNT_HELPER]
+        .into_iter()
+        .any(crate::gluster::is_called)
 }
 
 /// Mounts a volume by running the `mount.mortar` entry point in this process, and returns its exit

@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_common::labels::HOST_LABELS;
 use rustix::io::Errno;
@@ -184,7 +184,7 @@ impl Migration {
         let (why, took) = loop {
             passes += 1;
             print_status(&format!("pass {passes}: copying new and changed files"));
-            let began = Instant::now();
+            let began = mortar_sys::now();
             self.pass(ChangeDetection::BySizeAndTime)?;
             let took = began.elapsed();
             if passes > 1 && took <= SHORT_PASS || took <= SHORT_PASS / 10 {

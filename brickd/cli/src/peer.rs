@@ -9,10 +9,10 @@ use mortar_proto::control::{
 };
 use serde_json::{Value, json};
 
-use super::connect::Session;
 use super::gluster::schema;
 use super::grammar::{PeerCommand, PoolCommand};
 use super::keywords::{self, Force};
+use super::session::Session;
 use super::{Failure, Report, report_outcome};
 
 /// Minimum width of the hostname column in `pool list`.

@@ -7,9 +7,9 @@ use mortar_proto::control::BrickState;
 use mortar_proto::data::OperationTimes;
 use serde_json::{Value, json};
 
-use super::connect::Session;
 use super::format::{brick_name, operations_json};
 use super::query::{check_name, query_status};
+use super::session::Session;
 use super::{Failure, Report};
 
 /// Sampling period of `info incremental`.

@@ -4,7 +4,7 @@ use mortar_common::name::volume_name_error;
 use mortar_proto::control::{VolumeName, VolumeStatusReply};
 
 use super::Failure;
-use super::connect::Session;
+use super::session::Session;
 
 /// Validates a volume name locally, before brickd is contacted. `what` is the command name that
 /// prefixes the error message.

@@ -4,18 +4,18 @@
 
 use std::path::Path;
 
-use brickd::registry::quotas_disabled;
+use brickd_pool::registry::quotas_disabled;
 use mortar_common::values;
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::quota::{QuotaReport, Resource};
-use mortar_proto::registry::{Limit, Quota, QuotaState};
+use mortar_proto::registry::{Limit, QuotaState};
 use serde_json::json;
 
-use super::connect::Session;
 use super::format::{escape_controls, format_bytes};
 use super::gluster::Dialect;
 use super::gluster::xml::Element;
 use super::query::{check_name, query_status};
+use super::session::Session;
 use super::{Failure, Report, print_status};
 
 const DISABLE_QUESTION: &str =
@@ -93,7 +93,8 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         limit,
         project: 0,
     };
-    if send(request, session)
+    if session
+        .quota(request)
         .await
         .map_err(failed)?
         .is_some_and(|it| it.state() == QuotaState::QuotaScanning)
@@ -104,20 +105,6 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         ));
     }
     Ok(Report::message(SUCCESS).with_xml(Element::new("volQuota")))
-}
-
-/// Sends one action, and returns the quota that it concerns.
-pub async fn send(
-    request: VolumeQuotaRequest,
-    session: &Session<'_>,
-) -> Result<Option<Quota>, Failure> {
-    let reply = session
-        .call(session.client().await?.volume_quota(request))
-        .await?;
-    reply
-        .done
-        .filter(|it| it.failed)
-        .map_or(Ok(reply.quota), |it| Err(Failure(it.message)))
 }
 
 fn parse_limit(hard: u64, soft: &[&str]) -> Result<Limit, Failure> {
@@ -161,7 +148,7 @@ pub async fn refresh_paths(name: &str, session: &Session<'_>) -> Result<(), Fail
         action: QuotaAction::QuotaRefreshPaths.into(),
         ..VolumeQuotaRequest::default()
     };
-    send(refresh, session).await.map(drop)
+    session.quota(refresh).await.map(drop)
 }
 
 async fn list(

@@ -1,23 +1,20 @@
 //! `mortar volume rebalance VOLUME start|status|pause|stop`.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use mortar_proto::control::{
-    BrickState, Relocations, VolumeName, VolumeRebalanceRequest, VolumeStatusReply,
-};
+use mortar_proto::control::{Relocations, VolumeName, VolumeRebalanceRequest, VolumeStatusReply};
 use mortar_proto::registry::{RebalanceStatus, Volume};
 use serde_json::{Value, json};
 
-use super::connect::Session;
-use super::format::{brick_name, format_bytes, format_hms, format_task_id};
-use super::gluster::{Dialect, schema};
-use super::query::check_name;
-use super::{Failure, Next, Report, report_outcome};
-
-pub(super) const IN_PROGRESS: &str = "in progress";
-pub(super) const COMPLETED: &str = "completed";
+use crate::format::{brick_name, format_bytes, format_hms};
+use crate::gluster::{Dialect, schema};
+use crate::query::check_name;
+use crate::session::Session;
+use crate::states::rebalance::{
+    COMPLETED, IN_PROGRESS, add_counts, elapsed_secs, migration_sources, progress_by_host,
+    secs_left, status_of,
+};
+use crate::{Failure, Next, Report, report_outcome};
 
 /// Runs `mortar volume rebalance`: starts, pauses or stops the rebalance of volume `name`, or shows
 /// its status. With `watch`, the status repeats while the rebalance is in progress.
@@ -101,15 +98,6 @@ async fn show_status(name: String, watch: bool, session: &Session<'_>) -> Result
     Ok(report.with_xml(xml.await?).with_next(next))
 }
 
-/// Iterates over the bricks that report rebalance statistics (the primary of each replica set),
-/// paired with those statistics.
-fn migration_sources(
-    reply: &VolumeStatusReply,
-) -> impl Iterator<Item = (&BrickState, &Relocations)> {
-    let bricks = reply.bricks.iter();
-    bricks.filter_map(|brick| Some((brick, brick.relocations.as_ref()?)))
-}
-
 fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
     match volume.rebalance.unwrap_or_default().status() {
         RebalanceStatus::RebalanceStopped => "stopped",
@@ -117,49 +105,6 @@ fn status_word(volume: &Volume, relocations: &Relocations) -> &'static str {
         RebalanceStatus::RebalanceRuns if relocations.has_completed(volume) => COMPLETED,
         RebalanceStatus::RebalanceRuns => IN_PROGRESS,
     }
-}
-
-/// Returns the rebalance status of the whole volume: "in progress", "paused" or "completed".
-/// "Completed" means that every replica set reports so in `reply`. Returns `None` if a
-/// rebalance was never started or was stopped.
-pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'static str> {
-    match volume.rebalance?.status() {
-        RebalanceStatus::RebalanceStopped => None,
-        RebalanceStatus::RebalancePaused => Some("paused"),
-        RebalanceStatus::RebalanceRuns => {
-            let is_done = volume.is_rebalanced(&reply.bricks);
-            Some(if is_done { COMPLETED } else { IN_PROGRESS })
-        }
-    }
-}
-
-pub(super) fn task_id(volume: &Volume) -> String {
-    format_task_id(volume.rebalance.unwrap_or_default().id)
-}
-
-pub(super) fn add_counts(total: &mut Relocations, more: &Relocations) {
-    total.files += more.files;
-    total.bytes += more.bytes;
-    total.skipped += more.skipped;
-    total.bytes_per_s += more.bytes_per_s;
-}
-
-/// Returns the counts of each host that has a primary, with the status of the whole volume. Tools
-/// take one completed host for a completed rebalance.
-pub(super) fn progress_by_host<'a>(
-    volume: &Volume,
-    reply: &'a VolumeStatusReply,
-) -> BTreeMap<&'a str, (Relocations, &'static str)> {
-    let status = status_of(volume, reply).unwrap_or("stopped");
-    let mut hosts = BTreeMap::new();
-    for (brick, relocations) in migration_sources(reply) {
-        let host = hosts.entry(brick.host.as_str());
-        add_counts(
-            &mut host.or_insert((Relocations::default(), status)).0,
-            relocations,
-        );
-    }
-    hosts
 }
 
 /// Formats the table of GlusterFS. Mortar counts neither scanned files nor failures.
@@ -191,22 +136,6 @@ fn gluster_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
         ]));
     }
     text + &format!("volume rebalance: {}: success\n", volume.name)
-}
-
-pub(super) fn elapsed_secs(volume: &Volume) -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let since_secs = volume.rebalance.unwrap_or_default().since_secs.max(0) as u64;
-    now.map_or(0, |now| now.as_secs().saturating_sub(since_secs))
-}
-
-/// Estimates the seconds until a replica set finishes rebalancing at its current rate. Returns
-/// `None` if it is unfinished and the rate is zero.
-pub(super) fn secs_left(relocations: &Relocations) -> Option<u64> {
-    match (relocations.bytes_left, relocations.bytes_per_s) {
-        _ if relocations.is_done => Some(0),
-        (_, 0) => None,
-        (bytes, per_s) => Some(bytes.div_ceil(per_s)),
-    }
 }
 
 fn text(volume: &Volume, reply: &VolumeStatusReply) -> String {

@@ -12,9 +12,9 @@ use mortar_proto::control::{
 use mortar_proto::registry::View;
 use serde_json::{Value, json};
 
-use super::connect::Session;
 use super::grammar::RegistryCommand;
 use super::query::query_status;
+use super::session::Session;
 use super::{Failure, Report, report_outcome};
 
 /// Maximum size of a backup. It keeps a wrong file from exhausting the memory.

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use brickd::admin::BrickSpec;
+use brickd_pool::admin::BrickSpec;
 use mortar_proto::control::{
     BrickHeal, BrickState, HealAction, RemoveBrickStep, VolumeHealRequest, VolumeName,
     VolumeRemoveBrickRequest, VolumeStatusReply,
@@ -10,11 +10,12 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Brick, BrickStatus, ReplicaSet, Volume};
 use serde_json::{Value, json};
 
-use super::connect::Session;
-use super::format::{brick_name, format_bytes, format_hms};
-use super::keywords::{self, RemoveBrick};
-use super::query::check_name;
-use super::{Failure, Next, Report, report_outcome};
+use crate::format::{brick_name, format_bytes, format_hms};
+use crate::keywords::{self, RemoveBrick};
+use crate::query::check_name;
+use crate::session::Session;
+use crate::states::drain::{Progress, TargetBrick, drain_progress, status_word};
+use crate::{Failure, Next, Report, report_outcome};
 
 /// Per-object overhead, expressed as the bytes that could be copied in the same time.
 const OBJECT_COST_BYTES: u64 = 16 << 10;
@@ -72,26 +73,6 @@ pub async fn run(
     )
 }
 
-/// A brick that is being emptied, or a new brick to which a whole replica set is moving.
-struct TargetBrick<'a> {
-    brick: &'a BrickState,
-    is_done: bool,
-    /// Approximate bytes copied so far; `None` once it is done.
-    bytes: Option<u64>,
-}
-
-/// The progress of a `remove-brick`.
-struct Progress<'a> {
-    targets: Vec<TargetBrick<'a>>,
-    is_done: bool,
-    /// Whether an interrupted commit left an old brick stopped.
-    commit_interrupted: bool,
-    /// Estimated remaining time; `None` if it cannot be estimated yet.
-    secs_left: Option<u64>,
-    /// What the set's primary is doing or waiting for.
-    activity: &'a str,
-}
-
 async fn show_status(
     name: String,
     named: &[BrickSpec],
@@ -141,32 +122,6 @@ async fn show_status(
     let down = |brick: &&Brick| brick.status() == BrickStatus::BrickDown && old.contains(&brick.id);
     progress.commit_interrupted = volume.bricks.iter().any(|brick| down(&brick));
     report(&progress)
-}
-
-/// Returns the progress of emptying `set`, as its primary reports it.
-fn drain_progress<'a>(set: &ReplicaSet, bricks: &'a [BrickState]) -> Progress<'a> {
-    let report = set.relocations(bricks);
-    let current = report.filter(|it| it.run_id == set.drain);
-    let is_done = current.is_some_and(|it| it.has_drained(set));
-    let row = |brick| TargetBrick {
-        brick,
-        is_done,
-        bytes: (!is_done).then(|| current.map_or(0, |it| it.bytes)),
-    };
-    Progress {
-        targets: bricks
-            .iter()
-            .filter(|it| set.bricks.contains(&it.id))
-            .map(row)
-            .collect(),
-        is_done,
-        commit_interrupted: false,
-        secs_left: current.and_then(super::rebalance::secs_left),
-        activity: match report {
-            Some(_) => current.map_or("", |it| &it.detail),
-            None => "the replica set has no primary: its progress is unknown",
-        },
-    }
 }
 
 /// Estimates the progress and remaining time of migrating replica set `set` to its new bricks. The
@@ -245,27 +200,6 @@ fn find_replica_set<'a>(
     let by_name = with(&|brick, spec| brick.path == spec.path && brick.host == spec.host);
     let brick = by_name.or_else(|| with(&|brick, spec| brick.path == spec.path))?;
     volume.set_with(brick.id)
-}
-
-/// Returns the volume's remove-brick status for `volume status`, if one has been started.
-pub(super) fn status_of(volume: &Volume, reply: &VolumeStatusReply) -> Option<&'static str> {
-    let is_done = |set| match volume.old_and_new_bricks(set).1 {
-        [] => (set.drain != 0).then(|| drain_progress(set, &reply.bricks).is_done),
-        new => Some(new.iter().all(|brick| set.is_in_sync(*brick))),
-    };
-    volume
-        .sets
-        .iter()
-        .filter_map(is_done)
-        .min()
-        .map(status_word)
-}
-
-fn status_word(is_done: bool) -> &'static str {
-    match is_done {
-        true => "completed",
-        false => "in progress",
-    }
 }
 
 fn text(progress: &Progress<'_>) -> String {

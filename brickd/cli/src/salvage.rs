@@ -13,7 +13,7 @@ use super::{Failure, Report, print_status};
 /// `lost_and_found` (their directory, or null) and `problems` (a count).
 pub fn run(bricks: &[PathBuf], destination: &Path) -> Result<Report, Failure> {
     let mut report = |problem: &str| print_status(&format!("salvage: {problem}"));
-    let done = brickd::salvage::salvage(bricks, destination, &mut report)
+    let done = brickd_store::salvage::salvage(bricks, destination, &mut report)
         .map_err(|error| Failure(format!("salvage: failed: {error}")))?;
     let verdict = match done.problems {
         0 => "success".to_owned(),

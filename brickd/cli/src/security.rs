@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 
-use brickd::registry::NOT_SECURED;
+use brickd_pool::registry::NOT_SECURED;
 use mortar_net::KeyDir;
 use mortar_proto::control::{AddClientRequest, ClientName, Empty};
-use mortar_proto::registry::View;
-use mortar_proto::registry::{Right, Security, SetRights};
+use mortar_proto::registry::{Right, Security, SetRights, View};
 use serde_json::json;
 
-use super::connect::Session;
 use super::grammar::{ClientCommand, Global};
+use super::session::Session;
 use super::{Failure, Report, print_status, report_outcome};
 
 /// Prints this host's token. Its JSON form is `{token, key}`.

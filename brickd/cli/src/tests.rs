@@ -3,9 +3,10 @@
 use clap::{CommandFactory, Parser};
 use mortar_proto::control::{HealAction, RemoveBrickStep, ResetBrickStep};
 
-use super::grammar::{Cli, Command, Mode, VolumeCommand, host_and_port};
+use super::grammar::{Cli, Command, Mode, VolumeCommand};
 use super::keywords::{self, Force, RemoveBrick, StatusView};
 use super::{Failure, gluster, local_commands};
+use mortar_admin::host_and_port;
 
 fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()

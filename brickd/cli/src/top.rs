@@ -2,15 +2,15 @@
 
 use std::fmt::Write;
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_proto::control::{BrickState, ClientState, CopyRole, VolumeStatusReply};
 use serde_json::{Value, json};
 
-use super::connect::Session;
 use super::format::{format_bytes, operations_json};
 use super::profile::{brick_delta, latencies_since, latency_table};
 use super::query::query_status;
+use super::session::Session;
 use super::{Failure, Next, Report};
 
 /// Sampling period of one report.
@@ -30,7 +30,7 @@ struct VolumeActivity {
 /// returned report tells the caller to run another round.
 pub async fn run(name: Option<&str>, once: bool, session: &Session<'_>) -> Result<Report, Failure> {
     let (before, _) = query_status(name, session).await?;
-    let began = Instant::now();
+    let began = mortar_sys::now();
     tokio::time::sleep(INTERVAL).await;
     let (now, _) = query_status(name, session).await?;
     let secs = began.elapsed().as_secs_f64();

@@ -11,12 +11,12 @@ use mortar_proto::control::{
 use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume};
 use serde_json::{Value, json};
 
-use super::connect::Session;
 use super::format::{brick_name, status_word, type_word};
 use super::gluster::{Dialect, schema};
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
 use super::query::check_name;
+use super::session::Session;
 use super::set_headings::SetHeadings;
 use super::{
     Failure, Report, check, heal, profile, rebalance, remove_brick, report_outcome, volume_options,

@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
+use brickd_options::TABLE;
 use mortar_proto::control::{VolumeResetRequest, VolumeSetRequest};
 use serde_json::{Map, Value, json};
 
-use super::connect::Session;
 use super::gluster::{Dialect, schema};
 use super::query::check_name;
+use super::session::Session;
 use super::volume::find;
 use super::{Failure, Report, keywords, print_status, report_outcome};
-use brickd::options::{self, TABLE};
 
 /// Runs `volume set`.
 pub async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Report, Failure> {
@@ -33,7 +33,7 @@ pub async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Resul
     let mut options = HashMap::new();
     for pair in pairs.chunks_exact(2) {
         let assignment =
-            options::assign(&pair[0], &pair[1]).map_err(|refusal| failed(refusal.0))?;
+            brickd_options::assign(&pair[0], &pair[1]).map_err(|refusal| failed(refusal.0))?;
         // brickd resolves a group itself, for the note.
         let (key, value) = match assignment.entry {
             Some(entry) if !pair[0].eq_ignore_ascii_case("group") => entry,
@@ -89,7 +89,7 @@ pub async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report,
     let what = "volume get";
     check_name(what, name)?;
     let failed = |why: String| Failure(format!("{what}: failed: {why}"));
-    let wanted = (key != "all").then(|| options::stored_key(key));
+    let wanted = (key != "all").then(|| brickd_options::stored_key(key));
     let wanted = wanted.transpose().map_err(|why| failed(why.0))?;
     let view = session.view().await?;
     let volume = find(&view, name).map_err(|why| failed(why.0))?;
@@ -101,7 +101,7 @@ pub async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report,
         None => TABLE.iter().map(|spec| spec.key).chain(foreign).collect(),
     };
     let value_of = |key: &str| {
-        let default = options::find(key).map_or("(null)", |spec| spec.default);
+        let default = brickd_options::find(key).map_or("(null)", |spec| spec.default);
         volume.options.get(key).map_or(default, String::as_str)
     };
     let mut text = format!(
@@ -132,7 +132,7 @@ pub async fn reset(
     check_name(what, &name)?;
     let keys = keywords::reset(words)?;
     for key in &keys {
-        options::stored_key(key).map_err(|why| Failure(format!("{what}: failed: {why}")))?;
+        brickd_options::stored_key(key).map_err(|why| Failure(format!("{what}: failed: {why}")))?;
     }
     let mut client = session.client().await?;
     let request = VolumeResetRequest { volume: name, keys };

@@ -1,27 +1,27 @@
 //! `mortar volume status`: the summary table, and the detail and client views.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use brickd_pool::admin::health::role_name;
 use mortar_common::{BrickId, Incarnation, SessionId};
-use mortar_proto::control::{BrickState, CopyRole, VolumeStatusReply};
+use mortar_proto::control::{BrickState, VolumeStatusReply};
 use mortar_proto::registry::Volume;
 use mortar_proto::wire;
 use serde_json::{Value, json};
 
+use crate::format::{brick_name, format_bytes, operations_json, status_word};
+use crate::gluster::{Dialect, schema};
+use crate::keywords::StatusView;
+use crate::query::query_status;
+use crate::session::Session;
+use crate::set_headings::SetHeadings;
+use crate::states::volume::self_heal_pids;
+use crate::states::volume::{Task, is_online, started, tasks};
+use crate::{Failure, Report, keywords};
+
 mod health;
 
 pub use health::check;
-
-use super::connect::Session;
-use super::format::{brick_name, format_bytes, format_task_id, operations_json, status_word};
-use super::gluster::{Dialect, schema};
-use super::keywords::{self, StatusView};
-use super::query::query_status;
-use super::set_headings::SetHeadings;
-use super::{Failure, Report, rebalance, remove_brick};
-use brickd::admin::health::role_name;
-use brickd::options::{Options, SelfHeal};
 
 /// Width of the first column. Longer names wrap over several lines.
 const NAME_WIDTH: usize = 43;
@@ -87,37 +87,6 @@ fn table(reply: &VolumeStatusReply) -> String {
     text
 }
 
-/// A rebalance or a remove-brick.
-pub(super) struct Task {
-    pub name: &'static str,
-    pub id: String,
-    pub status: &'static str,
-}
-
-pub(super) fn tasks(volume: &Volume, reply: &VolumeStatusReply) -> Vec<Task> {
-    let drain = volume.sets.iter().map(|set| set.drain).max();
-    let tasks = [
-        (
-            "Rebalance",
-            rebalance::task_id(volume),
-            rebalance::status_of(volume, reply),
-        ),
-        (
-            "Remove brick",
-            format_task_id(drain.unwrap_or(0)),
-            remove_brick::status_of(volume, reply),
-        ),
-    ];
-    let active = tasks.into_iter().filter_map(|(name, id, status)| {
-        Some(Task {
-            name,
-            id,
-            status: status?,
-        })
-    });
-    active.collect()
-}
-
 fn tasks_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
     let tasks = tasks(volume, reply)
         .into_iter()
@@ -137,21 +106,6 @@ fn tasks_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
 fn headings(volume: &Volume, reply: &VolumeStatusReply) -> SetHeadings {
     let bricks = reply.bricks.iter();
     SetHeadings::new(bricks.map(|brick| volume.set_of(brick.id)))
-}
-
-/// Maps each brick host to the PID of its brickd, or 0 if it is unreachable, for the "Self-heal
-/// Daemon" rows. Healing runs inside brickd. The map is empty for a volume that is not healed.
-pub(super) fn self_heal_pids<'a>(
-    volume: &Volume,
-    reply: &'a VolumeStatusReply,
-) -> BTreeMap<&'a str, u32> {
-    let is_healed = volume.replica > 1 && Options::of(volume).self_heal == SelfHeal::On;
-    let mut hosts = BTreeMap::new();
-    for brick in reply.bricks.iter().filter(|_| is_healed) {
-        let pid = hosts.entry(brick.host.as_str()).or_insert(0);
-        *pid = brick.pid.max(*pid);
-    }
-    hosts
 }
 
 /// Appends one row of the `volume status` table to `text`, wrapping a long `label`. The ports print
@@ -326,23 +280,6 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
         "operations": operations_json(&brick.operations),
         "clients": clients.collect::<Vec<Value>>(),
     })
-}
-
-/// Returns whether `volume status` shows the brick as online: it is running as a primary or backup,
-/// or is being healed. A brick that is starting, evicted or waiting receives no writes and counts
-/// as offline.
-pub(super) fn is_online(brick: &BrickState) -> bool {
-    let is_active = match brick.role() {
-        CopyRole::CopyPrimary | CopyRole::CopyBackup | CopyRole::CopySyncing => true,
-        CopyRole::CopyDown | CopyRole::CopyStarting | CopyRole::CopyWaiting | CopyRole::CopyOut => {
-            false
-        }
-    };
-    brick.online && is_active
-}
-
-pub(super) fn started(reply: &VolumeStatusReply) -> Option<&Volume> {
-    reply.volume.as_ref().filter(|_| reply.problem.is_none())
 }
 
 fn not_started(reply: &VolumeStatusReply) -> String {

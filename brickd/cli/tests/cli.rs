@@ -1,6 +1,8 @@
 //! Tests of the `mortar` executable against a mock brickd: text and JSON output, exit status, and
 //! each kind of invalid input.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
 #[path = "cli/fixture.rs"]
 mod fixture;
 #[path = "cli/reports.rs"]

@@ -4,17 +4,15 @@
 //! layout must therefore start after the timestamp of every gfid that any set has accepted,
 //! regardless of clock skew between clients and hosts.
 
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use mortar_common::Signal;
+use brickd_replica::NotServed;
 use mortar_common::ids::later;
 use mortar_common::placement::Layout;
 use mortar_proto::data::Op;
 use mortar_proto::data::op::Op as OpKind;
-
-use super::lock;
-use crate::replica::NotServed;
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 /// How long a request waits for a newer layout. The client is then told to retry.
 const LAYOUT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,7 +41,7 @@ struct State {
 
 impl CurrentLayout {
     pub fn set(&self, layout: Option<Layout>, version: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.layout.as_deref() != layout.as_ref() {
             state.layout = layout.map(Arc::new);
         }
@@ -53,11 +51,11 @@ impl CurrentLayout {
 
     /// Returns the layout, or `None` if the volume has only one replica set.
     pub fn get(&self) -> Option<Arc<Layout>> {
-        lock(&self.state).layout.clone()
+        self.state.lock().layout.clone()
     }
 
     pub fn version(&self) -> u64 {
-        lock(&self.state).version
+        self.state.lock().version
     }
 
     /// Returns the layout once it has reached `version`, on which a client's request is based.
@@ -107,9 +105,9 @@ impl CurrentLayout {
         timeout: Duration,
         is_ready: impl Fn(&State) -> bool,
     ) -> Option<MutexGuard<'_, State>> {
-        let (mut state, mut began) = (lock(&self.state), None);
+        let (mut state, mut began) = (self.state.lock(), None);
         while !is_ready(&state) {
-            let waited = began.get_or_insert_with(Instant::now).elapsed();
+            let waited = began.get_or_insert_with(mortar_sys::now).elapsed();
             let left = timeout.checked_sub(waited)?;
             state = self.changed.wait_timeout(state, left);
         }

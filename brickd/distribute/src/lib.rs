@@ -3,15 +3,15 @@
 //! Every client request enters here and is passed down to the local [`Replica`], which replicates
 //! one set and never contacts another. This layer does everything that involves two sets.
 //!
-//! [`core`] holds the protocols, without threads, clock or network. `driver` executes their
-//! commands on a real replica, and `brickd/tests/distribute_simulator` executes them on simulated
-//! sets.
+//! `core` holds the protocols. The other modules decide when they run.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod alias_schedule;
-pub mod core;
-mod driver;
+mod core;
 mod layout;
 mod link_count;
+mod local_set;
 mod placement_hints;
 mod ports;
 mod quarantine;
@@ -21,27 +21,27 @@ mod rebalance;
 mod serve;
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Once, Weak};
+use std::time::Duration;
 
+use brickd_namespace::plan::Migrations;
+use brickd_namespace::session_state::Reclaim;
+use brickd_replica::Replica;
+use brickd_replica::primary::conflict_scheduler::ConflictScheduler;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::registry::ReplicaSet;
+use mortar_sys::now_ms;
 
 use self::alias_schedule::AliasSchedule;
 use self::core::generation::{self, Generation};
 use self::core::recovery::{self, IntentKind, Schedule};
-use self::driver::run;
 use self::layout::CurrentLayout;
 use self::placement_hints::PlacementHints;
-pub use self::ports::VolumePorts;
 use self::quarantine::Quarantine;
 use self::rebalance::Rebalancer;
+
+pub use self::ports::VolumePorts;
 pub use self::rebalance::{Purpose, Rebalance};
-use crate::replica::clients::session_state::Reclaim;
-use crate::replica::core::Role;
-use crate::replica::primary::conflict_scheduler::ConflictScheduler;
-use crate::replica::primary::plan::Migrations;
-use crate::replica::{Replica, now_ms};
 
 /// Interval at which a primary starts the background work that is due.
 const WORK_INTERVAL_MS: u64 = 500;
@@ -65,8 +65,6 @@ pub struct Distributor {
     rebalancer: Rebalancer,
     usage_polls: quota_usage::UsagePolls,
     is_read_only: AtomicBool,
-    /// The origin of the clock that [`core`] reads.
-    started: Instant,
     timer: Once,
 }
 
@@ -89,7 +87,6 @@ impl Distributor {
             rebalancer: Rebalancer::default(),
             usage_polls: Default::default(),
             is_read_only: AtomicBool::new(false),
-            started: Instant::now(),
             timer: Once::new(),
         })
     }
@@ -125,6 +122,11 @@ impl Distributor {
             .adopt(own.map_or(0, |it| it.generation), highest.unwrap_or(0));
     }
 
+    /// Returns whether this replica set was restored, and has yet to catch up with the other sets.
+    pub fn is_behind(&self) -> bool {
+        generation::is_behind(self)
+    }
+
     /// Returns the version of the volume's layout that this brick has adopted.
     pub fn layout_version(&self) -> u64 {
         self.layout.version()
@@ -140,26 +142,22 @@ impl Distributor {
     }
 
     fn start_timer(&self) {
-        let (this, mut seen_takeover, mut due_ms) = (Weak::clone(&self.this), None, 0);
+        let (this, mut due_ms) = (Weak::clone(&self.this), 0);
         self.replica.every(TICK, move |replica| {
-            let Some(this) = this
-                .upgrade()
-                .inspect(|this| this.poll_quota_usage())
-                .filter(|this| this.is_serving())
-            else {
+            let this = this.upgrade().inspect(|this| this.poll_quota_usage());
+            let (Some(this), Some(tenure)) = (this, replica.tenure()) else {
                 return;
             };
-            let takeover = Some(replica.takeover_ms());
-            if std::mem::replace(&mut seen_takeover, takeover) != takeover {
+            tenure.once(|| {
                 this.recovery.on_takeover();
-                generation::on_takeover(&*this);
+                generation::on_takeover(&this);
                 this.in_background(|this| {
-                    run(recovery::rename_root_pointer_dir(this));
-                    run(recovery::restrict_internal_dirs(this));
+                    recovery::rename_root_pointer_dir(this);
+                    recovery::restrict_internal_dirs(this);
                 });
-            }
+            });
             let now_ms = now_ms();
-            if now_ms >= due_ms || now_ms < replica.takeover_ms() + WORK_INTERVAL_MS {
+            if now_ms >= due_ms || tenure.age_ms() < WORK_INTERVAL_MS {
                 due_ms = now_ms + WORK_INTERVAL_MS;
                 this.spawn_due_work();
             }
@@ -169,10 +167,10 @@ impl Distributor {
     fn spawn_due_work(&self) {
         for kind in IntentKind::ALL {
             if recovery::begin_if_due(self, kind) {
-                self.in_background(move |this| run(recovery::recover(this, kind)));
+                self.in_background(move |this| recovery::recover(this, kind));
             }
         }
-        if generation::is_behind(self) {
+        if self.is_behind() {
             return;
         }
         let reclaim = self.replica.lock_session_state().reclaim();
@@ -191,13 +189,4 @@ impl Distributor {
             }
         });
     }
-
-    /// Returns whether the replica is running as primary.
-    fn is_serving(&self) -> bool {
-        !self.replica.is_stopped() && self.replica.role().0 == Role::Primary
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,15 +1,14 @@
 //! Corrects the link counts reported to clients in a volume of several replica sets.
 
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::plan;
 use mortar_common::Gfid;
 use mortar_common::placement::Layout;
 use mortar_proto::data::{self, Object};
+use mortar_sys::now_ms;
 
-use crate::distribute::Distributor;
-use crate::distribute::core::LocalSet;
-use crate::distribute::core::location::is_local_directory;
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::now_ms;
-use crate::replica::primary::plan;
+use crate::Distributor;
+use crate::core::location::is_local_directory;
 
 /// The link count of a directory whose subdirectories are not counted, as on btrfs and overlayfs.
 const NOT_COUNTED: u32 = 1;
@@ -66,7 +65,7 @@ impl Distributor {
     /// clients. That holds for the root, whose count includes internal directories. It also holds
     /// for a directory that may have subdirectories in other replica sets, which the count omits.
     fn has_unreliable_link_count(&self, layout: &Layout, object: &Object) -> bool {
-        let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
+        let is_dir = object.is_dir();
         let is_there = object.nlink > 0 && !object.elsewhere;
         let Some(gfid) = object.gfid.filter(|_| is_dir && is_there) else {
             return false;

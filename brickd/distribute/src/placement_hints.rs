@@ -15,8 +15,7 @@
 mod directory_stats;
 mod spill_over;
 
-use std::sync::Mutex;
-
+use brickd_namespace::plan::is_internal;
 use mortar_common::Gfid;
 use mortar_common::placement::Layout;
 use mortar_common::placement::policy::{
@@ -25,14 +24,13 @@ use mortar_common::placement::policy::{
 };
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Object, Op, Presence};
+use mortar_sys::{Mutex, now_ms};
 
 use self::directory_stats::DirectoryTable;
 use self::spill_over::SpillOver;
-use crate::distribute::core::location::is_local_directory;
-use crate::distribute::core::{LocalSet, list_entries};
-use crate::distribute::{Distributor, lock};
-use crate::replica::now_ms;
-use crate::replica::primary::plan::is_internal;
+use crate::Distributor;
+use crate::core::list_entries;
+use crate::core::location::is_local_directory;
 
 /// A directory of this size on disk counts as wide without being listed.
 const WIDE_DIRECTORY_BYTES: u64 = 64 << 10;
@@ -48,7 +46,7 @@ pub struct PlacementHints {
 impl Distributor {
     /// Sets the placement policy of directories that have none of their own.
     pub fn set_default_placement(&self, policy: PlacementPolicy) {
-        if std::mem::replace(&mut *lock(&self.placement_hints.default_policy), policy) != policy {
+        if std::mem::replace(&mut *self.placement_hints.default_policy.lock(), policy) != policy {
             // Clients cache the hints with the attributes of directories.
             self.replica.revoke_leases();
         }
@@ -88,12 +86,12 @@ impl Distributor {
     /// Returns what decides the placement of new entries of `object`, if it is a client-visible
     /// directory of this set.
     fn placement_inputs(&self, layout: &Layout, object: &Object) -> Option<ParentInfo> {
-        let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR && !object.elsewhere;
+        let is_dir = object.is_dir() && !object.elsewhere;
         let gfid = object.gfid.filter(|_| is_dir)?;
         if is_internal(gfid) || !is_local_directory(self, layout, gfid) {
             return None;
         }
-        let directories = lock(&self.placement_hints.directories);
+        let directories = self.placement_hints.directories.lock();
         let (entries, recent_file_bytes) =
             (directories.entries(gfid), directories.mean_bytes(gfid));
         drop(directories);
@@ -110,7 +108,7 @@ impl Distributor {
                 Gfid::ROOT => Depth::Root,
                 _ => Depth::Deeper,
             },
-            policy: own_policy.unwrap_or_else(|| *lock(&self.placement_hints.default_policy)),
+            policy: own_policy.unwrap_or_else(|| *self.placement_hints.default_policy.lock()),
             spill_over,
             slot: layout.slot_of(gfid, self.index()),
             entries,
@@ -125,7 +123,7 @@ impl Distributor {
             .gfid
             .is_some_and(|it| layout.home_of(it) == self.index());
         let local = is_local.then(|| kind_of(created.mode));
-        if lock(table).count_entry(parent, local, now_ms) {
+        if table.lock().count_entry(parent, local, now_ms) {
             return;
         }
         let mut entries = LocalEntries::default();
@@ -140,7 +138,7 @@ impl Distributor {
                 .iter()
                 .for_each(|it| entries.add(kind_of(it.r#type << 12)));
         }
-        lock(table).record_listing(parent, entries, now_ms);
+        table.lock().record_listing(parent, entries, now_ms);
     }
 
     fn placement_policy_of(&self, gfid: Gfid, object: &Object) -> Option<PlacementPolicy> {
@@ -163,18 +161,32 @@ impl Distributor {
             return;
         };
         if layout.home_of(gfid) != self.index() {
-            return lock(&self.placement_hints.directories).record_remote_create(parent);
+            return self
+                .placement_hints
+                .directories
+                .lock()
+                .record_remote_create(parent);
         }
         let now_ms = now_ms();
         // The table's lock is not held during disk I/O.
-        let last = lock(&self.placement_hints.directories).files_to_sample(parent, now_ms);
+        let last = self
+            .placement_hints
+            .directories
+            .lock()
+            .files_to_sample(parent, now_ms);
         if let Some(files) = last {
             // A deleted file counts as empty.
             let bytes_of = |file| self.store().object(file).map_or(0, |file| file.size);
             let sizes = files.map(bytes_of);
-            lock(&self.placement_hints.directories).record_sample(parent, sizes, now_ms);
+            self.placement_hints
+                .directories
+                .lock()
+                .record_sample(parent, sizes, now_ms);
         }
-        lock(&self.placement_hints.directories).record_local_create(parent, gfid);
+        self.placement_hints
+            .directories
+            .lock()
+            .record_local_create(parent, gfid);
     }
 }
 

@@ -4,21 +4,20 @@ mod misplaced;
 mod schedule;
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use brickd_namespace::plan::pointer_dir_of;
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::Layout;
+use mortar_sys::{Mutex, now_ms};
 use tracing::debug;
 
-use crate::brick::BrickError;
-use crate::distribute::core::quarantine::{self, Coverage};
-use crate::distribute::core::{LocalSet, list_entries};
-use crate::distribute::{Distributor, lock, run};
-use crate::replica::now_ms;
-use crate::replica::primary::plan::pointer_dir_of;
+use crate::Distributor;
+use crate::core::list_entries;
+use crate::core::quarantine::{self, Coverage};
 use schedule::{QuarantinePass, Schedule};
 
 /// The primary's in-memory state for the quarantine of its replica set.
@@ -45,19 +44,19 @@ impl Distributor {
     /// `sum` is the sum of all sets' epoch numbers. A change since the previous call reveals a new
     /// epoch.
     pub fn set_epochs_of_volume(&self, sum: u64) {
-        lock(&self.quarantine.schedule).epochs(sum);
+        self.quarantine.schedule.lock().epochs(sum);
     }
 
     /// Schedules an early scan, because an object seems to have lost its directory entry.
     pub fn request_quarantine_scan(&self) {
-        lock(&self.quarantine.schedule).request_scan();
+        self.quarantine.schedule.lock().request_scan();
     }
 
     /// Returns the number of local objects known to have lost their directory entry in another
     /// replica set. Counts the entries of the quarantine directory as of the last pass, plus the
     /// objects that could not be moved there.
     pub fn quarantined_count(&self) -> u64 {
-        let stranded = lock(&self.quarantine.stranded).len() as u64;
+        let stranded = self.quarantine.stranded.lock().len() as u64;
         self.quarantine.visible_count.load(Ordering::Relaxed)
             + self.quarantine.postponed_count.load(Ordering::Relaxed)
             + stranded
@@ -67,7 +66,7 @@ impl Distributor {
     /// replica set is gone, much as fsck moves files to `lost+found`. Each run does one step: scan,
     /// recheck and quarantine, or recount. Does nothing if the volume has only one set, no step is
     /// due, or the task is running.
-    pub(in crate::distribute) fn spawn_quarantine_pass(&self) {
+    pub(crate) fn spawn_quarantine_pass(&self) {
         let (state, began_ms) = (&self.quarantine, now_ms());
         let Some(layout) = self
             .layout()
@@ -76,7 +75,7 @@ impl Distributor {
             return;
         };
         let quarantined = self.quarantined_count();
-        let Some(pass) = lock(&state.schedule).next_pass(began_ms, quarantined) else {
+        let Some(pass) = state.schedule.lock().next_pass(began_ms, quarantined) else {
             return;
         };
         state.is_busy.store(true, Ordering::Release);
@@ -90,7 +89,7 @@ impl Distributor {
                              lost their directory entry; will retry");
                         (BTreeSet::new(), Coverage::Partial)
                     });
-                    lock(&state.schedule).scan_finished((began_ms, now_ms()), suspects, coverage);
+                    state.schedule.lock().scan_finished((began_ms, now_ms()), suspects, coverage);
                     Ok(())
                 }
                 QuarantinePass::Confirm(names) => this.quarantine_confirmed(&layout, &names),
@@ -101,7 +100,7 @@ impl Distributor {
                 debug!(%failure, "quarantine: cannot list the objects that have lost their directory entry; \
                      will retry");
             }
-            lock(&state.schedule).count_finished((counting_ms, now_ms()));
+            state.schedule.lock().count_finished((counting_ms, now_ms()));
             state.is_busy.store(false, Ordering::Release);
         });
     }
@@ -125,16 +124,19 @@ impl Distributor {
                     .store(version, Ordering::Relaxed);
             }
         }
-        let (mut suspects, scanned) = run(quarantine::scan(self, layout))?;
+        let (mut suspects, scanned) = quarantine::scan(self, layout)?;
         if scanned == Coverage::Partial {
             coverage = scanned;
         }
         self.locate_quarantine_dirs()?;
         if coverage == Coverage::Complete {
-            lock(&self.quarantine.stranded).retain(|name| suspects.contains(name));
+            self.quarantine
+                .stranded
+                .lock()
+                .retain(|name| suspects.contains(name));
         }
         // Stranded objects have been reported already.
-        let stranded = lock(&self.quarantine.stranded);
+        let stranded = self.quarantine.stranded.lock();
         suspects.retain(|name| !stranded.contains(name));
         self.quarantine
             .postponed_count
@@ -151,8 +153,8 @@ impl Distributor {
             return Ok(());
         };
         let new_gfid = GfidGenerator::default().generate_in(layout, slot);
-        let left = run(quarantine::confirm(self, layout, names, new_gfid))?;
-        lock(&self.quarantine.stranded).extend(left.stranded);
+        let left = quarantine::confirm(self, layout, names, new_gfid)?;
+        self.quarantine.stranded.lock().extend(left.stranded);
         self.quarantine
             .postponed_count
             .store(left.postponed, Ordering::Relaxed);
@@ -162,12 +164,12 @@ impl Distributor {
 
     fn locate_quarantine_dirs(&self) -> Result<(), BrickError> {
         let found = quarantine::quarantine_dirs(self)?;
-        *lock(&self.quarantine.directories) = found;
+        *self.quarantine.directories.lock() = found;
         Ok(())
     }
 
     fn count_quarantined(&self) -> Result<(), BrickError> {
-        let (directories, mut count) = (lock(&self.quarantine.directories).clone(), 0);
+        let (directories, mut count) = (self.quarantine.directories.lock().clone(), 0);
         for directory in directories {
             count += list_entries(self, directory, directory)?.len() as u64;
             count += list_entries(self, pointer_dir_of(directory), directory)?.len() as u64;

@@ -1,16 +1,15 @@
 //! Polls the other replica sets for their quota usage. A silent set counts with its last report.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{ListUsage, op::Op, result};
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{ListUsage, result};
+use mortar_sys::{Mutex, now_ms};
 
-use super::core::{LocalSet, op, request_one};
-use super::driver::run;
-use super::{Distributor, lock};
-use crate::replica::now_ms;
+use super::Distributor;
+use super::core::{op, request_one};
 
 const PRIMARY_INTERVAL_MS: u64 = 500;
 /// A backup polls too, so that it has a figure for a set that fails together with its own primary.
@@ -33,12 +32,12 @@ impl Distributor {
         };
         let mut sets = Vec::from_iter(layout.sets().filter(|it| *it != self.index()));
         self.replica.quota_enforcer().retain_sets(&sets);
-        let interval_ms = if self.is_serving() {
+        let interval_ms = if self.is_primary() {
             PRIMARY_INTERVAL_MS
         } else {
             BACKUP_INTERVAL_MS
         };
-        let (mut began_ms, now_ms) = (lock(&self.usage_polls.began_ms), now_ms());
+        let (mut began_ms, now_ms) = (self.usage_polls.began_ms.lock(), now_ms());
         sets.retain(|it| {
             began_ms
                 .get(it)
@@ -47,21 +46,16 @@ impl Distributor {
         sets.sort_by_key(|it| began_ms.get(it).copied());
         for set in sets
             .into_iter()
-            .filter(|it| lock(&self.usage_polls.in_flight).insert(*it))
+            .filter(|it| self.usage_polls.in_flight.lock().insert(*it))
             .take(POLLS_PER_TICK_MAX)
         {
             began_ms.insert(set, now_ms);
             self.in_background(move |this| {
-                let reply = run(request_one(
-                    this,
-                    set,
-                    op(Op::ListUsage(ListUsage {})),
-                    TIMEOUT,
-                ));
+                let reply = request_one(this, set, op(Op::ListUsage(ListUsage {})), TIMEOUT);
                 if let Some(result::Ok::Usage(usage)) = reply.and_then(|it| it.ok) {
                     this.replica.quota_enforcer().record_usage(set, usage);
                 }
-                lock(&this.usage_polls.in_flight).remove(&set);
+                this.usage_polls.in_flight.lock().remove(&set);
             });
         }
     }

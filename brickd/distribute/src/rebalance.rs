@@ -9,24 +9,23 @@ mod share;
 mod workers;
 
 use std::collections::HashSet;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use brickd_namespace::session_state::Reclaim;
+use brickd_options::RebalanceThrottle;
+use brickd_store::brick::BrickError;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control;
 use mortar_proto::data::StatFs;
 use mortar_proto::wire::LEVEL_MIGRATIONS;
+use mortar_sys::{Mutex, now_ms};
 use tracing::info;
 
 use super::core::migration::{self, SkipReason};
 use super::core::selection::{self, Amount, Demand, Goal, Selection};
-use crate::brick::BrickError;
-use crate::distribute::core::{LocalSet, sync_bricks};
-use crate::distribute::{Distributor, lock, run};
-use crate::options::RebalanceThrottle;
-use crate::replica::clients::session_state::Reclaim;
-use crate::replica::now_ms;
+use crate::Distributor;
+use crate::core::sync_bricks;
 
 /// Maximum number of objects that a rebalance passes over because they could not be migrated.
 const STUCK_MAX: usize = 1 << 16;
@@ -102,7 +101,7 @@ impl Distributor {
     /// Enables rebalancing of this replica set with the given settings, or disables it with `None`.
     /// New settings end the pause between rounds.
     pub fn set_rebalance(&self, settings: Option<Rebalance>) {
-        let mut state = lock(&self.rebalancer.settings);
+        let mut state = self.rebalancer.settings.lock();
         if *state != settings && settings.is_some() {
             self.rebalancer.paused_until_ms.store(0, Ordering::Relaxed);
         }
@@ -112,13 +111,13 @@ impl Distributor {
     /// Returns the rebalance progress of this replica: files and bytes migrated, bytes left and the
     /// current activity.
     pub fn rebalance_progress(&self) -> control::Relocations {
-        lock(&self.rebalancer.progress).clone()
+        self.rebalancer.progress.lock().clone()
     }
 
     /// Spawns a rebalance round in the background if this replica is primary, rebalancing is
     /// enabled, and no round is running. After a round that found no work or had to wait, the next
     /// round starts only after a pause.
-    pub(in crate::distribute) fn spawn_rebalance_round(&self) {
+    pub(crate) fn spawn_rebalance_round(&self) {
         let state = &self.rebalancer;
         let is_paused = now_ms() < state.paused_until_ms.load(Ordering::Relaxed);
         if is_paused || !self.may_rebalance() || state.is_busy.swap(true, Ordering::AcqRel) {
@@ -126,8 +125,8 @@ impl Distributor {
         }
         self.in_background(|this| {
             let state = &this.rebalancer;
-            let settings = *lock(&state.settings);
-            let mut progress = lock(&state.progress);
+            let settings = *state.settings.lock();
+            let mut progress = state.progress.lock();
             let run_id = settings.map_or(progress.run_id, |settings| settings.run_id);
             progress.is_done &= progress.run_id == run_id;
             if progress.run_id != run_id && settings.is_some_and(|it| it.purpose == Purpose::Drain)
@@ -137,7 +136,7 @@ impl Distributor {
             progress.run_id = run_id;
             drop(progress);
             let pause_ms = settings.map_or(0, |it| this.run_rebalance_round(it));
-            let current = lock(&state.settings);
+            let current = state.settings.lock();
             if *current == settings {
                 let until_ms = now_ms() + pause_ms;
                 state.paused_until_ms.store(until_ms, Ordering::Relaxed);
@@ -148,8 +147,8 @@ impl Distributor {
     }
 
     fn may_rebalance(&self) -> bool {
-        let is_wanted = lock(&self.rebalancer.settings).is_some();
-        is_wanted && self.is_serving()
+        let is_wanted = self.rebalancer.settings.lock().is_some();
+        is_wanted && self.is_primary()
     }
 
     /// Returns what a migration to set `to` must wait for, if anything.
@@ -220,13 +219,13 @@ impl Distributor {
         let Some(survey) = selection::survey(self, goal, || self.may_rebalance())? else {
             return Ok(Err(Round::Blocked));
         };
-        let stuck = lock(&self.rebalancer.stuck).clone();
+        let stuck = self.rebalancer.stuck.lock().clone();
         let selection = survey.select(goal, demand, &stuck);
         if !selection.is_empty() {
             return Ok(Ok(selection));
         }
         if !stuck.is_empty() {
-            lock(&self.rebalancer.stuck).clear();
+            self.rebalancer.stuck.lock().clear();
             return Ok(Err(Round::Moved));
         }
         self.finish_rebalance(match goal {
@@ -243,10 +242,10 @@ impl Distributor {
 
     /// Chooses the next objects of a drain, or ends the round.
     fn select_all(&self, layout: &Layout) -> Result<Result<Selection, Round>, BrickError> {
-        if layout.is_draining(self.index()) && run(selection::is_empty(self))? {
+        if layout.is_draining(self.index()) && selection::is_empty(self)? {
             return Ok(Err(self.report_rebalance_done("")));
         }
-        lock(&self.rebalancer.progress).is_done = false;
+        self.rebalancer.progress.lock().is_done = false;
         let Some(survey) = selection::survey(self, Goal::Drain, || self.may_rebalance())? else {
             return Ok(Err(Round::Blocked));
         };
@@ -270,17 +269,17 @@ impl Distributor {
     }
 
     fn migrate_selection(&self, selection: Selection, settings: Rebalance) -> Round {
-        if lock(&self.rebalancer.progress).files == 0 {
+        if self.rebalancer.progress.lock().files == 0 {
             let (volume, set) = (&self.replica.setting().volume_name, self.index().0);
             info!(volume, set, purpose = ?settings.purpose, "migrating objects to other replica sets");
         }
         let outcome = self.run_workers(selection, settings.pace);
         // The next round must see the freed space. A failure shows there too.
-        let _ = run(sync_bricks(self));
+        let _ = sync_bricks(self);
         match (outcome.ended, outcome.migrated, outcome.last_skip) {
             (Some(round), ..) => round,
             (None, 0, skip) => {
-                let mut stuck = lock(&self.rebalancer.stuck);
+                let mut stuck = self.rebalancer.stuck.lock();
                 let room = STUCK_MAX - stuck.len();
                 stuck.extend(outcome.stuck.into_iter().take(room));
                 drop(stuck);
@@ -312,12 +311,12 @@ impl Distributor {
     }
 
     fn set_work_left(&self, bytes: u64) {
-        let mut progress = lock(&self.rebalancer.progress);
+        let mut progress = self.rebalancer.progress.lock();
         (progress.is_done, progress.bytes_left) = (false, bytes);
     }
 
     fn report_rebalance_done(&self, what: &str) -> Round {
-        let mut progress = lock(&self.rebalancer.progress);
+        let mut progress = self.rebalancer.progress.lock();
         progress.is_done = true;
         (progress.bytes_left, progress.bytes_per_s) = (0, 0);
         drop(progress);
@@ -327,7 +326,7 @@ impl Distributor {
 
     /// Sets the activity text shown in the rebalance status.
     fn set_rebalance_detail(&self, what: &str) {
-        what.clone_into(&mut lock(&self.rebalancer.progress).detail);
+        what.clone_into(&mut self.rebalancer.progress.lock().detail);
     }
 
     fn report_rebalance_waiting(&self, what: &str) -> Round {
@@ -336,7 +335,7 @@ impl Distributor {
     }
 
     fn report_rebalance_blocked(&self, what: &str) -> Round {
-        lock(&self.rebalancer.progress).bytes_per_s = 0;
+        self.rebalancer.progress.lock().bytes_per_s = 0;
         self.set_rebalance_detail(what);
         Round::Blocked
     }

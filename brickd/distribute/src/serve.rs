@@ -1,6 +1,9 @@
 //! The entry point of client requests: passes each operation down to the replica, and adds to the
 //! reply what only a distributed volume needs.
 
+use brickd_namespace::plan;
+use brickd_replica::{Executed, NotServed, Operation, RequestHandler};
+use brickd_store::brick::offline::handle_path;
 use bytes::Bytes;
 use mortar_common::name::PATHINFO_XATTR;
 use mortar_common::placement::{Layout, SetIndex};
@@ -9,11 +12,8 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Hello, Request, Role};
 use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_SETS};
 
-use super::core::{LocalSet, generation, invalidation, location, migration, operation, other_sets};
-use super::{Distributor, run};
-use crate::brick::offline::handle_path;
-use crate::replica::primary::plan;
-use crate::replica::{Executed, NotServed, Operation, RequestHandler};
+use super::Distributor;
+use super::core::{generation, invalidation, location, migration, operation, other_sets};
 
 /// Maximum number of directory entries read to find the name of a file for `PATHINFO_XATTR`.
 const PATHINFO_ENTRIES_MAX: usize = 20_000;
@@ -101,7 +101,7 @@ impl Distributor {
             return executed;
         };
         // A cutover normally ends well before the client would retry.
-        run(migration::wait_for_cutover(self, id));
+        migration::wait_for_cutover(self, id);
         self.execute_once(operation, output)
     }
 
@@ -116,9 +116,9 @@ impl Distributor {
         generation::admit(self, operation.op)?;
         if !plan::is_read(operation.op) {
             let layout = self.layout.for_change(operation.op)?;
-            return run(operation::execute(self, layout.as_deref(), operation));
+            return operation::execute(self, layout.as_deref(), operation);
         }
-        run(invalidation::receive(self, operation.op))?;
+        invalidation::receive(self, operation.op)?;
         let layout = self.layout.get();
         let others = other_sets(self, layout.as_deref(), operation, &[]);
         let collapses = self.migrations.collapses();

@@ -8,7 +8,7 @@
 //!
 //! Some keys are known only after planning: the object that a rename replaces, the target of an
 //! unlink without a gfid, and whether a directory moves. The plan then requests more keys
-//! ([`crate::replica::primary::plan::Plan::MoreKeys`]), and the ticket is released and admitted
+//! ([`crate::plan::Plan::MoreKeys`]), and the ticket is released and admitted
 //! again with the larger set. No ticket waits for a second key while holding a first, so there is
 //! no deadlock.
 //!
@@ -37,13 +37,12 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::placement::name_hash;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Change, Op};
-
-use crate::steps::{Effect, step_info};
 
 pub use queue::KeyQueue;
 
@@ -199,7 +198,7 @@ impl Keys {
         }
     }
 
-    fn add_opens(&mut self, session: SessionId, gfid: Option<Gfid>) {
+    fn add_opens(&mut self, session: Option<SessionId>, gfid: Option<Gfid>) {
         self.add_object(gfid, Mode::Use);
         if let Some(gfid) = gfid {
             self.add(Key::Opens(gfid), Mode::Change);
@@ -213,13 +212,15 @@ impl Keys {
         }
     }
 
-    fn add_session_locks(&mut self, session: SessionId, gfid: Option<Gfid>) {
+    fn add_session_locks(&mut self, session: Option<SessionId>, gfid: Option<Gfid>) {
         self.add_locks(gfid);
         self.add_session(session, Mode::Use);
     }
 
-    fn add_session(&mut self, session: SessionId, mode: Mode) {
-        self.add(Key::Session(session), mode);
+    fn add_session(&mut self, session: Option<SessionId>, mode: Mode) {
+        if let Some(session) = session {
+            self.add(Key::Session(session), mode);
+        }
     }
 }
 
@@ -229,7 +230,7 @@ impl Keys {
 ///
 /// Reads need no keys: they see only applied changes, and a change is applied only after every
 /// in-sync replica has received it.
-pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
+pub fn keys_of_op(op: &Op, session: Option<SessionId>, previous: Option<Gfid>) -> Keys {
     let mut keys = Keys::none();
     let Some(op) = &op.op else { return keys };
     match op {
@@ -332,22 +333,27 @@ pub fn keys_of_op(op: &Op, session: SessionId, previous: Option<Gfid>) -> Keys {
 /// The set is empty for a no-op change, and for a `SyncStep`, which waits for all earlier changes
 /// anyway.
 pub fn keys_of_step(change: &Change) -> Keys {
-    change
-        .step
-        .as_ref()
-        .map_or_else(Keys::none, |step| keys_of(step, SessionId(change.session)))
+    keys_of_all(&change.step, SessionId::from_wire(change.session))
 }
 
-/// Returns the conflict keys needed to apply all of `steps` for `session`.
-pub fn keys_of_all<'a>(steps: impl IntoIterator<Item = &'a Step>, session: SessionId) -> Keys {
-    let keys = steps.into_iter().map(|step| keys_of(step, session));
-    keys.fold(Keys::none(), |all, keys| all.union(&keys))
+/// Returns the conflict keys needed to apply `step`, which no client has requested.
+pub fn keys_of(step: &Step) -> Keys {
+    keys_of_all([step], None)
 }
 
-/// Returns the conflict keys (locks that order conflicting changes) needed to apply `step`, the
-/// operation inside a replicated change. `session` is the client session that requested it.
-pub fn keys_of(step: &Step, session: SessionId) -> Keys {
+/// Returns the conflict keys needed to apply all of `steps`, which `requester` has requested.
+pub fn keys_of_all<'a>(
+    steps: impl IntoIterator<Item = &'a Step>,
+    requester: Option<SessionId>,
+) -> Keys {
     let mut keys = Keys::none();
+    for step in steps {
+        add_keys_of(&mut keys, step, requester);
+    }
+    keys
+}
+
+fn add_keys_of(keys: &mut Keys, step: &Step, requester: Option<SessionId>) {
     for effect in step_info(step).effects() {
         match effect {
             Effect::Name { parent, name, .. } => keys.add_entry(Some(*parent), name),
@@ -368,15 +374,16 @@ pub fn keys_of(step: &Step, session: SessionId) -> Keys {
             }
             Effect::Syncs(gfid) => keys.add(Key::Object(*gfid), Mode::Sync),
             Effect::MovesDirectory => keys.add(Key::Tree, Mode::Change),
-            Effect::Opens(session, gfid) => keys.add_opens(*session, Some(*gfid)),
-            Effect::OpensForRequester => keys.add_session(session, Mode::Use),
+            Effect::Opens(session, gfid) => keys.add_opens(Some(*session), Some(*gfid)),
+            Effect::OpensForRequester => {
+                keys.add_session(requester, Mode::Use);
+            }
             Effect::Closes(session, gfid) => {
-                keys.add_opens(*session, Some(*gfid));
+                keys.add_opens(Some(*session), Some(*gfid));
                 keys.add_locks(Some(*gfid));
             }
-            Effect::Locks(session, gfid) => keys.add_session_locks(*session, Some(*gfid)),
-            Effect::Session(session) => keys.add_session(*session, Mode::Change),
+            Effect::Locks(session, gfid) => keys.add_session_locks(Some(*session), Some(*gfid)),
+            Effect::Session(session) => keys.add_session(Some(*session), Mode::Change),
         }
     }
-    keys
 }

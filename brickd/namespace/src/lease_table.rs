@@ -1,4 +1,4 @@
-//! The primary's record of which session caches what. See [`mortar_client::lease`] for the protocol.
+//! The primary's record of which session caches what. See `common/client/src/lease.rs` for the protocol.
 //! This is plain data without synchronization, clock or I/O.
 //!
 //! | rule | the failure that it prevents |
@@ -16,16 +16,17 @@ mod writers;
 
 use std::collections::VecDeque;
 
-use foldhash::HashMap;
-use mortar_client::lease::{LeaseKey, TERM_MS};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{LeaseRequest, Recall, RecallCause};
+use mortar_proto::lease::{LeaseKey, TERM_MS};
+use mortar_sys::HashMap;
+
+use changes::Changes;
+use holders::HolderSet;
 
 pub use broken_keys::{BrokenKey, broken_by, broken_by_migration};
-use changes::Changes;
 pub use changes::{Author, Stamp};
 pub use grants::Served;
-use holders::HolderSet;
 pub use writers::WRITER_GRACE_MS;
 
 /// How long a primary assumes that a lease runs. The margin covers clock drift and kernel timeouts.
@@ -72,7 +73,8 @@ struct Outstanding {
 
 #[derive(Debug, Default)]
 struct Holder {
-    session: SessionId,
+    /// `None` if this element of the table is free.
+    session: Option<SessionId>,
     lease_ms: u64,
     /// At some moment after this time, the session had no unregistered open and no buffered write.
     settled_ms: u64,
@@ -108,7 +110,6 @@ impl Holder {
 #[derive(Debug, Default)]
 pub struct LeaseTable {
     keys: HashMap<LeaseKey, HolderSet>,
-    /// A free element has session 0.
     holders: Vec<Holder>,
     indexes: HashMap<SessionId, usize>,
     changes: Changes,
@@ -121,15 +122,21 @@ pub struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Starts over when this replica has become primary.
-    pub fn take_over(&mut self, takeover: &Takeover) {
+    /// Forgets all leases at the end of a tenure. Changes in flight still end here.
+    pub fn clear(&mut self) {
         *self = LeaseTable {
             changes: std::mem::take(&mut self.changes),
-            last_id: takeover.seed,
-            unknown_until_ms: takeover.unknown_until_ms,
-            writers_until_ms: takeover.writers_until_ms,
+            last_id: self.last_id,
             ..LeaseTable::default()
         };
+    }
+
+    /// Starts over when this replica has become primary.
+    pub fn take_over(&mut self, takeover: &Takeover) {
+        self.clear();
+        self.last_id = takeover.seed;
+        self.unknown_until_ms = takeover.unknown_until_ms;
+        self.writers_until_ms = takeover.writers_until_ms;
         // Requests that began earlier may have missed the changes of another primary.
         self.changes.touch(LeaseKey::ALL);
         for session in &takeover.sessions {
@@ -196,8 +203,10 @@ impl LeaseTable {
 
     /// Recalls `keys`, and grants none of them until [`LeaseTable::end_change`].
     pub fn begin_change(&mut self, keys: &[BrokenKey], author: Author, now_ms: u64) {
-        let own = self.indexes.get(&author.session).copied();
-        let indirect = author.session == SessionId::default();
+        let own = author
+            .session()
+            .and_then(|it| self.indexes.get(&it).copied());
+        let indirect = author == Author::Server;
         for &(key, cause) in keys {
             self.changes.begin(key, now_ms);
             if key == LeaseKey::ALL {
@@ -236,7 +245,7 @@ impl LeaseTable {
     pub fn wait_until(
         &self,
         keys: &[BrokenKey],
-        session: SessionId,
+        session: Option<SessionId>,
         stage: RecallStage,
         now_ms: u64,
     ) -> Option<u64> {
@@ -264,7 +273,7 @@ impl LeaseTable {
     }
 
     /// Returns whether a session other than `session` may open `file` without a request.
-    pub fn is_held_by_other(&self, file: Gfid, session: SessionId) -> bool {
+    pub fn is_held_by_other(&self, file: Gfid, session: Option<SessionId>) -> bool {
         let holders = self.keys.get(&LeaseKey::object(file));
         holders.is_some_and(|it| {
             it.iter()
@@ -302,16 +311,14 @@ impl LeaseTable {
 
     fn index_of(&mut self, session: SessionId) -> usize {
         *self.indexes.entry(session).or_insert_with(|| {
-            let free = self
-                .holders
-                .iter()
-                .position(|it| it.session == SessionId::default());
+            let free = self.holders.iter().position(|it| it.session.is_none());
             let index = free.unwrap_or_else(|| {
                 self.holders.push(Holder::default());
                 self.holders.len() - 1
             });
             self.last_id = self.last_id.wrapping_add(1).max(1);
-            (self.holders[index].session, self.holders[index].acked.id) = (session, self.last_id);
+            (self.holders[index].session, self.holders[index].acked.id) =
+                (Some(session), self.last_id);
             index
         })
     }
@@ -346,7 +353,7 @@ impl LeaseTable {
             lease_ms: holder.lease_ms,
         });
         if recall.cause() != RecallCause::RecallOwn {
-            self.to_notify.push(holder.session);
+            self.to_notify.extend(holder.session);
         }
     }
 

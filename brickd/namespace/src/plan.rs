@@ -1,7 +1,7 @@
 //! The primary's planner: validates a client operation against the current state of the store and
 //! turns it into a fully specified step, which replicas apply without deciding anything.
 //!
-//! [`plan`] runs while the operation holds its conflict keys ([`crate::replica::keys`]), so the
+//! [`plan`] runs while the operation holds its conflict keys ([`crate::keys`]), so the
 //! current state includes every ordered change that could affect it. Planning has no side effects.
 //! [`read()`] executes read-only operations. [`build_reply`] builds the reply once a step is applied,
 //! and [`rebuild_reply`] builds it for a retransmitted request.
@@ -16,68 +16,53 @@ mod confinement;
 mod context;
 mod copy_range;
 mod create;
-mod detach;
-mod exchange_between_sets;
-pub mod fake_store;
+mod cross_set;
 mod fallocate;
-mod forwarding;
 mod link;
 mod lock;
-mod migrating;
-mod pointer_target;
 mod project;
 mod read;
-mod remote;
-mod remote_request;
 mod rename;
-mod rename_decision;
-mod rename_destination;
 mod rename_exchange;
-mod rename_intent;
-mod rename_pointer;
-mod rename_source;
 mod reply;
 mod search;
 mod session;
 mod setattr;
 mod space;
-mod take_over;
 #[cfg(test)]
 mod tests;
 mod unlink;
 mod update;
-mod versions_dir;
 mod whiteout;
 mod write;
 mod xattr;
 
 use std::sync::Arc;
 
-use mortar_common::ProjectId;
-use mortar_common::{FsError, Gfid, Pointer, SessionId};
+use brickd_store::brick::store::{BrickError, Store};
+use mortar_common::{FsError, Gfid, Pointer, ProjectId, SessionId};
+use mortar_proto::OpClass;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Caller, Object, Op, RenameMode, SplitWork, Time, Usage, result};
-use mortar_proto::registry::Limits;
-use mortar_proto::registry::Quotas;
+use mortar_proto::registry::{Limits, Quotas};
 
-use crate::brick::store::{BrickError, Store};
-use crate::replica::clients::session_state::SessionAccess;
-use crate::replica::keys::{Keys, keys_of_all};
-use crate::replica::primary::order::Origin;
+use crate::Origin;
+use crate::keys::{Keys, keys_of_all};
+use crate::session_state::SessionAccess;
 
 pub use copy_range::COPY_RANGE_BYTES_MAX;
-pub use detach::unseen_rename;
-pub use forwarding::{ForwardingAction, Redirect};
-pub use migrating::{Member, Migrations};
-pub use project::growth_of;
-pub use read::{READ_BYTES_MAX, read};
-pub use remote::{
+pub use cross_set::detach::unseen_rename;
+pub use cross_set::forwarding::{ForwardingAction, Redirect};
+pub use cross_set::migrating::{Member, Migrations};
+pub use cross_set::remote::{
     INTERNAL_DIR_MODE, OtherSets, Prerequisite, addresses_internal_object, hidden_pointer_removal,
     is_inter_set_op, is_internal, pointer_dir_of, read_pointer,
 };
-pub use remote_request::{RemoteObject, RemoteRequest, RemoteResult};
-pub use rename_decision::Decision;
+pub use cross_set::remote_request::{RemoteObject, RemoteRequest, RemoteResult};
+pub use cross_set::rename_decision::Decision;
+pub use project::growth_of;
+pub use read::{READ_BYTES_MAX, read};
 pub use reply::{build_reply, error_reply, rebuild_reply, returned_gfid};
 pub use space::{Space, min_statfs, per_set_share, reserve_fits_pointer};
 
@@ -139,8 +124,8 @@ impl From<BrickError> for PlanError {
 pub struct Context<'a> {
     /// The credentials and umask of the calling process.
     pub caller: &'a Caller,
-    /// The session that sent the request.
-    pub session: SessionId,
+    /// The session that sent the request, unless the operation is internal.
+    pub requester: Option<SessionId>,
     /// The object returned by the request's previous operation. An omitted gfid refers to it.
     pub previous: Option<Gfid>,
     /// The local brick.
@@ -391,7 +376,7 @@ pub fn plan(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
     match plan_op(op, context) {
         Err(PlanError::Prerequisite(prerequisite)) => {
             let more_keys = match &*prerequisite {
-                Prerequisite::Local(steps) => more_keys(&keys_of_all(steps, SessionId(0)), context),
+                Prerequisite::Local(steps) => more_keys(&keys_of_all(steps, None), context),
                 Prerequisite::Remote(_) | Prerequisite::CompleteRename(_) => None,
             };
             Ok(more_keys.unwrap_or(Plan::Prerequisite(*prerequisite)))
@@ -405,24 +390,24 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         return Err(FsError::Invalid.into());
     };
     context.check_confinement(op)?;
-    migrating::check_not_releasing(op, context)?;
+    cross_set::migrating::check_not_releasing(op, context)?;
     let planned = match op {
         OpKind::Create(op) => create::create(op, context),
         OpKind::Link(op) => link::link(op, context),
         OpKind::Unlink(op) => unlink::unlink(op, context),
         OpKind::Rmdir(op) => unlink::rmdir(op, context),
         OpKind::Arrive(op) if op.how() == RenameMode::RenameExchange => {
-            exchange_between_sets::decide(op, context)
+            cross_set::exchange_between_sets::decide(op, context)
         }
         OpKind::Rename(op) => match rename::rename(op, context)? {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
         },
-        OpKind::Arrive(op) => match rename_destination::plan_destination(op, context)? {
+        OpKind::Arrive(op) => match cross_set::rename_destination::plan_destination(op, context)? {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
         },
-        OpKind::EndMove(op) => match rename_source::complete_rename(op, context)? {
+        OpKind::EndMove(op) => match cross_set::rename_source::complete_rename(op, context)? {
             Plan::Ready(planned) => Ok(*planned),
             more => return Ok(more),
         },
@@ -443,9 +428,9 @@ fn plan_op(op: &Op, context: &Context<'_>) -> Result<Plan, PlanError> {
         OpKind::Release(op) => session::release(op, context),
         OpKind::Setlock(op) => lock::set(op, context),
         OpKind::ReleaseOwner(op) => lock::release(op, context),
-        OpKind::MakeAway(op) => pointer_target::create_pointer_target(op, context),
-        OpKind::TakeOver(op) => take_over::take_over(op, context),
-        OpKind::Repoint(op) => forwarding::repoint(op, context),
+        OpKind::MakeAway(op) => cross_set::pointer_target::create_pointer_target(op, context),
+        OpKind::TakeOver(op) => cross_set::take_over::take_over(op, context),
+        OpKind::Repoint(op) => cross_set::forwarding::repoint(op, context),
         OpKind::Lookup(_)
         | OpKind::Getattr(_)
         | OpKind::Readlink(_)
@@ -494,30 +479,14 @@ pub fn more_space_would_help(op: &Op, context: &Context<'_>) -> bool {
 /// serializing them against changes. The queries used by heal and split-brain merge are not among
 /// them.
 pub fn is_read(op: &Op) -> bool {
-    matches!(
-        op.op,
-        Some(
-            OpKind::Lookup(_)
-                | OpKind::Getattr(_)
-                | OpKind::Readlink(_)
-                | OpKind::Read(_)
-                | OpKind::Readdir(_)
-                | OpKind::Statfs(_)
-                | OpKind::Getxattr(_)
-                | OpKind::Listxattr(_)
-                | OpKind::Seek(_)
-                | OpKind::Getlock(_)
-                | OpKind::LeaveAway(_)
-                | OpKind::GetQuota(_)
-                | OpKind::ListUsage(_)
-        )
-    )
+    let class = op.op.as_ref().map(OpClass::of);
+    matches!(class, Some(OpClass::Read | OpClass::PeerRead))
 }
 
 /// Checks that an operation holds all the locks on objects and names that its plan `planned` needs.
 /// Returns the plan if so, and otherwise the locks to acquire before planning again.
 fn check_keys(planned: Planned, context: &Context<'_>) -> Plan {
-    let needed = keys_of_all(planned.steps(), context.session);
+    let needed = keys_of_all(planned.steps(), context.requester);
     more_keys(&needed, context).unwrap_or_else(|| planned.into())
 }
 

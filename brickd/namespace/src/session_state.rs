@@ -17,17 +17,18 @@ mod tests;
 mod transfer;
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Lock, Recorded, SessionOpen, SessionState};
+use mortar_sys::Mutex;
 
 use super::lease_table::LeaseTable;
-use crate::steps::{Effect, step_info};
-pub(in crate::replica) use locks::normalize_lock;
+
+pub(crate) use locks::normalize_lock;
 pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
 pub use opens::OPENS_PER_SESSION_MAX;
 pub use reply_cache::{CacheLookup, OPS_PER_REQUEST_MAX, RequestDisposition, cache_entry_of};
@@ -537,6 +538,6 @@ impl SessionAccess for SessionTable {
 
 impl SessionAccess for Mutex<SessionTable> {
     fn with_state(&self, f: &mut dyn FnMut(&SessionTable)) {
-        f(&self.lock().unwrap_or_else(PoisonError::into_inner));
+        f(&self.lock());
     }
 }

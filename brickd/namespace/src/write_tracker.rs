@@ -5,15 +5,14 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use brickd_store::steps::{END_OF_FILE, Effect, step_info};
 use bytes::Bytes;
-use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
+use mortar_sys::{HashMap, Mutex, MutexGuard};
 
-use crate::replica::primary::plan::pointer_dir_of;
-use crate::steps::{END_OF_FILE, Effect, step_info};
+use crate::plan::pointer_dir_of;
 
 /// Granularity of the tracking.
 const BLOCK_BYTES: u64 = 64 << 10;
@@ -196,7 +195,7 @@ impl WriteTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, Tracked> {
-        self.tracked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracked.lock()
     }
 }
 

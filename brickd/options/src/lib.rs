@@ -5,6 +5,7 @@ mod gluster;
 mod hosts;
 mod names;
 mod spec;
+mod split_brain;
 mod throttle;
 
 use std::collections::HashMap;
@@ -14,11 +15,10 @@ use mortar_common::placement::policy::PlacementPolicy;
 use mortar_proto::registry::Volume;
 use mortar_proto::wire;
 
-use crate::split::decide::{FavoriteChildPolicy, SplitUnit};
-
 pub use hosts::{HostList, MountAccess};
 pub use names::{Assignment, assign, find, stored_key};
 pub use spec::{Kind, Spec};
+pub use split_brain::{FavoriteChildPolicy, SplitUnit};
 pub use throttle::{ClientActivity, RebalanceThrottle};
 
 /// The error for an unknown option or an invalid value: a message for the administrator.
@@ -205,7 +205,8 @@ const ROOT_SQUASH: Spec = Spec {
     description: "Map root on clients to the user nobody (65534). The pool's own hosts are exempt.",
 };
 
-pub(crate) const READ_ONLY: Spec = Spec {
+/// The option that makes primaries refuse changes.
+pub const READ_ONLY: Spec = Spec {
     key: "features.read-only",
     kind: Kind::Switch,
     min: 0,

@@ -19,9 +19,9 @@ mod heal;
 pub mod health;
 mod lost_set;
 mod move_targets;
-pub mod overview;
-pub mod peer_rpc;
-pub mod peers;
+pub(crate) mod overview;
+pub(crate) mod peer_rpc;
+pub(crate) mod peers;
 mod provisioning;
 mod quota;
 mod rebalance;
@@ -42,6 +42,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_options::InvalidOption;
 use mortar_common::PeerId;
 use mortar_net::{Dialer, Token};
 use mortar_proto::control::admin_server::AdminServer;
@@ -50,7 +51,6 @@ use mortar_proto::registry::{Command, Outcome, Peer, View, Volume};
 use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 
-use crate::options::InvalidOption;
 use crate::registry::LocalBricks;
 
 pub use bricks::BrickSpec;

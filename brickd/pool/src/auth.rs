@@ -11,10 +11,11 @@ mod principal;
 
 use std::path::Path;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mortar_net::{Dialer, Fingerprint, Key, KeyDir, KeyError, Trust};
 use mortar_proto::registry::{Policy, Security, View};
+use mortar_sys::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 pub use connections::{Registration, Transport};
@@ -164,7 +165,7 @@ impl Authenticator {
 
     /// Brings the key directory up to date. A host that has left its pool deletes the CA keys.
     pub fn store(&self) -> Result<(), KeyError> {
-        let _storing = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _storing = self.storing.lock();
         self.load_signer();
         let (policy, stored) = (self.policy(), self.lock().stored.clone());
         if let Some(security) = security_of(&policy) {
@@ -202,7 +203,7 @@ impl Authenticator {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -44,14 +44,25 @@ mod view_stream;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use mortar_common::cancellation::always;
 use mortar_common::{PeerId, StillWanted};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use mortar_proto::wire;
+use mortar_sys::{Mutex, RwLock};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
+
+use crate::auth::Authenticator;
+use disk::{Disk, Stored};
+use identity::Identity;
+use node::Node;
+use rollback_gate::{RollbackGate, StartupState};
+use state::State;
+use state_machine::AppliedState;
+use transport::GrpcTransport;
+use types::PoolMeta;
 
 pub use claims::ClaimsService;
 pub use connect::{CONNECT_TIMEOUT_MS, Connections};
@@ -65,16 +76,6 @@ pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
 pub use state::quotas_disabled;
 pub use state::{BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, definition};
-
-use crate::auth::Authenticator;
-use disk::{Disk, Stored};
-use identity::Identity;
-use node::Node;
-use rollback_gate::{RollbackGate, StartupState};
-use state::State;
-use state_machine::AppliedState;
-use transport::GrpcTransport;
-use types::PoolMeta;
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and
 /// message. No task may block while a Raft node runs.
@@ -160,12 +161,7 @@ impl Registry {
             true => Identity::load_or_create(&config.data_dir)?,
             false => Identity::renew(&config.data_dir)?,
         };
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(THREADS)
-            .thread_name("registry")
-            .enable_all()
-            .build()
-            .map_err(RegistryError::stopped)?;
+        let runtime = mortar_sys::runtime("registry", THREADS).map_err(RegistryError::stopped)?;
         let handle = runtime.handle().clone();
         let threads = Arc::new(OwnedRuntime(Some(runtime)));
         let inner = run_on(&handle, Inner::open(config, identity, handle.clone())).await??;
@@ -399,10 +395,7 @@ impl Inner {
     }
 
     fn instance(&self) -> RaftInstance {
-        self.instance
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.instance.read().clone()
     }
 
     fn node(&self) -> Option<Arc<Node>> {
@@ -410,10 +403,7 @@ impl Inner {
     }
 
     fn identity(&self) -> Identity {
-        self.identity
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.identity.lock().clone()
     }
 
     fn file(&self) -> PathBuf {
@@ -505,10 +495,7 @@ impl Inner {
     }
 
     fn set_instance(&self, instance: RaftInstance) {
-        *self
-            .instance
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = instance;
+        *self.instance.write() = instance;
     }
 
     async fn stop(&self) {

@@ -108,7 +108,7 @@ async fn serve_pool_json(State(cache): State<OverviewCache>) -> Response {
         Some((_, text)) => text.clone(),
         None => {
             let text = pool::to_json(&cache.admin.pool_overview().await).to_string();
-            *last = Some((Instant::now(), text.clone()));
+            *last = Some((mortar_sys::now(), text.clone()));
             text
         }
     };

@@ -1,6 +1,8 @@
 //! Checks that the disk and memory usage of a long-running registry stay bounded. Runs in its own
 //! process, because it keeps the disk busy and measures memory.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
 #[path = "registry/fixture.rs"]
 #[allow(
     dead_code,
@@ -10,7 +12,8 @@ mod fixture;
 
 use std::path::Path;
 
-use brickd::registry::Timing;
+use brickd_pool::registry::Timing;
+
 use fixture::{create, kill_all, option, pool, slow, wait, wait_for_convergence};
 
 const CHANGES: usize = 10_000;

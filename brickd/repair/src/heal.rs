@@ -13,7 +13,7 @@
 
 pub mod checksums;
 pub mod dirty;
-pub mod dirty_spans;
+pub(crate) mod dirty_spans;
 pub mod footprint;
 pub mod heal_log;
 pub mod healer;
@@ -36,6 +36,3 @@ pub use port::{HealError, HealPort, Key, TargetLost};
 pub use progress::{HealControl, Progress};
 pub use query::serve_query;
 pub use unsynced::UnsyncedChanges;
-
-#[cfg(test)]
-pub(crate) mod fixture;

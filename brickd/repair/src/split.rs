@@ -13,7 +13,7 @@
 //!   is overwritten in place. Both keep the gfid, so the application can continue. Open handles of
 //!   any other replaced file return EIO, so that nothing is written to an unreachable file.
 //! - Clients of the fenced replica block at the survivor until the merge is complete
-//!   (`replica/split/merge_wait.rs`).
+//!   (`brickd/replica/src/split/merge_wait.rs`).
 //! - A file that both replicas changed is a conflict. The fenced replica's version stays in the
 //!   versions directory, under a name that identifies the file and the brick ([`version`]). That
 //!   entry *is* the conflict: while it exists, the file returns EIO. It is an ordinary file, so it
@@ -25,7 +25,7 @@
 //!   the other changed is kept.
 //! - A request that a client retried on the second replica after getting no reply from the first
 //!   does not count as a one-sided change. The replicas exchange such requests before the merge
-//!   (`replica/heal_tracker/retried_requests.rs`).
+//!   (`brickd/replica/src/heal_tracker/retried_requests.rs`).
 //!
 //! Only when all of this is durable on the survivor does the fenced brick count as an ancestor and
 //! get overwritten by a heal. It then hands over its log of standalone changes, which are marked
@@ -47,7 +47,7 @@
 //! administrator names a `source-brick` without a file before the merge. The named brick then
 //! survives and the other is healed from it.
 
-pub mod decide;
+pub(crate) mod decide;
 mod linked_file;
 pub mod merge;
 pub mod resolve;

@@ -1,4 +1,4 @@
 //! The backup role: applies the primary's changes in order and acknowledges them.
 
-pub mod apply_pool;
-pub mod follow;
+pub(crate) mod apply_pool;
+pub(crate) mod follow;

@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
+use brickd_store::brick::{BrickError, DeletionCheck};
+
 use super::Replica;
 use super::core::Role;
-use crate::brick::{BrickError, DeletionCheck};
 
 impl Replica {
     /// Checks that the brick is still usable and that no files were deleted directly from it, and
@@ -29,10 +30,7 @@ impl Replica {
     ///
     /// If `look` is `Periodic`, a file must be missing in two consecutive checks. If it is
     /// `Immediate`, a single check decides.
-    pub(in crate::replica) fn check_entries_if_healable(
-        &self,
-        look: DeletionCheck,
-    ) -> Result<(), BrickError> {
+    pub(crate) fn check_entries_if_healable(&self, look: DeletionCheck) -> Result<(), BrickError> {
         let can_be_healed = match self.role().0 {
             Role::Primary | Role::Backup => !self.partner_bricks().is_empty(),
             Role::Starting
@@ -55,7 +53,7 @@ impl Replica {
     ///
     /// Disk failures and out-of-resource errors are always returned unchanged. So is any error if
     /// the set has no other brick.
-    pub(in crate::replica) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
+    pub(crate) fn diagnose_refusal(&self, failure: BrickError) -> BrickError {
         let is_difference =
             matches!(failure, BrickError::Refused { .. }) && !failure.is_out_of_resources();
         match is_difference {

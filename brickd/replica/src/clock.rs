@@ -3,10 +3,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use mortar_proto::data::{Change, Time};
+use mortar_sys::now_ms;
 
+use super::Replica;
 use super::core::Role;
 use super::primary::times::{Clocks, Position};
-use super::{Replica, lock, now_ms};
 
 fn read_clocks() -> Clocks {
     Clocks {
@@ -18,7 +19,7 @@ fn read_clocks() -> Clocks {
 impl Replica {
     /// Returns the timestamp for the change that is being ordered at `position`.
     pub(super) fn next_time(&self, position: Position) -> Time {
-        lock(&self.change_clock).next(position, read_clocks())
+        self.change_clock.lock().next(position, read_clocks())
     }
 
     /// Records the timestamp of a replicated change, from which this replica continues as primary.
@@ -28,14 +29,14 @@ impl Replica {
             number: change.number,
         };
         if let Some(time) = change.time {
-            lock(&self.change_clock).observe(position, time, now_ms());
+            self.change_clock.lock().observe(position, time, now_ms());
         }
     }
 
     /// If this primary's timestamps are far ahead of its wall clock, and the pool confirms that clock,
     /// steps them back to it. Blocks while it asks other peers.
     pub(super) fn follow_corrected_clock(&self) {
-        let is_ahead = lock(&self.change_clock).lead_ns(read_clocks()).is_some();
+        let is_ahead = self.change_clock.lock().lead_ns(read_clocks()).is_some();
         if !is_ahead || self.role().0 != Role::Primary {
             return;
         }
@@ -48,7 +49,7 @@ impl Replica {
         if others.is_some_and(|others| !others.iter().any(agrees)) {
             return;
         }
-        let stepped = lock(&self.change_clock).step_back(now);
+        let stepped = self.change_clock.lock().step_back(now);
         if let Some(seconds) = stepped {
             tracing::info!(
                 volume = self.setting.volume_name,

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use mortar_common::BrickId;
+use mortar_sys::now_ms;
 use tracing::{info, warn};
 
+use super::Replica;
 use super::core::{Command, Core, Role};
 use super::primary::pending::Stage;
-use super::{Replica, now_ms};
 
 impl Replica {
     /// Delivers an event by calling `happened` with the locked core state machine and the current
@@ -142,7 +143,8 @@ impl Replica {
         // this side of a partition are never served by the other side.
         self.ports.notify_siblings();
         if *role == Role::Primary {
-            self.begin_as_primary();
+            self.maintain_leases();
+            self.load_orphans();
         } else if *role == Role::Backup && self.store.stored_state().copied {
             // The heal is durable. After a restart, this brick must not pass for a restored backup.
             self.store_progress();

@@ -36,7 +36,7 @@ mod start;
 mod survivor;
 #[cfg(test)]
 mod testing;
-pub mod types;
+pub(crate) mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -138,7 +138,7 @@ pub struct Core {
     last_heartbeat_ms: u64,
     /// The longest lease duration that any primary has announced.
     longest_lease_ms: u64,
-    tenure: Tenure,
+    succession: Succession,
     /// The number of the last epoch in which this replica, as a backup, saw the primary die, and when.
     primary_death: Option<(u64, u64)>,
     /// When the primary was last heard from. Unlike `last_heartbeat_ms`, not reset after a pause.
@@ -334,9 +334,9 @@ impl Core {
         self.standalone
     }
 
-    /// Returns the current or last period in which this replica was the primary.
-    pub fn tenure(&self) -> Tenure {
-        self.tenure
+    /// Returns how this replica's current or last tenure as primary began.
+    pub fn succession(&self) -> Succession {
+        self.succession
     }
 
     /// Returns the primary of the current epoch, or `None` if there is none or a newer epoch is
@@ -428,12 +428,14 @@ impl Core {
                 self.healed_in = self.epoch.number;
             }
             if role == Role::Primary {
-                self.tenure.number += 1;
-                self.tenure.predecessor = match self.primary_death.take() {
+                self.succession.number += 1;
+                self.succession.predecessor = match self.primary_death.take() {
                     Some((epoch, at_ms)) if epoch + 1 == self.epoch.number => {
                         Predecessor::DeadSince(at_ms)
                     }
-                    None if self.epoch.number <= 1 && self.tenure.number == 1 => Predecessor::None,
+                    None if self.epoch.number <= 1 && self.succession.number == 1 => {
+                        Predecessor::None
+                    }
                     Some(_) | None => Predecessor::Unknown,
                 };
             }

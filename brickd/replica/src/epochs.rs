@@ -1,7 +1,7 @@
 //! Persists a replica's epochs and sync progress, and sends its epoch proposals to the registry.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
@@ -27,10 +27,7 @@ impl Replica {
         // replica would not free any space.
         let stored = self.retry_while_disk_full(|| {
             self.keep_orphans_if_forced(&epoch)?;
-            let mut newest = self
-                .stored_epoch
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut newest = self.stored_epoch.lock();
             if epoch.number < *newest {
                 return Ok(false);
             }
@@ -52,7 +49,7 @@ impl Replica {
 
     /// Saves the orphans from being freed if `next` makes this replica primary although it is out of
     /// sync. They may be files and directories that an interrupted heal was renaming.
-    fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), crate::brick::BrickError> {
+    fn keep_orphans_if_forced(&self, next: &Epoch) -> Result<(), brickd_store::brick::BrickError> {
         let (me, stored) = (self.setting().me, self.store.stored_state().epoch);
         let is_left_out =
             |it: &Epoch| next.primary == me.0 && it.number < next.number && !it.lists(me.0);
@@ -81,12 +78,9 @@ impl Replica {
     /// durable. The other replicas' sync points and the last change number are stored with it. If
     /// this replica is in sync, its brick also stops being flagged as restored from a file-by-file
     /// copy.
-    pub(super) fn store_synced(&self, up_to: u64) -> Result<(), crate::brick::BrickError> {
+    pub(super) fn store_synced(&self, up_to: u64) -> Result<(), brickd_store::brick::BrickError> {
         let is_in_sync = matches!(self.role().0, Role::Primary | Role::Backup);
-        let _one_at_a_time = self
-            .stored_epoch
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.stored_epoch.lock();
         let mut state = self.store.stored_state();
         state.synced = state.synced.max(up_to);
         state.copied &= !is_in_sync;

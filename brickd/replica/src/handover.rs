@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use mortar_common::BrickId;
 use mortar_proto::wire::LEVEL_HANDOVER;
+use mortar_sys::now_ms;
 use tracing::info;
 
-use super::{Replica, now_ms};
+use super::Replica;
 
 impl Replica {
     /// Hands the primary role to the backup `to` in the background, if all bricks have been in sync

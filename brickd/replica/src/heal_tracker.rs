@@ -22,25 +22,25 @@ mod syncs;
 mod tests;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use foldhash::{HashMap, HashSet};
-use mortar_common::{BrickId, Incarnation};
-use mortar_proto::data::{Change, CopySynced, EpochRef};
-use mortar_proto::registry::{Copy, Epoch};
-use tracing::{info, warn};
-
-use self::divergence::SuspectedDivergence;
-pub use self::retried_requests::Ordered;
-use self::retried_requests::RetriedRequests;
-use super::core::Role;
-use super::now_ms;
-use crate::brick::{BrickError, HealSource, Store, StoredState};
-use crate::heal::{
+use brickd_repair::heal::{
     CompareScope, DirtyRecords, DirtySpans, HealLog, LogTrust, PageCacheId, UnsyncedChanges,
     Verdict,
 };
-use crate::steps::{is_durable, is_heal};
+use brickd_store::brick::{BrickError, HealSource, Store, StoredState};
+use brickd_store::steps::{is_durable, is_heal};
+use mortar_common::{BrickId, Incarnation};
+use mortar_proto::data::{Change, CopySynced, EpochRef};
+use mortar_proto::registry::{Copy, Epoch};
+use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard, now_ms};
+use tracing::{info, warn};
+
+use self::divergence::SuspectedDivergence;
+use self::retried_requests::RetriedRequests;
+use super::core::Role;
+
+pub use self::retried_requests::Ordered;
 
 /// Tracks the sync progress, heal log and standalone log of every partner replica.
 pub struct HealTracker {
@@ -529,7 +529,7 @@ impl HealTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

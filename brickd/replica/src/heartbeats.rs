@@ -9,9 +9,10 @@ use mortar_common::BrickId;
 use mortar_proto::data::{
     Beacon, BeaconAnswer, CopyState, CopySynced, EpochRef, StateQuery, link_message,
 };
+use mortar_sys::now_ms;
 
+use super::Replica;
 use super::core::{Role, StandaloneChanges};
-use super::{Replica, lock, now_ms};
 
 impl Replica {
     /// Handles a control message from another replica: a heartbeat, a state query, or a reply to
@@ -46,7 +47,7 @@ impl Replica {
             }
             link_message::What::State(state) => {
                 let newest = {
-                    let mut answered = lock(&self.last_query_replies);
+                    let mut answered = self.last_query_replies.lock();
                     let last = answered.entry(BrickId(state.brick)).or_default();
                     let newest = state.id >= *last;
                     *last = state.id.max(*last);

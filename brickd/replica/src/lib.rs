@@ -8,7 +8,9 @@
 //! Lock order: order lock ([`streams`]), core, session state, heal tracker. The conflict
 //! scheduler's lock is never held together with another lock.
 
-pub mod backup;
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod backup;
 mod brick_health;
 pub mod clients;
 mod clock;
@@ -18,52 +20,54 @@ mod epochs;
 mod handover;
 pub mod heal_tracker;
 mod heartbeats;
-pub mod keys;
+pub mod link;
 mod ports;
 pub mod primary;
 pub mod split;
-pub mod timers;
-pub mod write_tracker;
+mod timers;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-pub use mortar_client::lease::now_ms;
-use mortar_common::{BrickId, Gfid, Incarnation, Signal, VolumeId};
+use brickd_namespace::session_state::SessionTable;
+use brickd_namespace::write_tracker::WriteTracker;
+use brickd_options::ClientActivity;
+use brickd_store::brick::{BrickError, HealSource};
+use mortar_common::{BrickId, Gfid, Incarnation, VolumeId};
 use mortar_proto::control::CopyReason;
 use mortar_proto::data::{Goodbye, link_message};
 use mortar_proto::registry::{Epoch, Limits};
+use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 use tracing::warn;
 
 use self::backup::apply_pool::ApplyPool;
 use self::backup::follow::Follower;
 use self::clients::connections::Connections;
 use self::clients::invalidated_dentries::InvalidatedDentries;
-use self::clients::session_state::SessionTable;
 use self::clients::usage::Usage;
 use self::core::{Awaited, Core, DeathCause, Pairing, RegistryView, Role, Timing};
 use self::heal_tracker::HealTracker;
-pub use self::ports::Ports;
 use self::primary::conflict_scheduler::ConflictScheduler;
-pub use self::primary::heal_driver::BrickMove;
 use self::primary::heal_driver::HealDriver;
 use self::primary::pending::Pending;
 use self::primary::recover::Tail;
+use self::primary::serve::{CallbackChannels, KeyedMutex};
+use self::primary::space::SpaceTracker;
+use self::primary::streams::Streams;
+use self::primary::tenure::RoleState;
+use self::primary::times::ChangeClock;
+use self::split::{Conflicts, MergeWait};
+use crate::link::StopFlag;
+
+pub use self::ports::Ports;
+pub use self::primary::heal_driver::BrickMove;
 pub use self::primary::serve::{
     Attempt, Executed, Lease, NotServed, Operation, RequestHandler, Summons, error_result,
 };
-use self::primary::serve::{CallbackChannels, KeyedMutex};
 pub use self::primary::space::SelfFenceReason;
-use self::primary::space::SpaceTracker;
-use self::primary::streams::Streams;
-use self::primary::times::ChangeClock;
-use self::split::{Conflicts, MergeWait};
-use self::write_tracker::WriteTracker;
-use crate::brick::{BrickError, HealSource};
-use crate::link::StopFlag;
-use crate::options::ClientActivity;
+pub use self::primary::tenure::Tenure;
 
 /// How long a halting replica waits for in-flight client requests to get their replies.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -91,12 +95,10 @@ pub struct Replica {
     setting: ReplicaSettings,
     store: Arc<dyn HealSource>,
     ports: Arc<dyn Ports>,
-    core: Mutex<Core>,
+    role_state: Mutex<RoleState>,
     /// Signalled after every event that may unblock a waiting request.
     core_changed: Signal,
     session_state: Mutex<SessionTable>,
-    primary_since_ms: AtomicU64,
-    sessions_checked_ms: AtomicU64,
     scheduler: ConflictScheduler,
     pending: Pending,
     streams: Streams,
@@ -110,10 +112,10 @@ pub struct Replica {
     tail: Tail,
     follower: Follower,
     heal_driver: HealDriver,
-    /// The running or most recent scrub. Never locked together with another lock.
-    scrub: Mutex<Option<Arc<crate::heal::scrub::Scrub>>>,
+    /// The running or most recent scrub. Its findings outlive the tenure. Never locked together with
+    /// another lock.
+    scrub: Mutex<Option<Arc<brickd_repair::heal::scrub::Scrub>>>,
     bad_blocks: primary::scrub::BadBlocks,
-    damaged: primary::scrub::DamagedFiles,
     conflicts: Conflicts,
     /// Never locked together with another lock.
     merge_wait: Mutex<MergeWait>,
@@ -162,11 +164,9 @@ impl Replica {
         let absent = HealTracker::new(Arc::clone(&store), setting.me, &setting.brick_dir)
             .with_names(move |brick| names.name_of(brick));
         let replica = Arc::new(Replica {
-            core: Mutex::new(core),
+            role_state: Mutex::new(RoleState::new(core)),
             core_changed: Signal::default(),
             session_state: Mutex::default(),
-            primary_since_ms: AtomicU64::new(0),
-            sessions_checked_ms: AtomicU64::new(0),
             scheduler: ConflictScheduler::default(),
             pending: Pending::default(),
             streams: Streams::default(),
@@ -182,7 +182,6 @@ impl Replica {
             heal_driver: HealDriver::default(),
             scrub: Mutex::default(),
             bad_blocks: Default::default(),
-            damaged: Default::default(),
             conflicts: Conflicts::default(),
             merge_wait: Mutex::default(),
             merge_read_epoch: AtomicU64::new(0),
@@ -287,7 +286,7 @@ impl Replica {
     /// Replaces this replica's in-memory copy of the volume's file system limits. These are the
     /// largest values that all bricks of the volume support.
     pub fn set_limits(&self, limits: Limits) {
-        *lock(&self.limits) = limits;
+        *self.limits.lock() = limits;
     }
 
     /// Returns the lowest pool level among the other peers. See `LEVEL` in `proto/src/wire.rs`.
@@ -299,11 +298,6 @@ impl Replica {
     /// than the registry's.
     pub fn is_fully_replicated(&self) -> bool {
         self.role().1.in_sync.len() >= self.ports.bricks().len()
-    }
-
-    /// Returns the time at which this replica last became primary. It identifies the takeover.
-    pub fn takeover_ms(&self) -> u64 {
-        self.primary_since_ms.load(Ordering::Relaxed)
     }
 
     /// Returns the id of this replica's epoch. It changes before any other replica can be primary.
@@ -457,25 +451,14 @@ impl Replica {
         bytes::Bytes::copy_from_slice(&self.setting.volume.0)
     }
 
-    fn lock_core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks the sessions, opens, locks and reply caches. The guard must not be held while waiting.
     pub fn lock_session_state(&self) -> MutexGuard<'_, SessionTable> {
-        self.session_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.session_state.lock()
     }
 
     /// Blocks until the replication state machine changes, or `time` elapses.
     /// The caller must recheck its condition.
     fn wait_for_core_change(&self, time: Duration) {
-        let core = self.lock_core();
-        drop(self.core_changed.wait_timeout(core, time));
+        drop(self.core_changed.wait_timeout(self.role_state.lock(), time));
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,14 +12,15 @@ mod outgoing;
 mod watch;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use mortar_common::{Incarnation, PeerId};
 use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{Goodbye, LinkMessage, link_message};
 use mortar_proto::frame::{self, FrameError};
 use mortar_proto::registry::Peer;
+use mortar_sys::Mutex;
 use tracing::debug;
 
 pub use connect::{CONNECT_TIMEOUT, ConnectTarget, StopFlag, connect, open};
@@ -88,7 +89,7 @@ impl Links {
             .map(|peer| (PeerId(peer.id), peer))
             .collect();
         wanted.remove(&me);
-        let mut linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut linked = self.peers.lock();
         linked.retain(|id, entry| {
             let is_there = |peer: &Peer| (peer.host.clone(), peer.port) == entry.address;
             let stays = entry.me == me && wanted.get(id).is_some_and(is_there);
@@ -107,7 +108,7 @@ impl Links {
     /// Queues `message` for the peer `to` without blocking. The message is dropped if the peer is
     /// unknown or unreachable, or its queue is full.
     pub fn send(&self, to: PeerId, message: link_message::What) {
-        let linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let linked = self.peers.lock();
         if let Some(entry) = linked.get(&to) {
             match entry.queue.try_send(LinkMessage {
                 what: Some(message),
@@ -124,7 +125,7 @@ impl Links {
     /// the whole process. Delivery is best effort.
     pub fn broadcast_goodbye(&self, goodbye: Goodbye) {
         let ids: Vec<PeerId> = {
-            let linked = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+            let linked = self.peers.lock();
             linked.keys().copied().collect()
         };
         for id in ids {
@@ -150,12 +151,7 @@ impl Links {
     /// Removes all peer links, and signals their sender and failure detector threads to stop. Does
     /// not wait for the threads.
     pub fn stop(&self) {
-        for (_, entry) in self
-            .peers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .drain()
-        {
+        for (_, entry) in self.peers.lock().drain() {
             entry.stop.stop();
         }
     }

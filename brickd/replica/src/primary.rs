@@ -17,23 +17,23 @@
 //!    attributes of the objects. An open does not wait for other replicas.
 //!
 //! [`replication`] opens the replication streams, [`heal_driver`] and [`scrub`] repair replicas, and
-//! [`recover`] promotes a replica to primary.
+//! [`recover`] promotes a replica to primary. [`tenure`] holds the state that ends with that role.
 
-pub mod ack_reader;
+pub(crate) mod ack_reader;
 pub mod conflict_scheduler;
-pub mod heal_driver;
-pub mod leases;
-pub mod order;
-pub mod pending;
-pub mod plan;
-pub mod prefetch;
-pub mod quota;
-pub mod recover;
+pub(crate) mod heal_driver;
+pub(crate) mod leases;
+pub(crate) mod order;
+pub(crate) mod pending;
+pub(crate) mod prefetch;
+pub(crate) mod quota;
+pub(crate) mod recover;
 mod replica_client;
-pub mod replication;
+pub(crate) mod replication;
 pub mod scrub;
-pub mod serve;
-pub mod sessions;
+pub(crate) mod serve;
+mod sessions;
 pub mod space;
-pub mod streams;
+pub(crate) mod streams;
+pub(crate) mod tenure;
 pub mod times;

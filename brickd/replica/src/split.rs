@@ -7,6 +7,11 @@ mod merge_wait;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use brickd_namespace::plan::{Planned, Work};
+use brickd_repair::heal::dirty::Link;
+use brickd_repair::split::version::{PATH_XATTR, Version};
+use brickd_store::brick::BrickError;
+use brickd_store::steps::{Effect, step_info};
 use bytes::Bytes;
 use mortar_common::name::SPLIT_DIR;
 use mortar_common::{BrickId, FsError, Gfid, Incarnation};
@@ -14,16 +19,12 @@ use mortar_proto::control::HealEntry;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, AloneMarks, MergeEnd, Op, Request, SplitWork, result};
+use mortar_sys::now_ms;
 use prost::Message;
 use tracing::info;
 
-use super::{Replica, lock, now_ms};
-use crate::brick::BrickError;
-use crate::heal::dirty::Link;
-use crate::replica::primary::plan::{Planned, Work};
-use crate::split::version::PATH_XATTR;
-use crate::split::version::Version;
-use crate::steps::{Effect, step_info};
+use super::Replica;
+
 pub use conflicts::{Conflicts, versions};
 pub use merge_wait::MergeWait;
 
@@ -51,7 +52,7 @@ impl Replica {
         drop(core);
         served_by_fenced
             && self.ports.auto_merges_split_brain()
-            && lock(&self.merge_wait).must_wait(epoch, now_ms())
+            && self.merge_wait.lock().must_wait(epoch, now_ms())
     }
 
     /// Tracks the start, progress and end of a split-brain merge, in which the fenced replica's
@@ -65,20 +66,18 @@ impl Replica {
         request: &Request,
     ) -> Result<Option<data::Result>, BrickError> {
         if is_merge_or_resolution(request) {
-            lock(&self.merge_wait).on_merge_progress(now_ms());
+            self.merge_wait.lock().on_merge_progress(now_ms());
         }
         if request.split_work() == SplitWork::SplitMerge
             && !self.heal_tracker.is_merge_session(request.session)
         {
             for brick in self.partner_bricks() {
                 if self.query_partner_before_merge(brick)?.is_none() {
-                    return Ok(Some(crate::replica::primary::plan::error_reply(
-                        FsError::Again,
-                    )));
+                    return Ok(Some(brickd_namespace::plan::error_reply(FsError::Again)));
                 }
             }
             self.heal_tracker.register_merge_session(request.session);
-            lock(&self.merge_wait).on_merge_started();
+            self.merge_wait.lock().on_merge_started();
         }
         match &request.ops[..] {
             [
@@ -143,9 +142,9 @@ impl Replica {
         let (brick, epoch) = (BrickId(end.brick), end.epoch.unwrap_or_default());
         let same_incarnation = [0, self.setting().incarnation.0].contains(&end.incarnation);
         if !same_incarnation || !self.lock_core().on_merged(brick, epoch) {
-            return Ok(crate::replica::primary::plan::error_reply(FsError::Again));
+            return Ok(brickd_namespace::plan::error_reply(FsError::Again));
         }
-        lock(&self.merge_wait).on_merge_completed();
+        self.merge_wait.lock().on_merge_completed();
         info!(
             copy = self.ports.name_of(brick),
             "split-brain merge complete: the changes that the fenced replica made during the \
@@ -245,7 +244,7 @@ impl Replica {
     pub(super) fn serve_standalone_log(&self, request: &AloneMarks) -> data::Result {
         let log = match self.heal_tracker.standalone_log(BrickId(request.of_brick)) {
             Ok(log) => log,
-            Err(failure) => return crate::replica::primary::plan::error_reply(failure.fs_error()),
+            Err(failure) => return brickd_namespace::plan::error_reply(failure.fs_error()),
         };
         if let Some(log) = &log {
             log.assume_sent_lost();
@@ -326,7 +325,7 @@ impl Replica {
         let partner = self.ports.name_of(partner);
         let gfids: Vec<Gfid> = summaries.iter().map(|summary| summary.gfid).collect();
         let mut paths = self.store.paths_of(&gfids);
-        let entry = |summary: crate::heal::dirty::DirtySummary| HealEntry {
+        let entry = |summary: brickd_repair::heal::dirty::DirtySummary| HealEntry {
             path: paths.remove(&summary.gfid).unwrap_or_default(),
             gfid: summary.gfid.to_string(),
             why: format!("changed on this brick but not on {partner}"),
@@ -373,7 +372,7 @@ impl Replica {
     pub fn standalone_log(
         &self,
         partner: BrickId,
-    ) -> Result<Option<std::sync::Arc<crate::heal::HealLog>>, BrickError> {
+    ) -> Result<Option<std::sync::Arc<brickd_repair::heal::HealLog>>, BrickError> {
         self.heal_tracker.standalone_log(partner)
     }
 }

@@ -4,9 +4,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mortar_sys::workers;
+
 use super::Replica;
 use super::core::Role;
-use crate::workers;
 
 /// Interval between ticks of the core state machine.
 const TICK: Duration = Duration::from_millis(50);
@@ -64,11 +65,11 @@ struct SyncSchedule {
 impl SyncSchedule {
     fn new() -> Self {
         SyncSchedule {
-            synced_at: Instant::now(),
+            synced_at: mortar_sys::now(),
             synced_bytes: 0,
             synced_number: 0,
             newest_number: 0,
-            changed_at: Instant::now(),
+            changed_at: mortar_sys::now(),
         }
     }
 
@@ -79,7 +80,7 @@ impl SyncSchedule {
     fn is_due(&mut self, number: u64, written_bytes: u64) -> bool {
         if number != self.newest_number {
             self.newest_number = number;
-            self.changed_at = Instant::now();
+            self.changed_at = mortar_sys::now();
         }
         let is_quiet = number != self.synced_number && self.changed_at.elapsed() >= SYNC_QUIET;
         is_quiet
@@ -88,7 +89,7 @@ impl SyncSchedule {
     }
 
     fn synced(&mut self, number: u64, written_bytes: u64) {
-        self.synced_at = Instant::now();
+        self.synced_at = mortar_sys::now();
         self.synced_number = number;
         self.synced_bytes = written_bytes;
     }

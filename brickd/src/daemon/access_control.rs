@@ -8,6 +8,9 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use brickd_pool::auth::methods::Requirement;
+use brickd_pool::auth::{Principal, security_of};
+use brickd_pool::web;
 use mortar_proto::control::{
     VolumeName, claims_server, clients_server, pool_server, security_server,
 };
@@ -15,10 +18,7 @@ use mortar_proto::data::Hello;
 use tonic::Status;
 
 use super::control_connection::Caller;
-use crate::auth::methods::Requirement;
-use crate::auth::{Principal, security_of};
 use crate::host::{Access, BrickHost};
-use crate::web;
 
 /// Maximum size of a client's command on one volume, which is buffered to find the volume.
 const VOLUME_REQUEST_BYTES_MAX: usize = 1 << 20;

@@ -5,15 +5,14 @@ mod admission;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use brickd_pool::admin::{self, BoxFuture, Peers, ProbeOutcome, ProposeError, Refusal};
+use brickd_pool::registry::{self, GenerationStatus, Registry, RegistryError};
+use brickd_pool::security::SecurityService;
 use mortar_common::PeerId;
 use mortar_net::{Dialer, Token};
 use mortar_proto::control::{Examined, Finding, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use tonic::transport::Channel;
-
-use crate::admin::{self, BoxFuture, Peers, ProbeOutcome, ProposeError, Refusal};
-use crate::registry::{self, GenerationStatus, Registry, RegistryError};
-use crate::security::SecurityService;
 
 /// Implements the admin service's registry interface on the local registry.
 pub(super) struct AdminRegistry(pub(super) Registry, pub(super) SecurityService);

@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mortar_proto::data::Hello;
+use mortar_sys::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 /// Maximum number of clients' data connections. New mounts get only the first half, because a
@@ -55,7 +56,7 @@ impl ConnectionLimits {
         let connection =
             Permit::try_acquire(&self.client_connections, max).ok_or_else(out_of_connections)?;
         let is_new = hello
-            .is_some_and(|it| !it.mounted && !lock(&self.clients).contains_key(&ClientKey::of(it)));
+            .is_some_and(|it| !it.mounted && !self.clients.lock().contains_key(&ClientKey::of(it)));
         if is_new && self.client_connections.load(Ordering::Relaxed) > max / 2 {
             return Err(out_of_connections().to_owned());
         }
@@ -69,7 +70,7 @@ impl ConnectionLimits {
     /// restart they must not displace the others. The error is the reason for the client's user.
     pub fn try_acquire_mount(&self, hello: &Hello) -> Result<MountPermit, String> {
         let client = ClientKey::of(hello);
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         if !clients.contains_key(&client) {
             if clients.len() >= self.clients_max && !hello.mounted {
                 return Err(format!(
@@ -120,10 +121,6 @@ impl ClientKey {
 /// The number of connections of each mount.
 type Clients = Mutex<HashMap<ClientKey, usize>>;
 
-fn lock(clients: &Clients) -> MutexGuard<'_, HashMap<ClientKey, usize>> {
-    clients.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// One data connection of a client, released on drop.
 pub struct ClientPermit {
     _connection: Permit,
@@ -139,7 +136,7 @@ pub struct MountPermit {
 impl Drop for MountPermit {
     fn drop(&mut self) {
         let client = self.client;
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         match clients.get_mut(&client) {
             Some(count @ 2..) => *count -= 1,
             Some(_) | None => drop(clients.remove(&client)),

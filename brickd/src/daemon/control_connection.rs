@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use mortar_net::{AsyncSocket, Fingerprint};
+use brickd_pool::auth::{Authenticator, Registration, Transport};
+use mortar_net::Fingerprint;
+use mortar_sys::net::{AsyncStream, TcpStream};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -16,7 +17,6 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use super::HELLO_TIMEOUT;
 use super::connection_limits::Permit;
-use crate::auth::{Authenticator, Registration, Transport};
 
 /// Idle timeout of an HTTP/1 connection.
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -30,7 +30,7 @@ pub struct Caller {
 
 /// A connection together with the permits it holds.
 pub struct ControlConnection {
-    stream: Box<dyn AsyncSocket>,
+    stream: Box<dyn AsyncStream>,
     caller: Caller,
     /// The authenticator drops the receiver to close the connection.
     admitted: oneshot::Sender<()>,
@@ -43,16 +43,18 @@ impl ControlConnection {
     /// Wraps an accepted socket, after the handshake with `tls` if that is given. `descriptor` counts
     /// against the limit on file descriptors, and `page` against that on HTTP/1 connections.
     pub async fn accept(
-        stream: std::net::TcpStream,
+        stream: TcpStream,
         tls: Option<TlsAcceptor>,
         authenticator: &Arc<Authenticator>,
         descriptor: Permit,
         page: Option<Permit>,
     ) -> io::Result<Self> {
-        stream.set_nonblocking(true)?;
-        let stream = TcpStream::from_std(stream)?;
-        let tcp = stream.connect_info();
-        let (transport, stream): (_, Box<dyn AsyncSocket>) = match tls {
+        let tcp = TcpConnectInfo {
+            local_addr: stream.local_addr().ok(),
+            remote_addr: stream.peer_addr().ok(),
+        };
+        let stream = stream.0.into_async()?;
+        let (transport, stream): (_, Box<dyn AsyncStream>) = match tls {
             Some(tls) => {
                 let deadline = Instant::now() + HELLO_TIMEOUT;
                 let mut stream = timeout_at(deadline, tls.accept(stream)).await??;
@@ -62,7 +64,7 @@ impl ControlConnection {
                     Box::new(stream),
                 )
             }
-            None => (Transport::Plaintext, Box::new(stream)),
+            None => (Transport::Plaintext, stream),
         };
         let (admitted, receiver) = oneshot::channel();
         let registration = Arc::new(authenticator.register(transport, move || drop(receiver)));

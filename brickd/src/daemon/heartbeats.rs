@@ -5,21 +5,22 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use brickd_pool::auth::Registration;
+use brickd_replica::Summons;
+use brickd_replica::clients::heartbeats::{CoveredSession, HeartbeatContext};
+use brickd_replica::core::VotingMode;
 use futures::{Stream, stream};
 use mortar_common::BrickId;
 use mortar_proto::control::clients_server::{Clients, ClientsServer};
 use mortar_proto::control::{Heartbeat, HeartbeatReply, SessionHeartbeat, SessionReport};
 use mortar_proto::data::{Hello, Role};
+use mortar_sys::now_ms;
 use tokio::sync::mpsc;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connection_limits::{ConnectionLimits, MountPermit};
-use crate::auth::Registration;
 use crate::host::{Access, AccessDenied, BrickHost};
-use crate::replica::clients::heartbeats::{CoveredSession, HeartbeatContext};
-use crate::replica::core::VotingMode;
-use crate::replica::{Summons, now_ms};
 
 /// Interval between the heartbeats of a busy client.
 const INTERVAL_MS: u32 = 1_000;

@@ -3,26 +3,26 @@
 //! thread.
 
 use std::io;
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::Shutdown;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use brickd_pool::auth::{Principal, Transport};
+use brickd_replica::clients::privilege::Privilege;
 use mortar_net::Socket;
 use mortar_net::tls::Protocol;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire::{self, VersionSupport};
-use socket2::{SockRef, TcpKeepalive};
+use mortar_sys::net::{Listener, SocketOption, TcpStream};
 use tracing::{debug, info};
 
 use super::connection_limits::{ConnectionLimits, Permit};
 use super::control_connection::ControlConnection;
 use super::opening::{self, Opening};
 use super::relay;
-use crate::auth::{Principal, Transport};
 use crate::host::{AccessDenied, BrickHost};
-use crate::replica::clients::privilege::Privilege;
 
 /// Delay after a failed accept. The likely cause is descriptor exhaustion, and no event signals
 /// when descriptors become available.
@@ -38,37 +38,34 @@ const CONTROL_BACKLOG: usize = 64;
 const STACK_BYTES: usize = 512 << 10;
 
 /// Opens the port. Connections queue until [`start`].
-pub fn bind(address: std::net::SocketAddr) -> io::Result<TcpListener> {
-    let listener = TcpListener::bind(address)?;
-    SockRef::from(&listener).listen(LISTEN_BACKLOG)?;
-    Ok(listener)
+pub fn bind(address: std::net::SocketAddr) -> io::Result<Box<dyn Listener>> {
+    mortar_sys::net::listen(address, LISTEN_BACKLOG)
 }
 
 /// Spawns the thread that accepts connections until `stopping` is set. Returns the channel that
 /// delivers gRPC and HTTP/1 connections to the control plane.
 pub fn start(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     limits: Arc<ConnectionLimits>,
     host: Arc<BrickHost>,
     stopping: Arc<AtomicBool>,
 ) -> io::Result<tokio::sync::mpsc::Receiver<ControlConnection>> {
     let (grpc, connections) = tokio::sync::mpsc::channel(CONTROL_BACKLOG);
-    std::thread::Builder::new()
-        .name("listen".to_owned())
-        .spawn(move || {
-            for connection in listener.incoming() {
-                if stopping.load(Ordering::Relaxed) {
-                    return;
-                }
-                match connection {
-                    Ok(connection) => accept(connection, &host, &grpc, &limits),
-                    Err(error) => {
-                        host.overload().record_refusal(&error.to_string());
-                        std::thread::sleep(ACCEPT_PAUSE);
-                    }
+    mortar_sys::spawn("listen", move || {
+        loop {
+            let connection = listener.accept();
+            if stopping.load(Ordering::Relaxed) {
+                return;
+            }
+            match connection {
+                Ok(connection) => accept(connection, &host, &grpc, &limits),
+                Err(error) => {
+                    host.overload().record_refusal(&error.to_string());
+                    mortar_sys::sleep(ACCEPT_PAUSE);
                 }
             }
-        })?;
+        }
+    })?;
     Ok(connections)
 }
 
@@ -87,26 +84,25 @@ fn accept(
         return host.overload().record_refusal("too many connections");
     };
     let (served_by, grpc, limits) = (Arc::clone(host), grpc.clone(), Arc::clone(limits));
-    let spawned = std::thread::Builder::new()
-        .name("data".to_owned())
-        .stack_size(STACK_BYTES)
-        .spawn(move || {
-            let from = connection
-                .peer_addr()
-                .map_or_else(|_| "?".to_owned(), |a| a.to_string());
-            if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &limits) {
-                match error {
-                    FrameError::Closed => debug!(from, "incoming connection closed: EOF between frames"),
-                    FrameError::Io(error) => {
-                        debug!(from, %error, "incoming connection ended with an I/O error")
-                    }
-                    malformed => {
-                        info!(from, %malformed, "closing an incoming connection after a protocol error")
-                    }
+    let spawned = mortar_sys::spawn_with_stack("data", STACK_BYTES, move || {
+        let from = connection
+            .peer_addr()
+            .map_or_else(|_| "?".to_owned(), |a| a.to_string());
+        if let Err(error) = serve(connection, descriptor, &served_by, &grpc, &limits) {
+            match error {
+                FrameError::Closed => {
+                    debug!(from, "incoming connection closed: EOF between frames")
+                }
+                FrameError::Io(error) => {
+                    debug!(from, %error, "incoming connection ended with an I/O error")
+                }
+                malformed => {
+                    info!(from, %malformed, "closing an incoming connection after a protocol error")
                 }
             }
-            drop(thread);
-        });
+        }
+        drop(thread);
+    });
     if let Err(error) = spawned {
         host.overload()
             .record_refusal(&format!("cannot spawn a connection thread: {error}"));
@@ -120,14 +116,13 @@ fn serve(
     grpc: &Grpc,
     limits: &ConnectionLimits,
 ) -> Result<(), FrameError> {
-    connection.set_nodelay(true)?;
     // A host that loses power never closes its connections. Without keepalive their threads would
     // leak.
-    let alive = TcpKeepalive::new()
-        .with_time(KEEPALIVE)
-        .with_interval(KEEPALIVE)
-        .with_retries(3);
-    SockRef::from(&connection).set_tcp_keepalive(&alive)?;
+    connection.set(SocketOption::Keepalive {
+        idle: KEEPALIVE,
+        interval: KEEPALIVE,
+        probes: 3,
+    })?;
     let (protocol, tls) = match opening::wait(&connection)? {
         Opening::Plaintext(protocol) => (protocol, None),
         Opening::Tls(protocol) => (protocol, Some(host.server_configs()?.get(protocol))),

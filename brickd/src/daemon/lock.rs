@@ -4,10 +4,11 @@ use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
 use std::path::Path;
 
+use brickd_pool::registry;
 use mortar_common::private;
 
 use super::DaemonError;
-use crate::{host, registry};
+use crate::host;
 
 const LOCK: &str = "brickd.lock";
 

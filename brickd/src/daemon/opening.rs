@@ -5,14 +5,14 @@
 //! cover all protocols, however slowly the bytes arrive.
 
 use std::io::{self, Read};
-use std::net::TcpStream;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_net::Socket;
 use mortar_net::tls::{HANDSHAKE_RECORD, Protocol};
 use mortar_proto::data::Hello;
 use mortar_proto::frame::{self, FrameError, Kind, MAGIC, Preamble};
+use mortar_sys::net::{SocketOption, TcpStream};
 use tokio_rustls::rustls::ServerConfig;
 
 use super::HELLO_TIMEOUT;
@@ -40,7 +40,7 @@ pub(super) fn receive_hello(
     connection: TcpStream,
     tls: Option<Arc<ServerConfig>>,
 ) -> Result<(Socket, Hello), FrameError> {
-    let (began, mut socket) = (Instant::now(), Socket::from(connection));
+    let (began, mut socket) = (mortar_sys::now(), Socket::from(connection));
     let frame = match tls {
         None => frame::receive(&mut socket)?,
         Some(config) => {
@@ -61,9 +61,9 @@ pub(super) fn receive_hello(
 
 /// Returns the protocol of `connection` once its opening can be read without blocking.
 pub(super) fn wait(connection: &TcpStream) -> Result<Opening, FrameError> {
-    let deadline = Instant::now() + HELLO_TIMEOUT;
+    let deadline = mortar_sys::now() + HELLO_TIMEOUT;
     // Only the first peek can block.
-    connection.set_read_timeout(Some(HELLO_TIMEOUT))?;
+    connection.set(SocketOption::ReadTimeout(Some(HELLO_TIMEOUT)))?;
     let mut buffer = vec![0; OPENING_BYTES_MAX];
     loop {
         let received = connection.peek(&mut buffer)?;
@@ -71,13 +71,13 @@ pub(super) fn wait(connection: &TcpStream) -> Result<Opening, FrameError> {
             return Err(FrameError::Closed);
         }
         if let Some(protocol) = classify(&buffer[..received])? {
-            connection.set_read_timeout(None)?;
+            connection.set(SocketOption::ReadTimeout(None))?;
             return Ok(protocol);
         }
-        if Instant::now() >= deadline {
+        if mortar_sys::now() >= deadline {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
-        std::thread::sleep(PEEK_PAUSE);
+        mortar_sys::sleep(PEEK_PAUSE);
     }
 }
 

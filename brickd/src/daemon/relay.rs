@@ -11,6 +11,7 @@
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 
+use brickd_replica::link::{self, ConnectTarget};
 use mortar_net::tls::Protocol;
 use mortar_net::{Dialer, Socket};
 use mortar_proto::data::Hello;
@@ -18,7 +19,6 @@ use mortar_proto::frame::{self, FrameError, Kind};
 use tracing::{debug, info};
 
 use super::opening::{self, Opening};
-use crate::link::{self, ConnectTarget};
 
 /// Size of the copy buffer in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -82,10 +82,9 @@ pub fn serve(mut client: Socket, (mut brick, reply): (Socket, Hello)) -> Result<
         "relaying a client connection to a brick that the client cannot reach directly"
     );
     let (mut from_brick, mut to_client) = (brick.clone(), client.clone());
-    let back = std::thread::Builder::new()
-        .name("relay".to_owned())
-        .stack_size(STACK_BYTES)
-        .spawn(move || forward(&mut from_brick, &mut to_client))?;
+    let back = mortar_sys::spawn_with_stack("relay", STACK_BYTES, move || {
+        forward(&mut from_brick, &mut to_client)
+    })?;
     forward(&mut client, &mut brick);
     if back.join().is_err() {
         debug!("connection relay thread panicked");

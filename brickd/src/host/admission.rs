@@ -6,22 +6,23 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use brickd_options::{HostList, MountAccess, squashes_root};
+use brickd_pool::auth::Principal;
+use brickd_replica::Replica;
+use brickd_replica::clients::privilege::Privilege;
 use mortar_common::{BrickId, PeerId};
 use mortar_net::Socket;
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::View;
 use mortar_proto::wire::LEVEL_SERVICES;
+use mortar_sys::Mutex;
 use tracing::{info, warn};
 
 use super::BrickHost;
-use crate::auth::Principal;
-use crate::options::{HostList, MountAccess, squashes_root};
-use crate::replica::Replica;
-use crate::replica::clients::privilege::Privilege;
 
 /// Minimum interval between log lines about denials for the same caller.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -302,8 +303,7 @@ impl BrickHost {
             return;
         }
         let host = Arc::clone(self);
-        let parting = std::thread::Builder::new().name("parting".to_owned());
-        let spawned = parting.spawn(move || {
+        let spawned = mortar_sys::spawn("parting", move || {
             let view = host.registry.view();
             let running = host.running_replicas();
             for replica in running {
@@ -344,8 +344,8 @@ impl DenialLog {
     /// Returns whether a denial for this caller and role should be logged, and if so records the
     /// time. Each pair is logged at most once a minute.
     pub fn should_log(&self, role: Role, who: CallerIdentity) -> bool {
-        let mut logged_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Instant::now();
+        let mut logged_at = self.0.lock();
+        let now = mortar_sys::now();
         let last = logged_at.get(&(who, role.into()));
         if last.is_some_and(|last| now.duration_since(*last) < DENIAL_LOG_INTERVAL) {
             return false;
@@ -467,6 +467,6 @@ mod tests {
         for peer in 0..4 * DENIALS_TRACKED_MAX as u64 {
             refused.should_log(Role::Link, who(peer));
         }
-        assert!(refused.0.lock().unwrap().len() <= DENIALS_TRACKED_MAX);
+        assert!(refused.0.lock().len() <= DENIALS_TRACKED_MAX);
     }
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use brickd_pool::auth::{Authenticator, Principal, Registration};
+use brickd_replica::clients::privilege::Privilege;
 use mortar_net::Dialer;
 use mortar_net::authority::Day;
 use mortar_net::tls::ServerConfigs;
@@ -10,8 +12,6 @@ use mortar_proto::data::{Hello, Role};
 use mortar_proto::registry::Right;
 
 use super::{AccessDenied, BrickHost};
-use crate::auth::{Authenticator, Principal, Registration};
-use crate::replica::clients::privilege::Privilege;
 
 impl BrickHost {
     /// Returns this host's keys and policy.

@@ -2,20 +2,23 @@
 //! sets, opened when a local replica first sends such a request.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use mortar_client::router::Router;
-use mortar_client::session::{Call, Idempotency, MountInfo, Requester, WaitPolicy};
+use mortar_client::session::{Call, Idempotency, MountInfo, WaitPolicy};
 use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch};
+use mortar_common::FsError;
 use mortar_common::VolumeId;
 use mortar_common::placement::SetIndex;
+use mortar_proto::Client;
+use mortar_proto::Requester;
 use mortar_proto::data::{self, Caller, Op, SplitWork};
-use mortar_proto::registry::View;
-use mortar_proto::registry::Volume;
+use mortar_proto::registry::{View, Volume};
+use mortar_sys::Mutex;
 use tracing::warn;
 
-use super::{BrickHost, lock};
+use super::BrickHost;
 
 /// This host's client routers for volumes with several replica sets.
 #[derive(Default)]
@@ -26,19 +29,35 @@ impl Routers {
     /// registry `view`. An empty view closes all sessions.
     pub fn close_stale(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
-        let mut routers = lock(&self.0);
+        let mut routers = self.0.lock();
         let gone: Vec<VolumeId> = routers.keys().filter(|id| !is_there(id)).copied().collect();
         for id in gone {
             if let Some(router) = routers.remove(&id) {
-                let closer = std::thread::Builder::new().name("closer".to_owned());
                 // If the thread cannot be spawned, the sessions expire by timeout.
-                let _ = closer.spawn(move || router.close());
+                let _ = mortar_sys::spawn("closer", move || router.close());
             }
         }
     }
 }
 
 impl BrickHost {
+    /// Returns a client of one replica set. Each operation fails with ETIMEDOUT once `timeout` returns
+    /// `None`, or has elapsed.
+    pub(super) fn client_of_set(
+        &self,
+        volume: (VolumeId, &str),
+        set: SetIndex,
+        timeout: impl Fn() -> Option<Duration>,
+    ) -> impl Client {
+        move |op: data::op::Op| {
+            let call = |it| {
+                self.call_replica_set(volume, set, (vec![op.into()], &[]), it)?
+                    .pop()
+            };
+            timeout().and_then(call).ok_or(FsError::TimedOut)?.checked()
+        }
+    }
+
     /// Sends idempotent operations to replica set `set` of a volume and returns their results. Uses
     /// this host's own client session, which is opened on first use; `timeout` does not cover all
     /// of that setup. Returns `None` if no session can be opened, or if the call fails or times
@@ -66,7 +85,7 @@ impl BrickHost {
                 return None;
             }
         };
-        let waiting = WaitPolicy::until(Instant::now() + timeout);
+        let waiting = WaitPolicy::until(mortar_sys::now() + timeout);
         let session = router.session_with(set).ok()?;
         let call = Call {
             caller: Caller::default(),
@@ -82,7 +101,7 @@ impl BrickHost {
     }
 
     fn router(&self, volume: VolumeId, name: &str) -> Result<Arc<Router>, String> {
-        let mut routers = lock(&self.routers.0);
+        let mut routers = self.routers.0.lock();
         if let Some(router) = routers.get(&volume) {
             return Ok(router.clone());
         }

@@ -8,14 +8,14 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use brickd_pool::registry::definition;
+use brickd_store::brick::Brick;
 use mortar_common::BrickId;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{self as reg, View, Volume, VolumeStatus};
 use tracing::{debug, info};
 
-use super::{BrickHost, lock};
-use crate::brick::Brick;
-use crate::registry::definition;
+use super::BrickHost;
 
 /// Interval between checks of the stored definitions. A new layout is stored immediately: see
 /// [`BrickHost::store_before_layout`].
@@ -66,7 +66,7 @@ impl BrickHost {
             let _ = self.reconcile_definition(view, volume, brick);
             return false;
         }
-        lock(&self.with_later_quotas).remove(&BrickId(brick.id));
+        self.with_later_quotas.lock().remove(&BrickId(brick.id));
         if is_stopped {
             // A change before the start could hide the later definition. The start reports a failure.
             let _ = self.reconcile_definition(view, volume, brick);
@@ -101,7 +101,7 @@ impl BrickHost {
 
     fn store_definition(&self, volume: &str, brick: &reg::Brick) -> io::Result<()> {
         // Serialize writers, so that an older view cannot overwrite a newer one.
-        let _one_at_a_time = lock(&self.storing_definition);
+        let _one_at_a_time = self.storing_definition.lock();
         let view = self.registry.view();
         let volume = view.volumes.get(volume).ok_or(io::ErrorKind::NotFound)?;
         let current = definition::of(&view, volume);
@@ -129,7 +129,7 @@ impl BrickHost {
                 false => Ok(()),
             };
         }
-        let bricks = lock(&self.bricks);
+        let bricks = self.bricks.lock();
         let open = bricks.get(&BrickId(brick.id));
         let open = open.and_then(|open| open.brick.upgrade());
         drop(bricks);
@@ -164,7 +164,7 @@ impl BrickHost {
         // This peer's view may merely lag behind the registry.
         let current = self.control.block_on(self.registry.barrier());
         if current.is_err() && definition::has_lost_quotas(&stored, view, volume) {
-            lock(&self.with_later_quotas).insert(BrickId(brick.id));
+            self.with_later_quotas.lock().insert(BrickId(brick.id));
             return Ok(DefinitionStatus::Current);
         }
         if let Ok(current) = current

@@ -3,18 +3,18 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use brickd_replica::core::Role;
+use brickd_store::brick::Brick;
 use mortar_common::BrickId;
 use mortar_common::ids::later;
 use mortar_proto::control::PrepareBrickRequest;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Command, FenceLayout, View};
+use mortar_sys::Mutex;
 
-use super::{BrickHost, lock};
-use crate::brick::Brick;
-use crate::replica::core::Role;
+use super::BrickHost;
 
 /// Age at which a fence is considered abandoned and lifted. The registry then rejects the original
 /// command's change, so safety does not depend on this value.
@@ -71,11 +71,11 @@ impl BrickHost {
     }
 
     pub(super) fn lift_abandoned_fences(&self, view: &View) {
-        let mut seen = lock(&self.fences.0);
+        let mut seen = self.fences.0.lock();
         let before = std::mem::take(&mut *seen);
         for volume in view.volumes.values().filter(|volume| volume.layout_fenced) {
             let key = (volume.name.clone(), volume.layout_version);
-            let since = before.get(&key).copied().unwrap_or_else(Instant::now);
+            let since = before.get(&key).copied().unwrap_or_else(mortar_sys::now);
             seen.insert(key, since);
             if since.elapsed() >= ABANDONED_AFTER {
                 let what = Some(What::FenceLayout(FenceLayout {

@@ -1,15 +1,16 @@
 //! Dispatches messages and failure events from peer links to the affected local replicas.
 
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use brickd_replica::Replica;
+use brickd_replica::core::DeathCause;
+use brickd_replica::link::Events;
 use mortar_common::{BrickId, Incarnation, PeerId};
-use mortar_proto::data::{Goodbye, LinkMessage, link_message::What};
+use mortar_proto::data::link_message::What;
+use mortar_proto::data::{Goodbye, LinkMessage};
 use tracing::info;
 
 use super::BrickHost;
-use crate::link::Events;
-use crate::replica::Replica;
-use crate::replica::core::DeathCause;
 
 /// Forwards link events to the brick host.
 pub(super) struct LinkEvents {
@@ -35,10 +36,7 @@ impl Events for LinkEvents {
 
     fn reachable(&self, peer: PeerId, process: Incarnation) {
         if let Some(host) = self.host.upgrade() {
-            host.processes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(peer, process);
+            host.processes.lock().insert(peer, process);
         }
     }
 
@@ -111,10 +109,7 @@ impl BrickHost {
             return;
         }
         let peer = {
-            let processes = self
-                .processes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let processes = self.processes.lock();
             processes
                 .iter()
                 .find(|(_, process)| process.0 == goodbye.incarnation)

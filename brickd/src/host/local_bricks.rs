@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use brickd_pool::registry::{LocalBricks, RefusedConnections};
 use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
@@ -11,8 +12,7 @@ use mortar_proto::control::{
 };
 use mortar_proto::data::{self, Op, Role};
 
-use super::{Access, BrickHost, lock, report};
-use crate::registry::{LocalBricks, RefusedConnections};
+use super::{Access, BrickHost, report};
 
 impl LocalBricks for BrickHost {
     fn states(&self, volume: &str) -> Vec<BrickState> {
@@ -42,7 +42,9 @@ impl LocalBricks for BrickHost {
 
     fn check(&self, request: &CheckRequest) -> CheckPage {
         let id = BrickId(request.brick);
-        let brick = lock(&self.bricks)
+        let brick = self
+            .bricks
+            .lock()
             .get(&id)
             .and_then(|it| it.brick.upgrade());
         let replica = self.running_replica(id);
@@ -58,7 +60,7 @@ impl LocalBricks for BrickHost {
             // The check has found something, perhaps an object without a directory entry.
             distributor.request_quarantine_scan();
         }
-        let page = crate::check::page(&brick, &|gfid| replica.is_open(gfid), request);
+        let page = brickd_repair::check::page(&brick, &|gfid| replica.is_open(gfid), request);
         let page = page.unwrap_or_else(|failure| CheckPage {
             refusal: failure.to_string(),
             ..CheckPage::default()

@@ -1,12 +1,10 @@
 //! Tracks connections refused because this host ran out of file descriptors or threads.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use brickd_pool::registry::RefusedConnections;
+use mortar_sys::Mutex;
 use tracing::warn;
-
-use super::lock;
-use crate::registry::RefusedConnections;
 
 /// Period for which health checks report a refusal, and the minimum interval between log lines.
 const RECENT: Duration = Duration::from_secs(60);
@@ -26,9 +24,9 @@ impl Overload {
     /// Counts one connection refused under overload, and logs the reason `why` at most once a
     /// minute.
     pub fn record_refusal(&self, why: &str) {
-        let mut refusals = lock(&self.0);
+        let mut refusals = self.0.lock();
         refusals.total += 1;
-        refusals.last = Some(Instant::now());
+        refusals.last = Some(mortar_sys::now());
         if refusals.logged.is_none_or(|at| at.elapsed() >= RECENT) {
             refusals.logged = refusals.last;
             drop(refusals);
@@ -37,7 +35,7 @@ impl Overload {
     }
 
     pub(super) fn report(&self) -> RefusedConnections {
-        let refusals = lock(&self.0);
+        let refusals = self.0.lock();
         RefusedConnections {
             total: refusals.total,
             is_recent: refusals.last.is_some_and(|at| at.elapsed() < RECENT),

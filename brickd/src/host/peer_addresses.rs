@@ -5,14 +5,13 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mortar_common::PeerId;
 use mortar_proto::registry::View;
+use mortar_sys::Mutex;
 use tracing::warn;
-
-use super::lock;
 
 /// Maximum number of cached link source addresses. The cache is cleared when it is full.
 const OBSERVED_MAX: usize = 1024;
@@ -38,7 +37,7 @@ impl PeerAddresses {
     /// Records that `peer` has connected from `address`, so that access control recognizes the
     /// address as a pool member's. If the table is full, all earlier addresses are forgotten.
     pub fn record_link_source(&self, peer: PeerId, address: IpAddr) {
-        let mut observed = lock(&self.observed);
+        let mut observed = self.observed.lock();
         if observed.len() >= OBSERVED_MAX {
             observed.clear();
         }
@@ -47,7 +46,7 @@ impl PeerAddresses {
 
     /// Returns whether a peer in the registry `view` has connected from `address`.
     pub fn is_link_source(&self, address: IpAddr, view: &View) -> bool {
-        let observed = lock(&self.observed).get(&address.to_canonical()).copied();
+        let observed = self.observed.lock().get(&address.to_canonical()).copied();
         observed.is_some_and(|peer| view.peers.contains_key(&peer.0))
     }
 
@@ -67,12 +66,13 @@ impl PeerAddresses {
     /// only on a cache miss. An expired entry is returned as is and refreshed in the background, so
     /// clients can connect during a DNS outage.
     pub fn resolve_cached(&self, name: &str) -> Vec<IpAddr> {
-        if let Some(known) = lock(&self.resolved).get_mut(name) {
+        if let Some(known) = self.resolved.lock().get_mut(name) {
             if known.at.elapsed() >= DNS_TTL {
-                known.at = Instant::now();
+                known.at = mortar_sys::now();
                 let (names, name) = (self.clone(), name.to_owned());
-                let resolver = std::thread::Builder::new().name("names".to_owned());
-                if let Err(error) = resolver.spawn(move || names.resolve_and_cache(&name)) {
+                if let Err(error) =
+                    mortar_sys::spawn("names", move || names.resolve_and_cache(&name))
+                {
                     warn!(%error, "cannot spawn the DNS refresh thread");
                 }
             }
@@ -84,7 +84,7 @@ impl PeerAddresses {
     fn resolve_and_cache(&self, name: &str) -> Vec<IpAddr> {
         let found = (name, 0).to_socket_addrs().into_iter().flatten();
         let mut addresses: Vec<IpAddr> = found.map(|it| it.ip().to_canonical()).collect();
-        let mut resolved = lock(&self.resolved);
+        let mut resolved = self.resolved.lock();
         if resolved.len() >= NAMES_MAX {
             resolved.clear();
         }
@@ -95,7 +95,7 @@ impl PeerAddresses {
             addresses.clone_from(&known.addresses);
         }
         let known = Resolved {
-            at: Instant::now(),
+            at: mortar_sys::now(),
             addresses: addresses.clone(),
         };
         resolved.insert(name.to_owned(), known);
@@ -140,7 +140,7 @@ mod tests {
             at: Instant::now().checked_sub(DNS_TTL * 2).unwrap(),
             addresses: vec![address],
         };
-        lock(&known.resolved).insert(name.to_owned(), before);
+        known.resolved.lock().insert(name.to_owned(), before);
         assert_eq!(known.resolve_cached(name), [address]);
         assert_eq!(known.resolve_and_cache(name), [address]);
     }

@@ -5,24 +5,24 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use brickd_distribute::VolumePorts;
+use brickd_options::merges_splits;
+use brickd_replica::core::{ProposalOutcome, RegistryView, Siblings};
+use brickd_replica::link::{self, ConnectTarget};
+use brickd_replica::{Ports, ReplicaSettings};
 use mortar_common::placement::SetIndex;
-use mortar_common::{BrickId, Gfid, PeerId, VolumeId};
+use mortar_common::{BrickId, Gfid, PeerId, StillWanted, VolumeId};
 use mortar_net::Socket;
 use mortar_proto::data::{self, EpochRef, Hello, Op, link_message};
 use mortar_proto::frame::FrameError;
+use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
     AddMisplaced, ChangeEpoch, Command, Epoch, Misplaced, MoveRoot, Peer, RaiseGeneration,
-    ReplicaSet, SetOldClients, View, Volume, command::What,
+    ReplicaSet, SetOldClients, View, Volume,
 };
 use tracing::{debug, info};
 
 use super::BrickHost;
-use crate::distribute::VolumePorts;
-use crate::link::{self, ConnectTarget};
-use crate::options::merges_splits;
-use crate::replica::core::{ProposalOutcome, RegistryView, Siblings};
-use crate::replica::{Ports, ReplicaSettings};
-use mortar_common::StillWanted;
 
 /// Implementation of [`Ports`] and [`VolumePorts`] for one local brick.
 pub(super) struct SetPorts {

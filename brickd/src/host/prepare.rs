@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use brickd_options::Options;
+use brickd_store::brick::{Brick, BrickIdentity, Reserve};
+use mortar_common::destruction::Site;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{PrepareBrickReply, PrepareBrickRequest, PrepareStep};
 use tracing::info;
 
 use super::{BrickHost, reserve_from_options};
-use crate::brick::{Brick, BrickIdentity, Reserve};
-use crate::options::Options;
 
 /// Time after which any command that creates bricks has finished or failed.
 const UNFINISHED_AFTER: Duration = Duration::from_secs(120);
@@ -98,6 +99,7 @@ impl BrickHost {
         if bricks.any(|brick| brick.id == made.brick.0) {
             return;
         }
+        Site::UnusedBrick.record(path.display());
         match Brick::deinitialize(path, &made, false) {
             Ok(()) => {
                 info!(path = %path.display(), "removed the metadata of an incompletely created brick; the directory can be \

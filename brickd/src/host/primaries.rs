@@ -7,16 +7,16 @@
 //! be kept, so a mount must not write to both.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 
+use brickd_distribute::Distributor;
+use brickd_options::{PrimaryPlacement, failback_delay, primary_placement};
+use brickd_replica::core::VotingMode;
 use mortar_common::BrickId;
 use mortar_proto::registry::{RebalanceStatus, ReplicaSet, View, Volume};
+use mortar_sys::Mutex;
 
+use super::BrickHost;
 use super::siblings::{lead_set, needs_joint_decision};
-use super::{BrickHost, lock};
-use crate::distribute::Distributor;
-use crate::options::{PrimaryPlacement, failback_delay, primary_placement};
-use crate::replica::core::VotingMode;
 
 /// Identifies a registry view: its pool, generation and index, and the voting mode.
 type ViewId = Option<(u64, u64, u64, VotingMode)>;
@@ -29,7 +29,7 @@ impl PreferredPrimaries {
     /// Returns the preferred primary of `set`, a replica set of `view`.
     pub fn of(&self, view: &View, votes: VotingMode, set: &ReplicaSet) -> Option<u64> {
         let id = Some((view.pool, view.generation, view.index, votes));
-        let mut cached = lock(&self.0);
+        let mut cached = self.0.lock();
         if cached.0 != id {
             *cached = (id, choose(view, votes));
         }

@@ -4,7 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_distribute::Distributor;
+use brickd_options::Options;
+use brickd_pool::registry::GenerationStatus;
+use brickd_replica::core::Role;
+use brickd_replica::{Replica, SelfFenceReason};
 use mortar_common::BrickId;
+use mortar_common::destruction::Site;
 use mortar_common::placement::SetIndex;
 use mortar_proto::control::{
     BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, VolumeHealReply,
@@ -13,13 +19,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::{self as reg, View, Volume};
 
 use super::volume_paths::VolumePaths;
-use super::{BrickHost, lock, reserve_from_options};
-use crate::distribute::Distributor;
-use crate::distribute::core::generation;
-use crate::options::Options;
-use crate::registry::GenerationStatus;
-use crate::replica::core::Role;
-use crate::replica::{Replica, SelfFenceReason};
+use super::{BrickHost, reserve_from_options};
 
 /// Maximum time to wait for the local registry view to catch up with the requesting host's.
 const VIEW_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ fn state(host: &BrickHost, volume: &Volume, brick: &reg::Brick, me: &reg::Peer) 
         port: me.port,
         pid: std::process::id(),
         reason: CopyReason::ReasonOther.into(),
-        has_later_quotas: lock(&host.with_later_quotas).contains(&BrickId(brick.id)),
+        has_later_quotas: host.with_later_quotas.lock().contains(&BrickId(brick.id)),
         ..BrickState::default()
     };
     describe_disk(&mut state, Path::new(&brick.path));
@@ -99,7 +99,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
         state.usage = Some(replica.quota_usage());
         state.relocations = Some(distributor.rebalance_progress());
         state.quarantined = distributor.quarantined_count();
-        state.is_behind = generation::is_behind(distributor);
+        state.is_behind = distributor.is_behind();
     }
     let (shown, detail) = match role {
         Role::Starting => (
@@ -253,7 +253,7 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
             HealAction::HealLaunch => replica.launch_heal(false),
             HealAction::HealFull => {
                 replica.launch_heal(true);
-                host.scrub(&replica, crate::heal::scrub::ScrubScope::All);
+                host.scrub(&replica, brickd_repair::heal::scrub::ScrubScope::All);
             }
             // These set a volume option, which the bricks pick up from the registry.
             HealAction::HealEnable | HealAction::HealDisable => {}
@@ -269,6 +269,7 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
                 bricks.push(report(host, volume, &replica));
             }
             HealAction::HealSplitTrust if trusted.contains(&replica.setting().me.0) => {
+                Site::DiscardedSide.record(&volume.name);
                 replica.choose_as_survivor();
             }
             HealAction::HealSplitTrust => {}

@@ -9,23 +9,21 @@ use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use mortar_common::placement::{Layout, SetIndex};
-use mortar_common::private;
-use mortar_common::{BrickId, Gfid, VolumeId};
+use mortar_common::FsError;
+use mortar_common::placement::Layout;
+use mortar_common::{BrickId, Gfid, VolumeId, private};
+use mortar_proto::Client;
 use mortar_proto::control::RootNames;
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{
-    self, DirEntry, GetAttr, GetXattr, Object, Op, Presence, ReadDir, result,
-};
+use mortar_proto::data::{DirEntry, Object, Presence, ReadDir};
 use mortar_proto::registry::{View, Volume, VolumeStatus};
+use mortar_sys::Mutex;
 use prost::Message;
 use tracing::{debug, warn};
 
-use super::{BrickHost, layout_of, lock};
+use super::{BrickHost, layout_of};
 
 /// Interval at which the root directory is polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +35,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of cached entries. For a larger root only subdirectories are cached, so its files
 /// are not reachable through the cache.
 const NAMES_MAX: usize = 20_000;
-const PAGE_BYTES: u32 = 64 << 10;
 /// Subdirectory of the data directory that holds one cached root listing per volume.
 pub const DIRECTORY: &str = "root-names";
 
@@ -65,31 +62,31 @@ impl RootListingCache {
     /// The listing is empty if none is cached.
     pub fn listing(&self, volume: VolumeId) -> Arc<RootNames> {
         let known = |known: &CachedListing| known.names.clone();
-        if let Some(names) = lock(&self.listings).get(&volume).map(known) {
+        if let Some(names) = self.listings.lock().get(&volume).map(known) {
             return names;
         }
         let stored = CachedListing {
             names: Arc::new(self.load(volume)),
-            next_refresh: Instant::now(),
+            next_refresh: mortar_sys::now(),
         };
         // An entry inserted in the meantime is newer.
-        known(lock(&self.listings).entry(volume).or_insert(stored))
+        known(self.listings.lock().entry(volume).or_insert(stored))
     }
 
     fn is_refresh_due(&self, volume: VolumeId) -> bool {
-        let known = lock(&self.listings);
+        let known = self.listings.lock();
         known
             .get(&volume)
-            .is_none_or(|it| it.next_refresh <= Instant::now())
+            .is_none_or(|it| it.next_refresh <= mortar_sys::now())
     }
 
     fn update(&self, volume: VolumeId, names: RootNames, took: Duration) -> io::Result<()> {
         let stored = self.store(volume, &names);
         let known = CachedListing {
             names: Arc::new(names),
-            next_refresh: Instant::now() + took * BACKOFF_FACTOR,
+            next_refresh: mortar_sys::now() + took * BACKOFF_FACTOR,
         };
-        lock(&self.listings).insert(volume, known);
+        self.listings.lock().insert(volume, known);
         stored
     }
 
@@ -98,11 +95,11 @@ impl RootListingCache {
     fn remove_deleted_volumes(&self, view: &View) {
         let is_there = |id: &VolumeId| view.volumes.values().any(|it| it.id[..] == id.0);
         let gone: Vec<VolumeId> = {
-            let known = lock(&self.listings);
+            let known = self.listings.lock();
             known.keys().filter(|id| !is_there(id)).copied().collect()
         };
         for id in gone {
-            lock(&self.listings).remove(&id);
+            self.listings.lock().remove(&id);
             if let Err(error) = fs::remove_file(self.file(id))
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -165,20 +162,17 @@ impl BrickHost {
         if !self.roots.is_refresh_due(id) {
             return;
         }
-        let root = RootReader {
-            host: self,
-            volume: (id, &volume.name),
-            set: layout.home_of(Gfid::ROOT),
-        };
-        let began = Instant::now();
-        let Some(seen) = root.attributes() else {
+        let home = layout.home_of(Gfid::ROOT);
+        let root = self.client_of_set((id, &volume.name), home, || Some(REQUEST_TIMEOUT));
+        let began = mortar_sys::now();
+        let Ok(seen) = root.attributes(Gfid::ROOT) else {
             return;
         };
         let counters = |it: &Object| (it.data_counter, it.attr_counter);
         if self.roots.listing(id).root.as_ref().map(counters) == Some(counters(&seen)) {
             return;
         }
-        let Some(names) = root.read_listing(seen) else {
+        let Ok(names) = read_listing(&root, seen) else {
             return debug!(
                 volume = volume.name,
                 "cannot read the root directory of the volume to refresh its cached listing"
@@ -191,86 +185,32 @@ impl BrickHost {
     }
 }
 
-/// Reads a volume's root directory from its home set.
-struct RootReader<'a> {
-    host: &'a BrickHost,
-    volume: (VolumeId, &'a str),
-    set: SetIndex,
-}
-
-impl RootReader<'_> {
-    fn call(&self, op: OpKind) -> Option<data::Result> {
-        let ops = vec![Op { op: Some(op) }];
-        let results =
-            self.host
-                .call_replica_set(self.volume, self.set, (ops, &[]), REQUEST_TIMEOUT)?;
-        results.into_iter().next()
+/// Reads the entries and ACLs of the volume's root directory, to be cached for when its replica set is
+/// down. If there are more than `NAMES_MAX` entries, keeps only subdirectories, up to that limit, and
+/// flags the listing as partial.
+///
+/// `root` holds the directory's attributes. They must be fetched before this call, so that the next poll
+/// detects a concurrent change.
+fn read_listing(client: &impl Client, root: Object) -> Result<RootNames, FsError> {
+    let mut entries: Vec<_> = client
+        .entries(ReadDir::first(Gfid::ROOT))
+        .collect::<Result<_, _>>()?;
+    let partial = entries.len() > NAMES_MAX;
+    if partial {
+        entries.retain(DirEntry::is_dir);
+        entries.truncate(NAMES_MAX);
     }
-
-    fn attributes(&self) -> Option<Object> {
-        let get = GetAttr {
-            gfid: Some(Gfid::ROOT),
-            ..GetAttr::default()
-        };
-        self.call(OpKind::Getattr(get))?.objects.first().copied()
-    }
-
-    /// Reads the entries and ACLs of the volume's root directory, to be cached for when its replica
-    /// set is down. Returns `None` if a request fails. If there are more than `NAMES_MAX` entries,
-    /// keeps only subdirectories, up to that limit, and flags the listing as partial.
-    ///
-    /// `root` holds the directory's attributes, which must be fetched before this call so that the
-    /// next poll detects a concurrent change.
-    fn read_listing(&self, root: Object) -> Option<RootNames> {
-        let mut entries = self.entries()?;
-        let partial = entries.len() > NAMES_MAX;
-        if partial {
-            entries.retain(|entry| entry.r#type << 12 == libc::S_IFDIR);
-            entries.truncate(NAMES_MAX);
-        }
-        let acl = |name: &'static str, bit: Presence| match root.presence & bit as u32 {
-            0 => Some(None),
-            _ => self.xattr(name).map(|value| Some(value.to_vec())),
-        };
-        Some(RootNames {
-            acl_access: acl("system.posix_acl_access", Presence::AclAccess)?,
-            acl_default: acl("system.posix_acl_default", Presence::AclDefault)?,
-            root: Some(root),
-            entries,
-            partial,
-        })
-    }
-
-    fn xattr(&self, name: &'static str) -> Option<Bytes> {
-        let get = GetXattr {
-            gfid: Some(Gfid::ROOT),
-            name: Bytes::from_static(name.as_bytes()),
-        };
-        match self.call(OpKind::Getxattr(get))?.ok {
-            Some(result::Ok::Bytes(value)) => Some(value),
-            _ => None,
-        }
-    }
-
-    fn entries(&self) -> Option<Vec<DirEntry>> {
-        let mut entries = Vec::new();
-        let mut page = ReadDir {
-            gfid: Some(Gfid::ROOT),
-            max_bytes: PAGE_BYTES,
-            ..ReadDir::default()
-        };
-        loop {
-            let Some(result::Ok::Readdir(listed)) = self.call(OpKind::Readdir(page.clone()))?.ok
-            else {
-                return None;
-            };
-            if let Some(last) = listed.entries.last() {
-                (page.after_hash, page.after_name) = (last.hash, last.name.clone());
-            }
-            entries.extend(listed.entries);
-            if listed.end {
-                return Some(entries);
-            }
-        }
-    }
+    let acl = |name: &[u8], bit: Presence| match root.presence & bit as u32 {
+        0 => Ok(None),
+        _ => client
+            .xattr(Gfid::ROOT, name)
+            .map(|value| Some(value.to_vec())),
+    };
+    Ok(RootNames {
+        acl_access: acl(b"system.posix_acl_access", Presence::AclAccess)?,
+        acl_default: acl(b"system.posix_acl_default", Presence::AclDefault)?,
+        root: Some(root),
+        entries,
+        partial,
+    })
 }

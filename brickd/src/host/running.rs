@@ -1,14 +1,15 @@
 //! Access to the table of running bricks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
+use brickd_distribute::Distributor;
+use brickd_replica::Replica;
 use mortar_common::BrickId;
 use mortar_proto::data::Hello;
+use mortar_sys::MutexGuard;
 
-use super::{BrickHost, lock};
-use crate::distribute::Distributor;
-use crate::replica::Replica;
+use super::BrickHost;
 
 impl BrickHost {
     /// Returns the running local brick that the connection handshake `hello` addresses, or an
@@ -39,6 +40,6 @@ impl BrickHost {
     }
 
     pub(super) fn lock_running(&self) -> MutexGuard<'_, HashMap<BrickId, Arc<Distributor>>> {
-        lock(&self.running)
+        self.running.lock()
     }
 }

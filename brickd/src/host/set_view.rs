@@ -6,14 +6,14 @@
 //! in those epochs sees the current epoch as a divergent branch, so its data is merged instead of
 //! being overwritten by a heal. Any other replica has none of those changes and simply follows.
 
+use brickd_replica::Replica;
+use brickd_replica::core::{RegistryView, Role, VotingMode};
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Command, Epoch, ReplicaSet, SetSoleSync, SoleSync, View, Volume};
 
 use super::BrickHost;
-use crate::replica::Replica;
-use crate::replica::core::{RegistryView, Role, VotingMode};
 
 impl BrickHost {
     /// Returns the epoch, epoch history and members of replica set `set`, for use by the replica on

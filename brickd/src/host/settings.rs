@@ -1,15 +1,14 @@
 //! Derives brick settings from a volume's registry entry.
 
+use brickd_distribute::{Purpose, Rebalance};
+use brickd_options::Options;
+use brickd_replica::BrickMove;
+use brickd_store::brick::{BrickIdentity, Reserve};
 use mortar_common::placement::Layout;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::registry::{self as reg, Limits, RebalanceStatus, Volume};
 use mortar_proto::wire::LEVEL_OPTIONS;
 use tracing::error;
-
-use crate::brick::{BrickIdentity, Reserve};
-use crate::distribute::{Purpose, Rebalance};
-use crate::options::Options;
-use crate::replica::BrickMove;
 
 /// Returns the volume's layout (the mapping of hash slots to replica sets), or `None` if the volume
 /// never had several sets or the layout is corrupt.
@@ -27,7 +26,7 @@ pub(super) fn layout_of(volume: &Volume) -> Option<Layout> {
 pub(super) fn limits_of(volume: &Volume, level: u32) -> Limits {
     let mut limits = volume.limits.unwrap_or_default();
     if level >= LEVEL_OPTIONS {
-        limits.xattr_bytes = crate::xattr_size::xattr_room(limits.xattr_bytes);
+        limits.xattr_bytes = brickd_store::xattr_size::xattr_room(limits.xattr_bytes);
     }
     limits
 }

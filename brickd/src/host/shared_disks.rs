@@ -4,7 +4,7 @@
 //! to the bricks of other sets. Migrating files one by one would instead turn every directory entry
 //! into a pointer and require handing over every open file and lock. The cost is that the set
 //! continues to exist and two sets share a disk. Each reports half of the disk's space (`per_set_share`
-//! in `replica/primary/plan/space.rs`).
+//! in `brickd/namespace/src/plan/space.rs`).
 //!
 //! A pool of only two hosts cannot move a set: the set has four replicas during the move, and a
 //! replica can continue standalone only if it has exactly one partner.
@@ -13,10 +13,10 @@ use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use brickd_store::brick::{Brick, BrickIdentity, SharedDisk};
 use mortar_common::VolumeId;
 
-use super::{BrickHost, lock};
-use crate::brick::{Brick, BrickIdentity, SharedDisk};
+use super::BrickHost;
 
 /// A brick opened by this process.
 pub(super) struct OpenBrick {
@@ -42,7 +42,7 @@ impl BrickHost {
     /// Recounts, for each open brick, how many replica sets of its volume share its disk. Each set
     /// reports only its share of the disk's space, so that the space is not counted twice.
     pub(super) fn update_shared_disk_counts(&self) {
-        let bricks = lock(&self.bricks);
+        let bricks = self.bricks.lock();
         let open = bricks.values().filter(|it| it.brick.strong_count() > 0);
         for brick in open.clone() {
             let beside = open.clone().filter(|other| {

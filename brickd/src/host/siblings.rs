@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use brickd_replica::Replica;
+use brickd_replica::core::{Pairing, Siblings, StandaloneChanges, VotingMode};
 use mortar_common::{BrickId, PeerId};
 use mortar_proto::registry::{BrickStatus, ReplicaSet, View, Volume};
 
 use super::BrickHost;
-use crate::replica::Replica;
-use crate::replica::core::{Pairing, Siblings, StandaloneChanges, VotingMode};
 
 impl BrickHost {
     /// Returns the state of the volume's other replica sets on this host, which set `index`

@@ -8,6 +8,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_options::{Options, merges_splits};
+use brickd_repair::heal::query::if_exists;
+use brickd_repair::heal::record::DirtyBatch;
+use brickd_repair::heal::{DirtyRecords, HealLog};
+use brickd_repair::split::merge::{MergeError, MergeParams, MergeStats, Merger};
+use brickd_repair::split::resolve::{
+    ResolutionPolicy, refuse_foreign_brick, refuse_versions_of_former_bricks, resolve, resolve_all,
+};
+use brickd_repair::split::routed::RoutedSurvivor;
+use brickd_repair::split::survivor::{RemoteSurvivor, Survivor};
+use brickd_replica::Replica;
+use brickd_replica::core::{Pairing, StandaloneChanges};
 use mortar_client::router::Router;
 use mortar_client::session::{MountInfo, Session};
 use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch};
@@ -19,20 +31,8 @@ use mortar_proto::data::{EpochRef, MergeEnd, SplitWork};
 use mortar_proto::registry::{ChangeQuotas, RescanQuotas, Volume, change_quotas, command};
 use tracing::{info, warn};
 
+use super::BrickHost;
 use super::volume_paths::VolumePaths;
-use super::{BrickHost, lock};
-use crate::heal::query::if_exists;
-use crate::heal::record::DirtyBatch;
-use crate::heal::{DirtyRecords, HealLog};
-use crate::options::{Options, merges_splits};
-use crate::replica::Replica;
-use crate::replica::core::{Pairing, StandaloneChanges};
-use crate::split::merge::{MergeError, MergeParams, MergeStats, Merger};
-use crate::split::resolve::{
-    ResolutionPolicy, refuse_foreign_brick, refuse_versions_of_former_bricks, resolve, resolve_all,
-};
-use crate::split::routed::RoutedSurvivor;
-use crate::split::survivor::{RemoteSurvivor, Survivor};
 
 /// I/O timeout for the requests of a merge or a conflict resolution.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,7 +81,7 @@ impl BrickHost {
         brick: BrickId,
     ) -> Option<String> {
         if merges_splits(volume) {
-            return lock(&self.merge_failures).get(&brick).cloned();
+            return self.merge_failures.lock().get(&brick).cloned();
         }
         let all = match volume.sets.len() {
             0 | 1 => "",
@@ -112,37 +112,35 @@ impl BrickHost {
         };
         let merges = replica.is_fenced_by_split_brain()
             && (merges_splits(volume) || self.is_fenced_without_changes(volume));
-        if !merges || !lock(&self.merging).insert(me) {
+        if !merges || !self.merging.lock().insert(me) {
             return;
         }
         let (host, replica) = (Arc::clone(self), Arc::clone(replica));
         let volume = volume.clone();
-        let spawned = std::thread::Builder::new()
-            .name("split-merge".to_owned())
-            .spawn(move || {
-                match host.merge(&volume, &replica, partner) {
-                    Ok(report) => {
-                        info!(
-                            volume = volume.name,
-                            report.brought,
-                            report.removed,
-                            report.conflicts,
-                            "split-brain merge complete: the changes that this brick made while \
+        let spawned = mortar_sys::spawn("split-merge", move || {
+            match host.merge(&volume, &replica, partner) {
+                Ok(report) => {
+                    info!(
+                        volume = volume.name,
+                        report.brought,
+                        report.removed,
+                        report.conflicts,
+                        "split-brain merge complete: the changes that this brick made while \
                              partitioned were applied to the serving replica"
-                        );
-                        lock(&host.merge_failures).remove(&me);
-                        host.rescan_quotas(&volume.name);
-                    }
-                    Err(error) => {
-                        info!(volume = volume.name, %error, "split-brain merge failed and will be retried");
-                        lock(&host.merge_failures).insert(me, error.status_note());
-                    }
+                    );
+                    host.merge_failures.lock().remove(&me);
+                    host.rescan_quotas(&volume.name);
                 }
-                lock(&host.merging).remove(&me);
-            });
+                Err(error) => {
+                    info!(volume = volume.name, %error, "split-brain merge failed and will be retried");
+                    host.merge_failures.lock().insert(me, error.status_note());
+                }
+            }
+            host.merging.lock().remove(&me);
+        });
         if let Err(error) = spawned {
             warn!(%error, "cannot spawn the split-brain merge thread");
-            lock(&self.merging).remove(&me);
+            self.merging.lock().remove(&me);
         }
     }
 
@@ -205,7 +203,10 @@ impl BrickHost {
             Some(changes) => changes.with_records(DirtyRecords::clone),
             None => {
                 let mut all = DirtyRecords::new();
-                all.require_comparison(crate::heal::CompareScope::All, &mut DirtyBatch::default());
+                all.require_comparison(
+                    brickd_repair::heal::CompareScope::All,
+                    &mut DirtyBatch::default(),
+                );
                 all
             }
         };

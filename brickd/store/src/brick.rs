@@ -47,41 +47,43 @@ pub mod store;
 mod sweep;
 mod volume_file;
 mod write_behind;
-mod xattr;
+pub(crate) mod xattr;
 
 #[cfg(test)]
 mod tests;
 
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
-use mortar_common::ProjectId;
 use mortar_common::link_dir::LinkDir;
-use mortar_common::{BrickId, Gfid, VolumeId};
-use mortar_proto::data::{Change, DiskSpace, Object, ReadDir, ReadDirPage, StatFs};
-use mortar_proto::data::{Usage, UsageTable};
+use mortar_common::{BrickId, Gfid, ProjectId, VolumeId};
+use mortar_proto::data::{
+    Change, DiskSpace, Object, ReadDir, ReadDirPage, StatFs, Usage, UsageTable,
+};
 use mortar_proto::registry::Limits;
+use mortar_sys::{Mutex, RwLock};
 use rustix::io::Errno;
-use std::os::fd::AsFd;
 
 use ballast::{Ballast, BallastUse};
 use dirty_spans::DirtySpanFile;
-pub use inner::SharedDisk;
 use inner::{Inner, ObjectLocks, disk_clock_ms};
-use inode_cache::{InodeCache, lock};
+use inode_cache::InodeCache;
 use link_locks::LinkLocks;
 use negative_cache::MissingHandles;
 use reclaim::ReclaimQueue;
 use records::Records;
+use volume_file::StateFile;
+use write_behind::WriteBehindQueue;
+
+pub use inner::SharedDisk;
 pub use reserve::{Reserve, SpaceClass, free_space_of};
 pub use store::{
     BrickError, DeletionCheck, ErrorContext, Freshness, HealSource, Store, StoredState,
 };
-use volume_file::StateFile;
-use write_behind::WriteBehindQueue;
 pub use xattr::is_brick_xattr;
 
 /// Identifies the volume, replica set and brick that a brick directory belongs to.
@@ -300,8 +302,8 @@ impl Drop for Brick {
         let last_applied = self.inner.last_applied.load(Ordering::Relaxed);
         let private = self.inner.private.as_fd();
         let usage = self.inner.accounting.totals();
-        lock(&self.inner.state).record_usage(usage);
-        let close = || lock(&self.inner.state).close(private, last_applied);
+        self.inner.state.lock().record_usage(usage);
+        let close = || self.inner.state.lock().close(private, last_applied);
         let closed = self.inner.retry_with_ballast(BallastUse::Metadata, close);
         if let Err(error) = closed {
             self.inner.fail("closing .mortar/volume", error);
@@ -361,7 +363,7 @@ fn build_inner(opened: prepare::OpenedBrick, reserve: Reserve) -> Result<Inner, 
         tasks: background::Tasks::default(),
         pending_sweep: Mutex::default(),
         inode_index: inode_index::InodeIndex::default(),
-        started: Instant::now(),
+        started: mortar_sys::now(),
     })
 }
 
@@ -506,14 +508,18 @@ impl Store for Brick {
     fn stored_state(&self) -> StoredState {
         StoredState {
             applied: self.applied(),
-            ..lock(&self.inner.state).stored(self.inner.last_applied.load(Ordering::Relaxed))
+            ..self
+                .inner
+                .state
+                .lock()
+                .stored(self.inner.last_applied.load(Ordering::Relaxed))
         }
     }
 
     fn store_state(&self, state: &StoredState) -> Result<(), BrickError> {
         let private = self.inner.private.as_fd();
         self.write_metadata("writing .mortar/volume", || {
-            lock(&self.inner.state).store(private, state)
+            self.inner.state.lock().store(private, state)
         })
     }
 
@@ -537,20 +543,28 @@ impl Store for Brick {
     }
 
     fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError> {
-        let done = lock(&self.inner.dirty_spans).read(self.inner.private.as_fd());
+        let done = self
+            .inner
+            .dirty_spans
+            .lock()
+            .read(self.inner.private.as_fd());
         self.map_errno("reading .mortar/touched", done)
     }
 
     fn write_dirty_span(&self, slot: u32, code: Option<u32>) -> Result<(), BrickError> {
         self.inner.check_failed()?;
-        let done = lock(&self.inner.dirty_spans).write(self.inner.private.as_fd(), slot, code);
+        let done = self
+            .inner
+            .dirty_spans
+            .lock()
+            .write(self.inner.private.as_fd(), slot, code);
         self.map_errno("writing .mortar/touched", done)
     }
 
     fn replace_dirty_spans(&self, codes: &[u32]) -> Result<(), BrickError> {
         let private = self.inner.private.as_fd();
         self.write_metadata("replacing .mortar/touched", || {
-            lock(&self.inner.dirty_spans).replace(private, codes)
+            self.inner.dirty_spans.lock().replace(private, codes)
         })
     }
 }

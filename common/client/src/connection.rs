@@ -1,10 +1,9 @@
 //! A blocking TCP connection from a client to a brick, with one request in flight at a time.
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::sync::LazyLock;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::{BrickId, Incarnation};
@@ -13,6 +12,8 @@ use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{Hello, PageCache, Reply, Request, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire;
+use mortar_sys::ProcessLocal;
+use mortar_sys::net::{SocketOption, TcpStream};
 
 use crate::view::BrickAddress;
 
@@ -158,8 +159,8 @@ impl Connection {
         };
         // With TLS, a relay needs a second round: the first with its host, the second with the brick's.
         loop {
-            let deadline = Instant::now() + HELLO_TIMEOUT;
-            let is_late = || Instant::now() >= deadline || should_cancel();
+            let deadline = mortar_sys::now() + HELLO_TIMEOUT;
+            let is_late = || mortar_sys::now() >= deadline || should_cancel();
             let started = dialer
                 .start(socket, Protocol::Data, &is_late)
                 .map_err(failed)?;
@@ -193,7 +194,7 @@ impl Connection {
         payload: &[&[u8]],
         should_cancel: ShouldCancel<'_>,
     ) -> Result<(Reply, Bytes), ConnectionError> {
-        let started = Instant::now();
+        let started = mortar_sys::now();
         let is_relayed = self.is_relayed;
         let relay_is_silent = || is_relayed && started.elapsed() >= RELAY_TIMEOUT;
         let should_cancel = || relay_is_silent() || should_cancel();
@@ -218,8 +219,7 @@ impl Connection {
         if outcome.is_err() {
             // Close with a reset. After a plain close, the kernel would go on retransmitting the
             // request and deliver it when a network partition ends.
-            let socket = socket2::SockRef::from(self.reader.get_ref().tcp());
-            let _ = socket.set_linger(Some(Duration::ZERO));
+            let _ = self.reader.get_ref().tcp().set(SocketOption::ResetOnClose);
         }
         let (reply, frame) = outcome.map_err(|source| self.exchange_error(source))?;
         let matches_request =
@@ -325,7 +325,7 @@ impl Connection {
     }
 }
 
-static IS_MOUNTED: AtomicBool = AtomicBool::new(false);
+static IS_MOUNTED: ProcessLocal<AtomicBool> = ProcessLocal::new(AtomicBool::default);
 
 /// Records that a host has admitted this process. From then on, no host treats it as a new mount.
 pub(crate) fn record_mount() {
@@ -334,7 +334,7 @@ pub(crate) fn record_mount() {
 
 /// Returns the handshake that identifies this process as a client of `volume`.
 pub(crate) fn client_hello(volume: &[u8]) -> Hello {
-    static PROCESS: LazyLock<Incarnation> = LazyLock::new(Incarnation::random);
+    static PROCESS: ProcessLocal<Incarnation> = ProcessLocal::new(Incarnation::random);
     Hello {
         from_incarnation: PROCESS.0,
         mounted: IS_MOUNTED.load(Ordering::Relaxed),
@@ -357,7 +357,7 @@ fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     );
     let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
     for address in addresses {
-        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+        match TcpStream::connect(address, CONNECT_TIMEOUT) {
             Ok(stream) => return Ok(stream),
             Err(error) => last = error,
         }
@@ -366,16 +366,14 @@ fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
 }
 
 fn configure_socket(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(POLL_INTERVAL))?;
-    stream.set_write_timeout(Some(POLL_INTERVAL))?;
-    let socket = socket2::SockRef::from(stream);
-    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(Duration::from_secs(1))
-        .with_retries(KEEPALIVE_PROBES);
-    socket.set_tcp_keepalive(&keepalive)
+    stream.set(SocketOption::ReadTimeout(Some(POLL_INTERVAL)))?;
+    stream.set(SocketOption::WriteTimeout(Some(POLL_INTERVAL)))?;
+    stream.set(SocketOption::UserTimeout(USER_TIMEOUT))?;
+    stream.set(SocketOption::Keepalive {
+        idle: KEEPALIVE_IDLE,
+        interval: Duration::from_secs(1),
+        probes: KEEPALIVE_PROBES,
+    })
 }
 
 /// Retries reads and writes across the socket's short timeouts until the caller cancels, so that a
@@ -435,6 +433,8 @@ impl Write for RetryingIo<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use std::net::TcpListener;
 
     use super::*;

@@ -1,6 +1,6 @@
 //! Leases, which keep the caches of all mounts coherent.
 //!
-//! A reply *grants* keys for the [`facts`] that it states. The client answers from them while the
+//! A reply *grants* keys for the [facts](mortar_proto::lease::facts) that it states. The client answers from them while the
 //! lease of its session runs. Before a change, the primary *recalls* the affected keys, and waits
 //! for each holder's acknowledgement or the end of its lease. Nothing is replicated or stored.
 //!
@@ -13,137 +13,13 @@
 //! | The kernel caches for no longer than the lease. | The kernel of a stopped client keeps answering. |
 //!
 //! This module has no threads or I/O, and takes the time as an argument. The primary's side is
-//! `brickd/src/replica/clients/lease_table.rs`.
+//! `brickd/namespace/src/lease_table.rs`.
 
 mod cache;
 mod directory;
-pub mod facts;
 mod kernel;
 mod local_opens;
-
-use mortar_common::Gfid;
-use mortar_common::placement::name_hash;
-use mortar_proto::data::Recall;
 
 pub use cache::{DirTimes, LeaseCache, Ticket};
 pub use kernel::{KernelAction, KernelDentry, KernelTask, KernelView};
 pub use local_opens::{LocalOpenId, LocalOpens, OpenFilter};
-
-/// The duration of a lease. It is part of the wire protocol.
-pub const TERM_MS: u64 = 500;
-
-/// Returns `CLOCK_BOOTTIME` in milliseconds. This clock is monotonic and keeps running during
-/// suspend.
-pub fn now_ms() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
-}
-
-/// The unit of a grant and of a recall. Colliding keys cause only needless recalls.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct LeaseKey {
-    /// Identifies an object.
-    pub scope: u64,
-    /// Identifies a part of it: see [`KeyKind`].
-    pub item: u64,
-}
-
-/// What a key covers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum KeyKind {
-    /// Every key of the session.
-    All = 0,
-    /// Attributes, xattrs and content.
-    Object = 1,
-    /// A directory's listing, times, size and link count.
-    Entries = 2,
-    /// All `Name` keys of a directory, which are granted only together with this key.
-    Names = 3,
-    /// The right to buffer changes to a file. Any use of the file by another session recalls it.
-    Write = 4,
-    /// One name in a directory, present or absent.
-    Name = 5,
-}
-
-impl LeaseKey {
-    /// The key of kind [`KeyKind::All`].
-    pub const ALL: LeaseKey = LeaseKey { scope: 0, item: 0 };
-
-    /// Returns the key of kind [`KeyKind::Object`].
-    pub fn object(gfid: Gfid) -> Self {
-        // A directory shares its scope with its pointer directory.
-        let scope = if gfid == Gfid::SPLIT {
-            gfid.lo
-        } else {
-            gfid.pointer(0).lo
-        };
-        LeaseKey {
-            scope,
-            item: KeyKind::Object as u64,
-        }
-    }
-
-    /// Returns the key of kind [`KeyKind::Entries`].
-    pub fn entries(directory: Gfid) -> Self {
-        LeaseKey {
-            item: KeyKind::Entries as u64,
-            ..Self::object(directory)
-        }
-    }
-
-    /// Returns the key of kind [`KeyKind::Names`].
-    pub fn names(directory: Gfid) -> Self {
-        LeaseKey {
-            item: KeyKind::Names as u64,
-            ..Self::object(directory)
-        }
-    }
-
-    /// Returns the key of kind [`KeyKind::Write`].
-    pub fn write(file: Gfid) -> Self {
-        LeaseKey {
-            item: KeyKind::Write as u64,
-            ..Self::object(file)
-        }
-    }
-
-    /// Returns the key of kind [`KeyKind::Name`].
-    pub fn name(directory: Gfid, name: &[u8]) -> Self {
-        let item = name_hash(Gfid::ROOT, name).max(KeyKind::Name as u64);
-        LeaseKey {
-            item,
-            ..Self::object(directory)
-        }
-    }
-
-    /// Returns the key that `recall` names.
-    pub fn of(recall: &Recall) -> Self {
-        LeaseKey {
-            scope: recall.scope,
-            item: recall.item,
-        }
-    }
-
-    /// Returns what the key covers.
-    pub fn kind(self) -> KeyKind {
-        let fixed = [
-            KeyKind::All,
-            KeyKind::Object,
-            KeyKind::Entries,
-            KeyKind::Names,
-            KeyKind::Write,
-        ];
-        fixed
-            .into_iter()
-            .find(|it| *it as u64 == self.item)
-            .unwrap_or(KeyKind::Name)
-    }
-
-    /// Returns whether a recall of this key also recalls `other`.
-    pub fn covers(self, other: LeaseKey) -> bool {
-        self == other
-            || self == Self::ALL
-            || self.scope == other.scope
-                && (self.kind(), other.kind()) == (KeyKind::Names, KeyKind::Name)
-    }
-}

@@ -5,11 +5,10 @@
 //! [`view`] watches the registry and provides the addresses of the bricks. A mount caches replies
 //! under a [`lease`].
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod connection;
 pub mod lease;
-mod op_target;
 pub mod router;
 pub mod session;
 pub mod view;
-
-pub use op_target::{cached_dentry_target, routing_target};

@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use foldhash::HashMap;
 use mortar_common::latency::Latencies;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::RootNames;
 use mortar_proto::registry::Quota;
+use mortar_sys::{HashMap, RwLock};
 
 use crate::session::open_state::OpenTable;
 use crate::session::{INITIAL_OPEN_TIMEOUT, MountInfo, Session};
@@ -79,7 +79,7 @@ impl Router {
             router.open_session(root, INITIAL_OPEN_TIMEOUT)?;
             return Ok(Arc::new(router));
         }
-        let until = Instant::now() + INITIAL_OPEN_TIMEOUT;
+        let until = mortar_sys::now() + INITIAL_OPEN_TIMEOUT;
         while let Err(problem) = router.open_session(root, PER_SET_OPEN_TIMEOUT) {
             let mut others = sets.iter().copied().filter(|set| *set != root);
             if others.any(|set| router.open_session(set, PER_SET_OPEN_TIMEOUT).is_ok()) {
@@ -89,7 +89,7 @@ impl Router {
                 );
                 break;
             }
-            if Instant::now() > until {
+            if mortar_sys::now() > until {
                 return Err(problem);
             }
         }
@@ -99,10 +99,7 @@ impl Router {
     fn open_session(&self, set: SetIndex, wait: Duration) -> Result<(), String> {
         let (view, mount) = (self.view.clone(), self.mount.clone());
         let session = Session::open_within(wait, view, set, mount)?;
-        let mut sessions = self
-            .sessions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.write();
         sessions.insert(set, session);
         crate::connection::record_mount();
         Ok(())
@@ -155,10 +152,7 @@ impl Router {
             return;
         }
         self.has_migrated.store(true, Ordering::Release);
-        let mut migrated = self
-            .migrated
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut migrated = self.migrated.write();
         if migrated.len() >= MIGRATED_MAX {
             migrated.clear();
         }
@@ -174,7 +168,7 @@ impl Router {
         if !self.has_migrated.load(Ordering::Acquire) {
             return None;
         }
-        let migrated = self.migrated.read().unwrap_or_else(PoisonError::into_inner);
+        let migrated = self.migrated.read();
         migrated.get(&gfid).copied()
     }
 
@@ -206,10 +200,7 @@ impl Router {
         if let Some(session) = self.existing_session(set) {
             return Ok(session);
         }
-        let mut sessions = self
-            .sessions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = self.sessions.write();
         if let Some(session) = sessions.get(&set) {
             return Ok(session.clone());
         }
@@ -255,7 +246,7 @@ impl Router {
 
     /// Returns all sessions created so far.
     pub fn sessions(&self) -> Vec<Arc<Session>> {
-        let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
+        let sessions = self.sessions.read();
         sessions.values().cloned().collect()
     }
 
@@ -297,7 +288,7 @@ impl Router {
     }
 
     fn existing_session(&self, set: SetIndex) -> Option<Arc<Session>> {
-        let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
+        let sessions = self.sessions.read();
         sessions.get(&set).cloned()
     }
 }

@@ -17,13 +17,14 @@ mod wait_policy;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use mortar_common::latency::Latencies;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Op};
+use mortar_sys::{Mutex, MutexGuard};
 
 use crate::connection::Connection;
 use crate::lease::LeaseCache;
@@ -33,11 +34,12 @@ use open_state::{OpenState, OpenTable};
 use page_caches::PageCaches;
 use route::Route;
 
-pub use call::{Call, CallReply, Idempotency, Precondition, Requester};
+pub use call::{Call, CallReply, Idempotency, Precondition};
 pub use callbacks::CallbackHandler;
 pub(crate) use heartbeats::Heartbeats;
 pub use incarnation::IncarnationNumber;
 pub use leases::{Caching, LocalOpen};
+pub use mortar_proto::Requester;
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
 /// How long a new mount waits for a serving brick.
@@ -166,7 +168,7 @@ impl Session {
         mount: MountInfo,
     ) -> Result<Arc<Session>, String> {
         let session = Session::unopened(view, set, mount);
-        let waiting = WaitPolicy::until(Instant::now() + wait);
+        let waiting = WaitPolicy::until(mortar_sys::now() + wait);
         match session.establish(&waiting) {
             Ok(incarnation) => {
                 session.set_incarnation(incarnation);
@@ -236,9 +238,7 @@ impl Session {
 
     fn open_in_background(self: &Arc<Self>) -> Result<(), String> {
         let weak = Arc::downgrade(self);
-        std::thread::Builder::new()
-            .name("opener".to_owned())
-            .spawn(move || establish::open_when_serving(&weak))
+        mortar_sys::spawn("opener", move || establish::open_when_serving(&weak))
             .map(drop)
             .map_err(|error| format!("cannot spawn the thread that opens the session: {error}"))
     }
@@ -260,7 +260,7 @@ impl Session {
     /// applications get EACCES. The pause between the heartbeats of an idle session is no silence.
     pub fn is_down(&self) -> bool {
         Duration::from_millis(self.route.silent_ms()) >= DOWN_AFTER
-            && self.liveness().is_overdue(crate::lease::now_ms())
+            && self.liveness().is_overdue(mortar_sys::now_ms())
     }
 
     /// Registers a callback that receives the files whose locks were lost when the session expired
@@ -331,7 +331,7 @@ impl Session {
     /// the primary to confirm; otherwise the session is left to expire. Pending and later calls
     /// then fail with ENOTCONN. Concurrent callers all block until the close has finished.
     pub fn close(&self) {
-        let mut closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut closed = self.closed.lock();
         if std::mem::replace(&mut *closed, true) {
             return;
         }
@@ -341,7 +341,7 @@ impl Session {
             vec![session_close()],
             Idempotency::Repeatable,
         );
-        let waiting = WaitPolicy::until(Instant::now() + CLOSE_TIMEOUT);
+        let waiting = WaitPolicy::until(mortar_sys::now() + CLOSE_TIMEOUT);
         if let Err(error) = self.call_with_policy(call, &waiting) {
             tracing::info!(
                 "the primary did not confirm the session close; the session will expire instead: \
@@ -353,21 +353,15 @@ impl Session {
     }
 
     fn set_incarnation(&self, incarnation: Arc<SessionIncarnation>) {
-        *self
-            .incarnation
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = incarnation;
+        *self.incarnation.lock() = incarnation;
     }
 
     fn liveness(&self) -> MutexGuard<'_, liveness::Liveness> {
-        self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
+        self.liveness.lock()
     }
 
     fn incarnation(&self) -> Arc<SessionIncarnation> {
-        self.incarnation
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.incarnation.lock().clone()
     }
 
     /// Returns this session's replica set as last reported by the registry (the cluster

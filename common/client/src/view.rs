@@ -16,14 +16,15 @@ mod watch;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{BrickId, values};
 use mortar_net::Dialer;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::{self, Peer, ReplicaSet, View, VolumeStatus};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 pub(crate) use channels::Channels;
 
@@ -136,7 +137,7 @@ pub struct ViewWatch {
 struct Shared {
     name: String,
     state: Mutex<State>,
-    changed: Condvar,
+    changed: Signal,
     /// Notified while a request waits for a layout that the followed peer has not sent.
     layout_overdue: tokio::sync::Notify,
     /// The volume's `server.root-squash`.
@@ -195,30 +196,26 @@ impl ViewWatch {
         let shared = Arc::new(Shared {
             name: name.to_owned(),
             state: Mutex::new(state),
-            changed: Condvar::new(),
+            changed: Signal::default(),
             layout_overdue: tokio::sync::Notify::new(),
             root_squash: AtomicBool::new(false),
             channels: Arc::new(Channels::new(dialer)),
         });
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let runtime = mortar_sys::runtime("cli", 0)?;
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let (for_thread, handle) = (shared.clone(), runtime.handle().clone());
-        let thread = std::thread::Builder::new()
-            .name("view".to_owned())
-            .spawn(move || {
-                runtime.block_on(async {
-                    tokio::select! {
-                        () = watch::watch_forever(&for_thread, &bootstrap) => {}
-                        never = async {
-                            peer_addresses::discover_overrides(&for_thread, &bootstrap).await;
-                            std::future::pending::<std::convert::Infallible>().await
-                        } => match never {},
-                        _ = stopped => {}
-                    }
-                });
-            })?;
+        let thread = mortar_sys::spawn("view", move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    () = watch::watch_forever(&for_thread, &bootstrap) => {}
+                    never = async {
+                        peer_addresses::discover_overrides(&for_thread, &bootstrap).await;
+                        std::future::pending::<std::convert::Infallible>().await
+                    } => match never {},
+                    _ = stopped => {}
+                }
+            });
+        })?;
         Ok(ViewWatch {
             shared,
             is_pool_member: OnceLock::new(),
@@ -235,13 +232,13 @@ impl ViewWatch {
     /// # Errors
     /// Returns a message if no host sends a view within `timeout`, or if access is denied.
     pub fn wait_first(&self, timeout: Duration) -> Result<Volume, String> {
-        let deadline = Instant::now() + timeout;
+        let deadline = mortar_sys::now() + timeout;
         let mut state = self.shared.lock();
         loop {
             if let Some(volume) = &state.volume {
                 return Ok(volume.clone());
             }
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(mortar_sys::now());
             if left.is_zero() || state.is_denied() {
                 return Err(state
                     .denial
@@ -249,7 +246,7 @@ impl ViewWatch {
                     .or(state.last_error.clone())
                     .unwrap_or_else(|| "no peer of the pool is responding".to_owned()));
             }
-            state = wait(&self.shared.changed, state, left);
+            state = self.shared.changed.wait_timeout(state, left);
         }
     }
 
@@ -295,21 +292,6 @@ impl ViewWatch {
     pub fn is_retired(&self, set: SetIndex) -> bool {
         matches!(&self.shared.lock().volume, Some(Volume::Present(it)) if it.layout.is_retired(set))
     }
-
-    /// Blocks until the version of the volume's state exceeds `version` or `timeout` elapses, and
-    /// returns the current version.
-    pub fn wait_newer(&self, version: u64, timeout: Duration) -> u64 {
-        let deadline = Instant::now() + timeout;
-        let mut state = self.shared.lock();
-        while state.version <= version {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
-            state = wait(&self.shared.changed, state, left);
-        }
-        state.version
-    }
 }
 
 impl Drop for ViewWatch {
@@ -324,20 +306,9 @@ impl Drop for ViewWatch {
     }
 }
 
-fn wait<'a, T>(
-    condvar: &Condvar,
-    guard: std::sync::MutexGuard<'a, T>,
-    timeout: Duration,
-) -> std::sync::MutexGuard<'a, T> {
-    condvar
-        .wait_timeout(guard, timeout)
-        .unwrap_or_else(PoisonError::into_inner)
-        .0
-}
-
 impl Shared {
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> mortar_sys::MutexGuard<'_, State> {
+        self.state.lock()
     }
 
     /// Applies a registry view (a snapshot of the cluster configuration) received from a peer.

@@ -4,14 +4,16 @@ mod enroll;
 mod grpc;
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use mortar_sys::{Mutex, MutexGuard};
 use rustls::{ClientConfig, ClientConnection};
 
 use crate::tls::{self, Configs, Protocol};
 use crate::verify::ServerCheck;
 use crate::{Key, KeyDir, KeyError, Socket, Trust};
-pub use grpc::{AsyncSocket, root_cause};
+
+pub use grpc::root_cause;
 
 /// The credentials for outgoing connections. Clones share them. The default uses plaintext.
 #[derive(Clone, Debug, Default)]
@@ -118,6 +120,6 @@ impl Dialer {
     }
 
     fn mode(&self) -> MutexGuard<'_, Mode> {
-        self.mode.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mode.lock()
     }
 }

@@ -4,6 +4,8 @@
 //! only that it holds a key: its rights are registry entries under the key's [`Fingerprint`]. Neither
 //! side checks host names or validity periods, so DNS and clocks decide nothing.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod authority;
 mod dialer;
 mod key;
@@ -15,7 +17,7 @@ pub mod tls;
 mod token;
 mod verify;
 
-pub use dialer::{AsyncSocket, Dialer, root_cause};
+pub use dialer::{Dialer, root_cause};
 pub use key::{Fingerprint, Key, KeyError};
 pub use key_dir::KeyDir;
 pub use socket::Socket;

@@ -3,11 +3,11 @@
 mod records;
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use mortar_sys::net::{SocketOption, TcpStream};
 use rustls::{Connection, ServerConfig, ServerConnection};
 
 use crate::Fingerprint;
@@ -24,10 +24,10 @@ pub struct Socket {
     tls: Option<Arc<Records>>,
 }
 
-impl From<TcpStream> for Socket {
-    fn from(tcp: TcpStream) -> Self {
+impl<T: Into<TcpStream>> From<T> for Socket {
+    fn from(tcp: T) -> Self {
         Socket {
-            tcp: Arc::new(tcp),
+            tcp: Arc::new(tcp.into()),
             tls: None,
         }
     }
@@ -78,28 +78,23 @@ impl Socket {
     /// Returns whether there is neither input nor an EOF to read. Does not block.
     pub fn is_idle(&self) -> bool {
         // Unlike a peek, a poll does not contend for the socket's lock.
-        rustix::io::retry_on_intr(|| {
-            poll(
-                &mut [PollFd::new(&*self.tcp, PollFlags::IN)],
-                Some(&Timespec::default()),
-            )
-        }) == Ok(0)
+        matches!(self.tcp.poll(Some(Duration::ZERO)), Ok(false))
             && !self.tls.as_ref().is_some_and(|it| it.has_input())
     }
 
-    /// See [`TcpStream::shutdown`].
+    /// Calls shutdown(2).
     pub fn shutdown(&self, how: Shutdown) -> io::Result<()> {
         self.tcp.shutdown(how)
     }
 
-    /// See [`TcpStream::set_read_timeout`]. After a timeout, no complete record is buffered.
+    /// See [`SocketOption::ReadTimeout`]. After a timeout, no complete record is buffered.
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        self.tcp.set_read_timeout(timeout)
+        self.tcp.set(SocketOption::ReadTimeout(timeout))
     }
 
-    /// See [`TcpStream::set_write_timeout`].
+    /// See [`SocketOption::WriteTimeout`].
     pub fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
-        self.tcp.set_write_timeout(timeout)
+        self.tcp.set(SocketOption::WriteTimeout(timeout))
     }
 
     /// Returns a reader for the first message of a connection. It polls `is_late` at least once per

@@ -8,12 +8,12 @@ mod task;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use mortar_common::Signal;
 use tracing::warn;
+
+use crate::{Mutex, MutexGuard, ProcessLocal, Signal};
 
 pub use task::Task;
 
@@ -26,10 +26,10 @@ const SPAWN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Job = Box<dyn FnOnce() + Send>;
 
-static POOL: LazyLock<Pool> = LazyLock::new(|| Pool {
+static POOL: ProcessLocal<Pool> = ProcessLocal::new(|| Pool {
     state: Mutex::default(),
     timers_changed: Signal::default(),
-    origin: Instant::now(),
+    origin: crate::now(),
 });
 
 struct Pool {
@@ -56,7 +56,7 @@ pub fn spawn(job: impl FnOnce() + Send + 'static) {
     state.queue.push_front(Box::new(job));
     if POOL.wake_worker(state).is_err() {
         // The timer thread retries.
-        spawn_at(Instant::now(), || ());
+        spawn_at(crate::now(), || ());
     }
 }
 
@@ -89,7 +89,7 @@ fn spawn_at(due: Instant, job: impl FnOnce() + Send + 'static) {
 }
 
 fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    let spawned = thread::Builder::new().name(name.to_owned()).spawn(body);
+    let spawned = crate::spawn(name, body);
     spawned
         .map(drop)
         .inspect_err(|error| warn!(%error, "cannot spawn a worker thread; will retry"))
@@ -97,7 +97,7 @@ fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Re
 
 impl Pool {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn wake_worker(&'static self, mut state: MutexGuard<'_, State>) -> std::io::Result<()> {
@@ -121,7 +121,7 @@ impl Pool {
                 state = self.lock();
             }
             state.idle.push(me.clone());
-            let idle_since = Instant::now();
+            let idle_since = crate::now();
             while let Some(at) = state.idle.iter().rposition(|it| it.id() == me.id()) {
                 let Some(left) = IDLE_TIMEOUT.checked_sub(idle_since.elapsed()) else {
                     state.idle.remove(at);
@@ -139,7 +139,7 @@ impl Pool {
         let mut watch: Option<(Instant, u64)> = None;
         let mut state = self.lock();
         loop {
-            let now = Instant::now();
+            let now = crate::now();
             while let Some(timer) = state.timers.first_entry().filter(|it| it.key().0 <= now) {
                 let job = timer.remove();
                 state.queue.push_back(job);
@@ -155,13 +155,13 @@ impl Pool {
                     Ok(()) => STALL_TIMEOUT,
                     Err(_) => SPAWN_RETRY_DELAY,
                 };
-                watch = Some((Instant::now() + delay, started));
+                watch = Some((crate::now() + delay, started));
                 state = self.lock();
             }
             let next_timer = state.timers.keys().next().map(|it| it.0);
             state = match next_timer.into_iter().chain(watch.map(|it| it.0)).min() {
                 Some(due) => {
-                    let left = due.saturating_duration_since(Instant::now());
+                    let left = due.saturating_duration_since(crate::now());
                     self.timers_changed.wait_timeout(state, left)
                 }
                 None => self.timers_changed.wait(state),

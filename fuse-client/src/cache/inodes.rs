@@ -8,12 +8,11 @@
 //! objects share these 64 random bits, the collision is detected and the second one is refused.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use foldhash::HashMap;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, Presence};
+use mortar_sys::{HashMap, Mutex, MutexGuard};
 
 use super::{Attrs, NodeId};
 
@@ -124,7 +123,7 @@ impl Inodes {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             root,
             attribute_timeout,
-            started: Instant::now(),
+            started: mortar_sys::now(),
             count: AtomicUsize::new(1),
             boxed: AtomicUsize::new(0),
             swept_ms: AtomicU64::new(0),
@@ -248,18 +247,18 @@ impl Inodes {
     /// Records that an open file has migrated to the replica set `home` (set index + 1), so that
     /// late replies from its old set are ignored.
     pub fn migrated(&self, gfid: Gfid, home: u32) {
-        let mut moved = self.migrated.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = self.migrated.lock();
         if moved.len() >= MIGRATIONS_MAX {
             moved.clear();
         }
-        moved.insert(self.node(gfid), (home, Instant::now()));
+        moved.insert(self.node(gfid), (home, mortar_sys::now()));
     }
 
     /// Returns whether `attrs` are a late reply from the replica set that a file has migrated away
     /// from, and must therefore be ignored. A reply is late if its request was sent (`sent_at`)
     /// before this mount detected the migration.
     fn is_from_previous_set(&self, attrs: &Attrs, sent_at: Instant) -> bool {
-        let moved = self.migrated.lock().unwrap_or_else(PoisonError::into_inner);
+        let moved = self.migrated.lock();
         let moved = moved.get(&NodeId(attrs.ino));
         moved.is_some_and(|(home, seen_at)| attrs.home != *home && sent_at <= *seen_at)
     }
@@ -423,7 +422,7 @@ impl Inodes {
             reported: inode.cached.as_ref().and_then(|known| known.reported),
             attrs,
             sent_at,
-            received_at: Instant::now(),
+            received_at: mortar_sys::now(),
             expired: false,
         };
         match &mut inode.cached {
@@ -457,11 +456,7 @@ impl Inodes {
             return;
         }
         for shard in &self.shards {
-            for inode in shard
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .values_mut()
-            {
+            for inode in shard.lock().values_mut() {
                 if inode
                     .cached
                     .as_ref()
@@ -476,9 +471,7 @@ impl Inodes {
 
     fn shard(&self, node: NodeId) -> MutexGuard<'_, HashMap<NodeId, Inode>> {
         let at = (node.0 >> 8) as usize % SHARDS;
-        self.shards[at]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shards[at].lock()
     }
 }
 

@@ -5,9 +5,9 @@
 //! attributes on every access to a file.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use mortar_sys::Mutex;
 
 use super::{Attrs, NodeId};
 
@@ -44,7 +44,7 @@ impl XattrCache {
     /// was the same as in `attrs` when it was cached. `None` is a cache miss; `Some(None)` means
     /// that the attribute does not exist.
     pub fn get(&self, node: NodeId, name: &[u8], attrs: &Attrs) -> Option<Option<Bytes>> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock();
         let entry = entries.get(&(node, Box::from(name)))?;
         (entry.version == version(attrs)).then(|| entry.value.clone())
     }
@@ -59,7 +59,7 @@ impl XattrCache {
         {
             return;
         }
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX {
             entries.clear();
         }
@@ -104,7 +104,7 @@ mod tests {
         let attrs = Attrs::default();
         for node in 0..3 * ENTRIES_MAX as u64 {
             cache.put(NodeId(node), b"user.a", &attrs, None);
-            assert!(cache.entries.lock().unwrap().len() <= ENTRIES_MAX);
+            assert!(cache.entries.lock().len() <= ENTRIES_MAX);
         }
         let long = Bytes::from(vec![0; VALUE_BYTES_MAX + 1]);
         cache.put(NodeId(1), b"user.long", &attrs, Some(long));

@@ -1,7 +1,7 @@
 //! Handles the callbacks that primaries send to this mount.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_client::lease::KernelTask;
 use mortar_client::session::{CallbackHandler, WaitPolicy};
@@ -47,13 +47,13 @@ impl CallbackHandler for MountCallbacks {
             // After a timeout, the primary repeats the recall.
             let _ = fs
                 .write_behind
-                .flush(Some(file), |_| WaitPolicy::until(Instant::now()));
+                .flush(Some(file), |_| WaitPolicy::until(mortar_sys::now()));
         }
     }
 
     fn session_with(&self, set: SetIndex) -> Option<u64> {
         let session = self.fs.upgrade()?.router.session_with(set).ok()?;
-        let waiting = WaitPolicy::until(Instant::now() + SESSION_OPEN_TIMEOUT);
+        let waiting = WaitPolicy::until(mortar_sys::now() + SESSION_OPEN_TIMEOUT);
         session.wire_id(&waiting).ok()
     }
 }

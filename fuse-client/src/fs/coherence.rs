@@ -1,12 +1,11 @@
 //! Leases, cached listings, kernel cache invalidation, and recovery from stale dentries.
 
 pub(super) mod dentry_revalidation;
-pub(super) mod estale_retries;
 pub mod invalidations;
 pub(super) mod kernel_timeouts;
 pub(super) mod leased_reads;
 pub(super) mod listing_cache;
 pub(super) mod moved_dirs;
-pub(super) mod path_retries;
 pub mod recalls;
 pub(super) mod removed_dirs;
+pub(super) mod syscall_retries;

@@ -7,14 +7,14 @@
 //! pages that it reads.
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use mortar_common::{FsError, Signal};
+use mortar_client::session::caller_is_dying;
+use mortar_common::FsError;
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::request::{Operation, Request};
 use crate::cache::NodeId;
-use mortar_client::session::caller_is_dying;
 
 /// Interval at which a blocked read checks whether its caller was killed.
 const KILL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -77,7 +77,7 @@ impl BufferedWrites {
         while in_flight.iter().any(|write| {
             write.node == request.node && write.bytes.start < end && offset < write.bytes.end
         }) {
-            let began = Instant::now();
+            let began = mortar_sys::now();
             in_flight = self.ended.wait_timeout(in_flight, KILL_CHECK_INTERVAL);
             if began.elapsed() >= KILL_CHECK_INTERVAL {
                 drop(in_flight);
@@ -91,9 +91,7 @@ impl BufferedWrites {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<FileRange>> {
-        self.in_flight
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock()
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Instant;
 
 use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
@@ -292,8 +291,7 @@ impl Handler {
         let then = Box::new(move || {
             // The invalidation thread must not block on a brick. If the spawn fails, the dropped
             // responder replies EIO.
-            let thread = std::thread::Builder::new().name("seek".to_owned());
-            if let Err(error) = thread.spawn(seek_and_reply) {
+            if let Err(error) = mortar_sys::spawn("seek", seek_and_reply) {
                 tracing::warn!(%error, "cannot spawn a thread for lseek (SEEK_DATA/SEEK_HOLE); returning EIO");
             }
         });
@@ -323,12 +321,12 @@ impl Handler {
 
 impl RequestHandler for Handler {
     fn serve(&self, mut request: Request<'_>, response: impl Responder) {
-        let (kind, began) = (request.op.kind(), Instant::now());
+        let (kind, began) = (request.op.kind(), mortar_sys::now());
         let response = InodeFilter {
             inner: response,
             width: self.inode_width,
         };
-        let response = StaleFilter::new(response, self.fs.path_retries(), &request);
+        let response = StaleFilter::new(response, self.fs.retries(), &request);
         let permitted = match self.fs.squashes_root() {
             true => apply_root_squash(&self.fs, &mut request),
             false => Ok(()),

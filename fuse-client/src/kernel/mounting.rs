@@ -143,7 +143,7 @@ fn has_selinux() -> bool {
 /// which would add a context switch to each.
 pub(super) fn wait_for_unmount(device: &OwnedFd) {
     loop {
-        std::thread::sleep(UNMOUNT_POLL_INTERVAL);
+        mortar_sys::sleep(UNMOUNT_POLL_INTERVAL);
         let mut fds = [PollFd::new(device, PollFlags::empty())];
         match rustix::event::poll(&mut fds, Some(&ZERO_TIMEOUT)) {
             Err(rustix::io::Errno::INTR) => {}

@@ -39,9 +39,10 @@ use decode::{Body, DecodeError, Message};
 use device::{Channel, Received};
 use interrupts::Interrupts;
 use notifier::Notifier;
-pub use notifier::recall_notifier;
 use reader_role::ReaderRole;
 use responder::PendingReply;
+
+pub use notifier::recall_notifier;
 
 /// The built-in FUSE loop, initialized and ready to run.
 pub struct OwnLoop<S> {
@@ -121,8 +122,7 @@ impl<S: RequestHandler> OwnLoop<S> {
             };
             channel.set_nonblocking()?;
             let shared = self.shared.clone();
-            let thread = std::thread::Builder::new().name(format!("fuse-{number}"));
-            threads.push(thread.spawn(move || {
+            threads.push(mortar_sys::spawn(&format!("fuse-{number}"), move || {
                 shared.read_and_serve(&channel).inspect_err(|error| {
                     tracing::error!(
                         "cannot read from /dev/fuse; this worker thread exits: {error}"

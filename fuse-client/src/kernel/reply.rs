@@ -17,6 +17,7 @@ pub const BLOCK_BYTES: u32 = 128 << 10;
 
 /// The reply to one FUSE request.
 #[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are those of FUSE")]
 pub enum Reply {
     /// The request failed.
     Error(FsError),

@@ -34,6 +34,7 @@ impl Request<'_> {
 
 /// A FUSE operation and its arguments.
 #[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are those of FUSE")]
 pub enum Operation<'a> {
     Lookup {
         name: &'a [u8],

@@ -2,7 +2,7 @@
 //!
 //! - A request through a file handle has no path to retry. Its file is gone because the session
 //!   that held it open was lost, or because a split-brain merge replaced it.
-//! - A path retry that spans the loss of a session gets no third attempt ([`PathRetries`]).
+//! - A path retry that spans the loss of a session gets no third attempt ([`SyscallRetries`]).
 //!
 //! fstat(2), fchmod(2) and similar calls arrive without a handle. They are indistinguishable from
 //! path operations, which need ESTALE, so they still return ESTALE.
@@ -14,7 +14,7 @@ use mortar_common::FsError;
 use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
 use crate::cache::NodeId;
-use crate::fs::{DirSink, Interrupt, PathRetries};
+use crate::fs::{DirSink, Interrupt, SyscallRetries};
 
 /// How a request addresses its inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ impl Access {
 /// Wraps a responder and replaces ESTALE with EIO where the kernel cannot retry the request.
 pub(super) struct StaleFilter<A> {
     inner: A,
-    retries: Arc<PathRetries>,
+    retries: Arc<SyscallRetries>,
     thread: u32,
     node: NodeId,
     access: Access,
@@ -62,7 +62,7 @@ pub(super) struct StaleFilter<A> {
 }
 
 impl<A> StaleFilter<A> {
-    pub(super) fn new(inner: A, retries: &Arc<PathRetries>, request: &Request<'_>) -> Self {
+    pub(super) fn new(inner: A, retries: &Arc<SyscallRetries>, request: &Request<'_>) -> Self {
         StaleFilter {
             inner,
             retries: Arc::clone(retries),
@@ -93,16 +93,23 @@ impl<A: Responder> Responder for StaleFilter<A> {
                 *error = match access {
                     Access::Handle => FsError::Io,
                     Access::Resolution | Access::Resolved => {
-                        self.retries.stale(self.thread, self.node)
+                        let losses = self.retries.session_losses();
+                        self.retries
+                            .record(self.thread, |it, _| it.error_for_missing(self.node, losses))
                     }
                 };
             }
             (Reply::Entry(_), Access::Resolution) => {
-                self.retries.looked_up(self.thread, self.session_losses);
+                self.retries
+                    .with(self.thread, |it, _| it.looked_up(self.session_losses));
             }
-            (Reply::Created { entry, .. }, _) => self.retries.created(self.thread, entry.node),
+            (Reply::Created { entry, .. }, _) => self
+                .retries
+                .record(self.thread, |it, _| it.created(entry.node)),
             (_, Access::Resolution) => {}
-            (_, Access::Handle | Access::Resolved) => self.retries.finished(self.thread),
+            (_, Access::Handle | Access::Resolved) => {
+                self.retries.with(self.thread, |it, _| it.resolved())
+            }
         }
         self.inner.complete(reply);
     }

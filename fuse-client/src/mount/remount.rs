@@ -1,7 +1,7 @@
 //! `mount -o remount`: changes the flags of an existing mount. The running client is not notified,
 //! because the kernel enforces all of these flags itself.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
@@ -30,12 +30,12 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
         ));
     }
     let flags = remount_flags(options);
-    let start = Instant::now();
+    let start = mortar_sys::now();
     loop {
         match mount_remount(&options.mount_point, flags, c"") {
             Ok(()) => return Ok(()),
             Err(Errno::BUSY) if start.elapsed() < BUSY_TIMEOUT => {
-                std::thread::sleep(BUSY_RETRY_INTERVAL)
+                mortar_sys::sleep(BUSY_RETRY_INTERVAL)
             }
             Err(Errno::BUSY) => {
                 return Err(format!(

@@ -1,6 +1,8 @@
 //! Black-box tests of the client: the real binary and a real FUSE mount, backed by an in-memory
 //! replica set.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
 mod aio;
 mod direct;
 mod failover;

@@ -2,8 +2,9 @@
 //! the client caches those whose keys it is granted.
 
 use mortar_common::Gfid;
-use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{self, DirEntry, Object, Op, ReadDir, ReadDirPage, RenameMode, result};
+
+use crate::data::op::Op as OpKind;
+use crate::data::{self, DirEntry, Object, Op, ReadDir, ReadDirPage, RenameMode, result};
 
 /// The object that a name refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +54,8 @@ impl Target {
         })
     }
 
-    pub(super) fn of_entry(entry: &DirEntry) -> Option<Target> {
+    /// Returns the object that a listed entry refers to.
+    pub fn of_entry(entry: &DirEntry) -> Option<Target> {
         let home = entry.object.map_or(entry.home, |it| it.home);
         Some(Target {
             gfid: entry.gfid?,
@@ -61,11 +63,6 @@ impl Target {
             home,
         })
     }
-}
-
-/// Returns whether `object` is a directory.
-pub fn is_directory(object: &Object) -> bool {
-    object.mode & libc::S_IFMT == libc::S_IFDIR
 }
 
 /// Returns the facts in the `results` of `ops`. Omits results that a later operation may outdate.

@@ -281,7 +281,7 @@ fn decode_token(bytes: &[u8]) -> OpResult {
 fn is_read_phase() -> bool {
     const CYCLE_MS: u64 = 4_000;
     const READ_PHASE_MS: u64 = 1_500;
-    mortar_client::lease::now_ms() % CYCLE_MS < READ_PHASE_MS
+    mortar_sys::now_ms() % CYCLE_MS < READ_PHASE_MS
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use brickd::replica::core::{Core, Role};
+use brickd_replica::core::{Core, Role};
 use mortar_proto::data::Recorded;
 
 use super::faults::CLIENT_RUNOUT_MS;

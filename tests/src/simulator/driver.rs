@@ -6,22 +6,24 @@ mod apply_queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use brickd::brick::HealSource;
-use brickd::brick::store::StoredState;
-use brickd::heal::PageCacheId;
-use brickd::heal::journal::EvictionInfo;
-use brickd::replica::clients::session_state::SessionTable as Sessions;
-use brickd::replica::core::{Command, Core, DeathCause, Role, Timing};
-use brickd::replica::heal_tracker::HealTracker;
-use brickd::replica::keys::KeyQueue;
-use brickd::replica::primary::times::ChangeClock;
+use brickd_namespace::keys::KeyQueue;
+use brickd_namespace::session_state::SessionTable as Sessions;
+use brickd_repair::heal::PageCacheId;
+use brickd_repair::heal::journal::EvictionInfo;
+use brickd_replica::core::{Command, Core, DeathCause, Role, Timing};
+use brickd_replica::heal_tracker::HealTracker;
+use brickd_replica::primary::times::ChangeClock;
+use brickd_store::brick::HealSource;
+use brickd_store::brick::store::StoredState;
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use mortar_common::Incarnation;
 use mortar_proto::data::EpochRef;
 
 use super::Bug;
 use super::heal::Heal;
-use super::heal_store::{FILES, HealStore};
 use super::message::{Cell, Change, Event, HostNo, Key, PeerMessage, Request, Stored};
+use super::registers::FILES;
 use super::split::Merge;
 use super::world::{KEYS, World};
 
@@ -46,7 +48,7 @@ pub struct ReplicaDriver {
     /// The disk contents that are guaranteed to survive a power cut.
     pub durable: Disk,
     /// The on-disk heal log.
-    pub records: Arc<HealStore>,
+    pub records: Arc<MemBrick>,
     /// Number of power cuts of the host so far.
     pub boots: u64,
     pub stored: StoredState,
@@ -113,7 +115,7 @@ pub struct Job {
 
 impl ReplicaDriver {
     pub fn new(host: HostNo) -> Self {
-        let records = Arc::new(HealStore::default());
+        let records = Arc::new(MemBrick::new(Tree::new()));
         let disk = Disk {
             cells: vec![Cell::default(); KEYS as usize],
         };
@@ -133,7 +135,7 @@ impl ReplicaDriver {
 }
 
 impl VolatileState {
-    fn new(host: HostNo, records: &Arc<HealStore>, boots: u64) -> Self {
+    fn new(host: HostNo, records: &Arc<MemBrick>, boots: u64) -> Self {
         let writer = PageCacheId {
             boot: boots.to_string(),
             mount: 1,
@@ -243,7 +245,8 @@ impl World {
                 }
             }
             self.replicas[host].boots += 1;
-            self.replicas[host].records.lose_power(&mut self.random);
+            let keep = |unsynced: usize| self.random.between(0, unsynced as u64) as usize;
+            self.replicas[host].records.lose_records(keep);
             let replica = &mut self.replicas[host];
             replica.durable = replica.disk.clone();
         }

@@ -1,6 +1,6 @@
 //! Schedules, injects and clears the simulated faults.
 
-use brickd::replica::core::DeathCause;
+use brickd_replica::core::DeathCause;
 
 use super::Bug;
 use super::message::{ClientNo, Event, HostNo};

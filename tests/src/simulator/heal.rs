@@ -3,21 +3,21 @@
 
 use std::ops::Range;
 
-use brickd::heal::dirty::DirtyState;
-use brickd::heal::footprint::{Footprint, StaleMetadata};
-use brickd::heal::journal::EvictionInfo;
-use brickd::heal::links::EntryBinding;
-use brickd::heal::record::DirtyBatch;
-use brickd::heal::{DirtyRecords, HealLog};
-use brickd::replica::core::{ChangeAck, Core, Role, WaitFor};
-use brickd::replica::heal_tracker::Ordered;
+use brickd_repair::heal::dirty::DirtyState;
+use brickd_repair::heal::footprint::{Footprint, StaleMetadata};
+use brickd_repair::heal::journal::EvictionInfo;
+use brickd_repair::heal::links::EntryBinding;
+use brickd_repair::heal::record::DirtyBatch;
+use brickd_repair::heal::{DirtyRecords, HealLog};
+use brickd_replica::core::{ChangeAck, Core, Role, WaitFor};
+use brickd_replica::heal_tracker::Ordered;
 use mortar_common::{BrickId, Gfid, Incarnation};
 
 use super::Bug;
-use super::heal_store::{
+use super::message::{Cell, Change, Event, HostNo, Key, Step, StreamMessage};
+use super::registers::{
     bytes_of, dirty_registers, key_of_name, keys_of, name_of, object_of, product_change,
 };
-use super::message::{Cell, Change, Event, HostNo, Key, Step, StreamMessage};
 use super::world::{KEYS, World};
 
 /// Maximum number of heal changes sent in one step.
@@ -399,7 +399,7 @@ impl World {
     pub fn sync(&mut self, host: HostNo) {
         let replica = &mut self.replicas[host];
         replica.durable = replica.disk.clone();
-        replica.records.sync();
+        replica.records.sync_records();
     }
 
     /// Executes and acknowledges each requested sync on `host` whose preceding changes are all

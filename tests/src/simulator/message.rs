@@ -1,9 +1,8 @@
 //! The simulator's data types: registers, changes, messages and events.
 
+use brickd_replica::core::{ChangeAck, ProposalOutcome, RegistryView};
 use mortar_proto::data::{CopyState, CopySynced, EpochRef, Recorded, SessionState, Time};
 use mortar_proto::registry::Epoch;
-
-use brickd::replica::core::{ChangeAck, ProposalOutcome, RegistryView};
 
 /// Index of a host. Hosts with a replica come first.
 pub type HostNo = usize;

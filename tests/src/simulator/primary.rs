@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use brickd::replica::core::{ChangeAck, Command, Core, NotServing, Role, WaitFor};
+use brickd_replica::core::{ChangeAck, Command, Core, NotServing, Role, WaitFor};
 use mortar_common::BrickId;
 use mortar_proto::data::{CopySynced, EpochRef};
 
 use super::Bug;
 use super::driver::Job;
-use super::heal_store::{keys_of, object_of, product_change};
 use super::message::{
     Change, ClientOp, HostNo, Key, Outcome, PeerMessage, ReplyBody, Request, Step, StreamMessage,
 };
+use super::registers::{keys_of, object_of, product_change};
 use super::world::World;
 
 impl World {

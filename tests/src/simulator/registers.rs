@@ -1,27 +1,21 @@
-//! Adapts a simulated replica to the product's heal log: an in-memory record store, and the mapping
-//! from register changes to the product's change types.
+//! Maps the changes of a simulated replica's registers to the product's change types.
 //!
 //! Registers `0..FILES` are file blocks, two per file. The others are entries of the root
 //! directory.
 
-use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use brickd::brick::{BrickError, HealSource, Store, StoredState};
-use brickd::heal::DirtyRecords;
+use brickd_repair::heal::DirtyRecords;
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid};
-use mortar_proto::data;
+use mortar_common::Gfid;
 use mortar_proto::data::change::Step as Does;
 use mortar_proto::data::{
-    CreateStep, FallocateStep, FsyncStep, HealDataStep, HealNameStep, HealObjectStep, Lock,
-    LockStep, LockType, Object, ReadDir, ReadDirPage, RenameStep, SessionEndStep, SessionOpenStep,
-    SettledStep, StatFs, SyncStep, UnlinkStep, WriteStep, Xattr,
+    self, CreateStep, FallocateStep, FsyncStep, HealDataStep, HealNameStep, HealObjectStep, Lock,
+    LockStep, LockType, RenameStep, SessionEndStep, SessionOpenStep, SettledStep, SyncStep,
+    UnlinkStep, WriteStep,
 };
 
 use super::message::{Change, Key, Step};
-use super::random::Random;
 use super::world::KEYS;
 
 /// Registers below this number are file blocks.
@@ -224,171 +218,4 @@ pub fn dirty_registers(dirty: &DirtyRecords) -> Vec<bool> {
         }
     }
     found
-}
-
-/// A record file, and the number of its records that are guaranteed to survive a power cut.
-#[derive(Debug, Default)]
-struct File {
-    records: Vec<Vec<u8>>,
-    durable: usize,
-}
-
-/// The simulated `.mortar/heal` directory of one replica. It survives process restarts.
-#[derive(Debug, Default)]
-pub struct HealStore(Mutex<BTreeMap<String, File>>);
-
-impl HealStore {
-    /// Simulates a power cut: each file keeps only a random prefix of its unsynced records.
-    pub fn lose_power(&self, random: &mut Random) {
-        for file in self.lock().values_mut() {
-            let unsynced = (file.records.len() - file.durable) as u64;
-            let left = file.durable + random.between(0, unsynced) as usize;
-            file.records.truncate(left);
-            file.durable = left;
-        }
-    }
-
-    /// Makes all written records durable.
-    pub fn sync(&self) {
-        for file in self.lock().values_mut() {
-            file.durable = file.records.len();
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, File>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn unsupported<T>() -> Result<T, BrickError> {
-    Err(BrickError::Refused {
-        what: "nothing that the heal index asks for".to_owned().into(),
-        error: FsError::NotSupported,
-    })
-}
-
-impl Store for HealStore {
-    fn append_record(&self, name: &str, record: &[u8], durable: bool) -> Result<(), BrickError> {
-        let mut files = self.lock();
-        let file = files.entry(name.to_owned()).or_default();
-        file.records.push(record.to_vec());
-        if durable {
-            file.durable = file.records.len();
-        }
-        Ok(())
-    }
-    fn read_records(&self, name: &str) -> Result<Vec<Vec<u8>>, BrickError> {
-        let files = self.lock();
-        Ok(files
-            .get(name)
-            .map_or(Vec::new(), |file| file.records.clone()))
-    }
-    fn replace_records(&self, name: &str, records: &[Vec<u8>]) -> Result<(), BrickError> {
-        let mut files = self.lock();
-        if records.is_empty() {
-            files.remove(name);
-        } else {
-            let file = File {
-                records: records.to_vec(),
-                durable: records.len(),
-            };
-            files.insert(name.to_owned(), file);
-        }
-        Ok(())
-    }
-    fn record_files(&self) -> Result<Vec<String>, BrickError> {
-        Ok(self.lock().keys().cloned().collect())
-    }
-    fn apply(&self, _: &data::Change, _: &[u8]) -> Result<(), BrickError> {
-        unsupported()
-    }
-    fn object(&self, _: Gfid) -> Result<Object, BrickError> {
-        unsupported()
-    }
-    fn lookup(&self, _: Gfid, _: &[u8]) -> Result<Object, BrickError> {
-        unsupported()
-    }
-    fn read_link(&self, _: Gfid) -> Result<Bytes, BrickError> {
-        unsupported()
-    }
-    fn read(&self, _: Gfid, _: u64, _: u32, _: &mut Vec<u8>) -> Result<(), BrickError> {
-        unsupported()
-    }
-    fn read_dir(&self, _: &ReadDir) -> Result<ReadDirPage, BrickError> {
-        unsupported()
-    }
-    fn is_empty_dir(&self, _: Gfid) -> Result<bool, BrickError> {
-        unsupported()
-    }
-    fn parent_of_dir(&self, _: Gfid) -> Result<Gfid, BrickError> {
-        unsupported()
-    }
-    fn get_xattr(&self, _: Gfid, _: &[u8]) -> Result<Bytes, BrickError> {
-        unsupported()
-    }
-    fn list_xattr(&self, _: Gfid) -> Result<Bytes, BrickError> {
-        unsupported()
-    }
-    fn seek(&self, _: Gfid, _: u64, _: bool) -> Result<u64, BrickError> {
-        unsupported()
-    }
-    fn stat_fs(&self) -> Result<StatFs, BrickError> {
-        unsupported()
-    }
-    fn sync_all(&self) -> Result<(), BrickError> {
-        unsupported()
-    }
-    fn stored_state(&self) -> StoredState {
-        StoredState::default()
-    }
-    fn store_state(&self, _: &StoredState) -> Result<(), BrickError> {
-        unsupported()
-    }
-    fn prefetch(&self, _: Gfid, _: u64) {}
-    fn check(&self) -> Result<(), BrickError> {
-        Ok(())
-    }
-    // Dirty time spans are not modelled. Where the product would use them, everything is compared.
-    fn read_dirty_spans(&self) -> Result<Option<Vec<(u32, u32)>>, BrickError> {
-        Ok(None)
-    }
-    fn write_dirty_span(&self, _: u32, _: Option<u32>) -> Result<(), BrickError> {
-        Ok(())
-    }
-    fn replace_dirty_spans(&self, _: &[u32]) -> Result<(), BrickError> {
-        Ok(())
-    }
-}
-
-impl HealSource for HealStore {
-    fn drop_page_cache(&self, _gfid: Gfid, _offset: u64, _len: u64) {}
-
-    fn heal_object(&self, _: Gfid) -> Result<HealObjectStep, BrickError> {
-        unsupported()
-    }
-    fn host_labels(&self, _: Gfid) -> Result<Vec<Xattr>, BrickError> {
-        unsupported()
-    }
-    fn next_extent(&self, _: Gfid, _: u64) -> Result<Option<(u64, u64, bool)>, BrickError> {
-        unsupported()
-    }
-    fn checksum(&self, _: Gfid, _: u64, _: u64) -> Result<u64, BrickError> {
-        unsupported()
-    }
-    fn find_paths(&self, _: &[Gfid], _: usize) -> HashMap<Gfid, String> {
-        HashMap::new()
-    }
-    fn each_handle(
-        &self,
-        _: &dyn Fn(u32) -> bool,
-        _: &mut dyn FnMut(Gfid) -> bool,
-    ) -> Result<(), BrickError> {
-        unsupported()
-    }
-    fn set_aside_orphans(&self) -> Result<usize, BrickError> {
-        unsupported()
-    }
-    fn orphans(&self) -> Result<Vec<Gfid>, BrickError> {
-        unsupported()
-    }
 }

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use brickd_replica::core::{ProposalOutcome, RegistryView, VotingMode};
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
-
-use brickd::replica::core::{ProposalOutcome, RegistryView, VotingMode};
 
 use super::Bug;
 use super::message::{EpochProposal, Event, HostNo};

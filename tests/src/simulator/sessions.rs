@@ -1,15 +1,14 @@
 //! The simulated driver's session handling: retried requests, rejections, locks and expiry. The
 //! session state itself is the product's.
 
-use brickd::replica::clients::session_state::{CacheLookup, RequestDisposition, SessionStatus};
-use brickd::replica::core::Role;
-use brickd::replica::primary::sessions::SESSION_TIMEOUT;
+use brickd_namespace::session_state::{CacheLookup, RequestDisposition, SessionStatus};
+use brickd_replica::core::Role;
 use mortar_common::SessionId;
 
 use super::Bug;
 use super::driver::ReplicaDriver;
-use super::heal_store::{lock_of, locked_object};
 use super::message::{Cell, Change, ClientOp, HostNo, Key, Outcome, ReplyBody, Request, Step};
+use super::registers::{lock_of, locked_object};
 use super::world::{KEYS, World};
 
 /// The driver uses only one slot per session.
@@ -197,7 +196,7 @@ impl World {
         if now.saturating_sub(checked_ms) > PAUSE_THRESHOLD_MS || core.may_read(now).is_err() {
             memory.sessions.reset_idle_time(now);
         }
-        let limit_ms = SESSION_TIMEOUT.as_millis() as u64;
+        let limit_ms = brickd_replica::core::Timing::default().session_timeout_ms;
         for session in memory.sessions.idle_sessions(now, limit_ms) {
             if self.replicas[host].memory.ending.insert(session.0) {
                 let step = Step::End(session.0);

@@ -4,15 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use brickd::heal::dirty::Link;
-use brickd::replica::core::{Core, Role};
+use brickd_repair::heal::dirty::Link;
+use brickd_replica::core::{Core, Role};
 use mortar_common::{Gfid, Incarnation};
 use mortar_proto::data::change::Step as Does;
 use mortar_proto::data::{RenameStep, SetAttrStep, UnlinkStep};
 
 use super::Bug;
-use super::heal_store::{FILES, keys_of, name_of, object_of};
 use super::message::{Cell, Event, HostNo, Key, Step};
+use super::registers::{FILES, keys_of, name_of, object_of};
 use super::world::{KEYS, World};
 
 /// Flag bit that distinguishes a merge session from client sessions.

@@ -1,6 +1,6 @@
 //! Handles the messages between replicas, and opens and closes replication streams.
 
-use brickd::replica::core::{Core, DeathCause, Role};
+use brickd_replica::core::{Core, DeathCause, Role};
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
 

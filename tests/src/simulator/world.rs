@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use brickd::replica::primary::times::{Clocks, Position};
+use brickd_replica::primary::times::{Clocks, Position};
 use mortar_proto::data::{EpochRef, Time};
 
 use super::check::Operation;

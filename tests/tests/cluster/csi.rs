@@ -169,14 +169,15 @@ fn quotas_cannot_be_disabled_under_a_claim() {
 }
 
 #[test]
-fn two_hundred_claims_leave_nothing_behind() {
+fn deleted_claims_leave_nothing_behind() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "node"]);
     cluster.bootstrap_sets(&["gfs01", "gfs02", "gfs03"], 2, 2);
     let kubelet = Kubelet::start(&cluster, "node");
     let names =
         |dir: &Path| BTreeSet::from_iter(fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()));
-    let claims =
-        Vec::from_iter((0..200).map(|it| kubelet.create(&format!("pvc-{it}"), 1 << 20).unwrap()));
+    let claims = Vec::from_iter(
+        (0..scale::pick(40, 200)).map(|it| kubelet.create(&format!("pvc-{it}"), 1 << 20).unwrap()),
+    );
     let before = names(&kubelet.dir);
     for claim in claims.iter().step_by(scale::pick(20, 1)) {
         kubelet.stage(claim);

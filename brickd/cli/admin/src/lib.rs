@@ -4,23 +4,30 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use brickd_pool::admin::{MESSAGE_BYTES_MAX, PORT};
 use hyper_util::rt::TokioIo;
 use mortar_net::{Dialer, KeyDir, root_cause};
-use mortar_proto::control::Empty;
 use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::security_client::SecurityClient;
-use mortar_proto::registry::View;
+use mortar_proto::control::{Empty, VolumeQuotaRequest};
+use mortar_proto::registry::{Quota, View};
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::Failure;
-use super::gluster::xml::Element;
-use super::grammar::{Global, host_and_port};
-use super::prompt::Prompter;
-use brickd::admin::MESSAGE_BYTES_MAX;
-
 /// Timeout for connecting to a brickd.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The error message of a failed command: one sentence, though gluster's wording may put the cause
+/// on a second line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Failure(pub String);
+
+impl From<brickd_pool::admin::Refusal> for Failure {
+    fn from(refusal: brickd_pool::admin::Refusal) -> Self {
+        Failure(refusal.0)
+    }
+}
 
 /// The address of a brickd.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,15 +39,6 @@ pub enum BrickdAddress {
 }
 
 impl BrickdAddress {
-    /// Returns the brickd address selected by the global flags: `--host` if given, otherwise the
-    /// admin socket.
-    pub fn from_flags(global: &Global) -> Self {
-        match &global.host {
-            Some(host) => BrickdAddress::Host(host.clone()),
-            None => BrickdAddress::Socket(global.socket.clone()),
-        }
-    }
-
     /// Opens a gRPC channel to the brickd, with a timeout of `limit`.
     ///
     /// # Errors
@@ -73,41 +71,31 @@ pub fn unreachable(address: &BrickdAddress, why: &str) -> Failure {
     ))
 }
 
-/// The connection settings of one CLI invocation: brickd address and request timeout.
-pub struct Session<'a> {
-    global: &'a Global,
-    timeout: Duration,
+/// How to reach a brickd. Each request opens its own connection.
+pub struct Admin {
+    /// Where it listens.
+    pub address: BrickdAddress,
+    /// This host's keys, for a secured pool.
+    pub key_dir: PathBuf,
+    /// The timeout of each request.
+    pub timeout: Duration,
 }
 
-impl<'a> Session<'a> {
-    /// Creates a CLI session from the global flags, without connecting.
-    pub fn new(global: &'a Global) -> Self {
-        Session {
-            global,
-            timeout: Duration::from_secs(global.timeout),
-        }
-    }
-
-    /// Returns the handler for confirmation prompts, as selected by `--mode`.
-    pub fn prompter(&self) -> Prompter {
-        Prompter::new(self.global.mode)
+impl Admin {
+    /// Sends one quota action, and returns the quota that it concerns.
+    pub async fn quota(&self, request: VolumeQuotaRequest) -> Result<Option<Quota>, Failure> {
+        let reply = self
+            .call(self.client().await?.volume_quota(request))
+            .await?;
+        reply
+            .done
+            .filter(|it| it.failed)
+            .map_or(Ok(reply.quota), |it| Err(Failure(it.message)))
     }
 
     /// Returns the registry's state as the brickd knows it.
     pub async fn view(&self) -> Result<View, Failure> {
         self.call(self.client().await?.get_view(Empty {})).await
-    }
-
-    /// With `--xml`, fetches the registry's state for the ids of the peers, and returns what `build`
-    /// makes of it.
-    pub async fn xml(
-        &self,
-        build: impl FnOnce(&View) -> Element,
-    ) -> Result<Option<Element>, Failure> {
-        Ok(match self.global.xml {
-            true => Some(build(&self.view().await?)),
-            false => None,
-        })
     }
 
     /// Connects to brickd and returns a client for its admin service.
@@ -121,14 +109,14 @@ impl<'a> Session<'a> {
     }
 
     async fn channel(&self) -> Result<Channel, Failure> {
-        let address = BrickdAddress::from_flags(self.global);
-        let connected = address
-            .connect(&self.global.key_dir, CONNECT_TIMEOUT.min(self.timeout))
+        let connected = self
+            .address
+            .connect(&self.key_dir, CONNECT_TIMEOUT.min(self.timeout))
             .await;
         connected.map_err(|why| self.unreachable(&why))
     }
 
-    /// Awaits the reply to a gRPC call for at most `--timeout`, and converts errors to user-facing
+    /// Awaits the reply to a gRPC call for at most the timeout, and converts errors to user-facing
     /// messages.
     pub async fn call<T>(
         &self,
@@ -154,10 +142,11 @@ impl<'a> Session<'a> {
     }
 
     fn unreachable(&self, why: &str) -> Failure {
-        unreachable(&BrickdAddress::from_flags(self.global), why)
+        unreachable(&self.address, why)
     }
 }
 
+/// Opens a gRPC channel to the Unix socket `path`.
 pub async fn connect_unix(path: &Path) -> Result<Channel, String> {
     let path = path.to_owned();
     let connector = service_fn(move |_| {
@@ -181,4 +170,17 @@ async fn connect_tcp(host: &str, key_dir: &Path) -> Result<Channel, String> {
     let dialer = Dialer::for_client(KeyDir::new(key_dir)).map_err(|it| it.to_string())?;
     dialer.refresh(&endpoint).await?;
     dialer.channel(&endpoint).await
+}
+
+/// Converts `HOST[:PORT]` to a connectable address, adding the default port if none is given and
+/// brackets around a bare IPv6 address.
+pub fn host_and_port(host: &str) -> String {
+    let port_of = |text: &str| text.parse::<u16>().is_ok();
+    match host.rsplit_once(':') {
+        Some((name, port)) if port_of(port) && (!name.contains(':') || name.ends_with(']')) => {
+            host.to_owned()
+        }
+        Some(_) if !host.starts_with('[') => format!("[{host}]:{PORT}"),
+        _ => format!("{host}:{PORT}"),
+    }
 }

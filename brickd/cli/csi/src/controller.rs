@@ -4,7 +4,9 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
+use mortar_admin::{Admin, BrickdAddress};
 use mortar_common::name::check_entry_name;
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::csi::controller_server::Controller;
@@ -17,8 +19,6 @@ use tonic::{Request, Response, Status};
 
 use super::requests::{PATH, Pool, VOLUME, check_access, entry, required};
 use super::{RpcResult, capabilities};
-use crate::connect::Session;
-use crate::grammar::Global;
 
 /// The parent of all claims in a volume.
 const CLAIMS_DIR: &str = "/csi";
@@ -26,11 +26,10 @@ const DEFAULT_BYTES: u64 = 1 << 30;
 /// The limit of the CSI specification. A longer id omits the name.
 const ID_BYTES_MAX: usize = 128;
 /// How long one server may take before the next is tried.
-const SERVER_TIMEOUT_SECS: u64 = 20;
+const SERVER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Provisioner {
     pub state_dir: PathBuf,
-    pub global: Global,
 }
 
 impl Provisioner {
@@ -41,13 +40,12 @@ impl Provisioner {
     ) -> Result<Option<Quota>, Status> {
         let (pool, mut failures) = (Pool::from_secret(secret, &self.state_dir)?, Vec::new());
         for host in &pool.hosts {
-            let global = Global {
-                host: Some(format!("{host}:{}", pool.port)),
+            let admin = Admin {
+                address: BrickdAddress::Host(format!("{host}:{}", pool.port)),
                 key_dir: pool.key_dir.clone(),
-                timeout: SERVER_TIMEOUT_SECS,
-                ..self.global.clone()
+                timeout: SERVER_TIMEOUT,
             };
-            match crate::quota::send(request.clone(), &Session::new(&global)).await {
+            match admin.quota(request.clone()).await {
                 Ok(quota) => return Ok(quota),
                 Err(failure) => failures.push(failure.0),
             }

@@ -2,17 +2,21 @@
 //!
 //! The driver is stateless: claims are in the registry, and mounts in the kernel's mount table.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod controller;
 mod mounter;
 mod mounts;
 mod node;
 mod requests;
 
+use std::convert::Infallible;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::{Args, ValueEnum};
+use mortar_admin::Failure;
 use mortar_proto::csi::controller_server::ControllerServer;
 use mortar_proto::csi::identity_server::{Identity, IdentityServer};
 use mortar_proto::csi::mounter_server::MounterServer;
@@ -25,9 +29,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
-
-use super::grammar::Global;
-use super::{Failure, Report};
 
 const DRIVER_NAME: &str = "csi.mortar";
 
@@ -70,25 +71,24 @@ impl Role {
     }
 }
 
-/// Serves until SIGTERM.
-pub async fn run(args: CsiArgs, global: &Global) -> Result<Report, Failure> {
+/// Serves until SIGTERM, and then exits the process.
+pub async fn run(args: CsiArgs) -> Result<Infallible, Failure> {
     let socket = args.role.socket(&args.state_dir);
-    let served = serve(args, global).await;
+    let served = serve(args).await;
     served.map_err(|why| Failure(format!("csi: cannot serve {}: {why}", socket.display())))?;
     // Dropping the runtime would wait for calls that hang on an unavailable volume.
     std::process::exit(0)
 }
 
-async fn serve(args: CsiArgs, global: &Global) -> Result<(), tower::BoxError> {
+async fn serve(args: CsiArgs) -> Result<(), tower::BoxError> {
     let state_dir = std::path::absolute(args.state_dir)?;
     mortar_common::private::directory(&state_dir)?;
     let listener = listen(&args.role.socket(&state_dir))?;
     let server = Server::builder().add_service(IdentityServer::new(Plugin));
     let server = match args.role {
-        Role::Controller => server.add_service(ControllerServer::new(controller::Provisioner {
-            state_dir,
-            global: global.clone(),
-        })),
+        Role::Controller => {
+            server.add_service(ControllerServer::new(controller::Provisioner { state_dir }))
+        }
         Role::Node => {
             mounter::offer_client(&state_dir);
             let id = args.node_id.unwrap_or_else(|| {

@@ -2,6 +2,7 @@
 //! so this service has one of its own, which an upgrade leaves running.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,10 +23,12 @@ pub fn offer_client(state_dir: &Path) {
     let staged = offered.with_extension("new");
     let copied = fs::copy(OWN_PROGRAM, &staged).and_then(|_| fs::File::open(&staged)?.sync_all());
     if let Err(error) = copied.and_then(|()| fs::rename(&staged, &offered)) {
-        crate::print_status(&format!(
+        // The log may be gone.
+        let _ = writeln!(
+            std::io::stderr(),
             "cannot write {}, so new mounts may use an older client: {error}",
             offered.display()
-        ));
+        );
     }
 }
 

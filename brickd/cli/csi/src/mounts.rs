@@ -4,9 +4,10 @@ use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fuse_client::mounts::{self, FS_TYPE, Mount};
+use mortar_sys::Mutex;
 use rustix::fs::{CWD, StatVfs};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags};
@@ -28,12 +29,7 @@ pub struct BusyPath {
 impl BusyPaths {
     pub fn claim(&self, path: &str) -> Result<BusyPath, Status> {
         let path = canonical(path)?;
-        match self
-            .0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(path.clone())
-        {
+        match self.0.lock().insert(path.clone()) {
             true => Ok(BusyPath {
                 all: Arc::clone(&self.0),
                 path,
@@ -60,10 +56,7 @@ impl BusyPath {
 
 impl Drop for BusyPath {
     fn drop(&mut self) {
-        self.all
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&self.path);
+        self.all.lock().remove(&self.path);
     }
 }
 

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mortar_admin::connect_unix;
 use mortar_proto::csi::mounter_client::MounterClient;
 use mortar_proto::csi::node_server::Node;
 use mortar_proto::csi::{
@@ -18,7 +19,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::mounts::{self, BusyPaths, failure, live_mount, mounted_at};
 use super::requests::{PATH, Pool, Protection, VOLUME, check_access, entry, required};
 use super::{Role, RpcResult, capabilities};
-use crate::connect::connect_unix;
 
 /// A mount that takes longer to answer is abnormal. A failover is shorter.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,10 +1,10 @@
 //! Termination signals such as Ctrl-C, which interrupt the demo's waits immediately.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mortar_common::Signal;
+use mortar_sys::{Mutex, MutexGuard, Signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -29,12 +29,12 @@ impl Interruption {
         let interruption = Arc::new(Interruption::default());
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;
         let shared = Arc::clone(&interruption);
-        std::thread::spawn(move || {
+        mortar_sys::spawn("signals", move || {
             for _ in signals.forever() {
                 *shared.lock() = State::Interrupted;
                 shared.changed.notify_all();
             }
-        });
+        })?;
         Ok(interruption)
     }
 
@@ -70,6 +70,6 @@ impl Interruption {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

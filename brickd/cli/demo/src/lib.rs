@@ -4,6 +4,8 @@
 //! directory. Everything is removed afterwards, also after Ctrl-C or a failure, unless `--keep` is
 //! given.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod compare;
 mod interruption;
 mod pool;
@@ -55,7 +57,7 @@ pub fn run(args: &DemoArgs) -> Result<(), String> {
     let args = args.clone();
     // A thread blocked on a FUSE mount handles no signals, so the main thread must never access the
     // mount.
-    let demo_thread = std::thread::Builder::new().spawn(move || run_and_clean_up(&args));
+    let demo_thread = mortar_sys::spawn("demo", move || run_and_clean_up(&args));
     let demo_thread =
         demo_thread.map_err(|error| format!("cannot spawn the demo thread: {error}"))?;
     demo_thread
@@ -223,7 +225,7 @@ fn heal(pool: &mut Pool, victim: usize, steps: &mut StepLog) -> Result<(), Strin
         "brickd on {} is back online",
         pool.hosts()[victim]
     ));
-    let began = Instant::now();
+    let began = mortar_sys::now();
     while pool.out_of_sync_bricks()? > 0 {
         if began.elapsed() > HEAL_TIMEOUT {
             return Err(format!(
@@ -242,7 +244,7 @@ fn compare_bricks(pool: &Pool, steps: &mut StepLog) -> Result<(), String> {
     for set in 0..pool.sets() {
         let compare = || compare::directories(&pool.brick_path(0, set), &pool.brick_path(1, set));
         // A brick writes back the latest timestamps only after a short idle period.
-        let began = Instant::now();
+        let began = mortar_sys::now();
         let mut compared = compare()?;
         while matches!(compared, Comparison::Different(_)) && began.elapsed() < SETTLE_TIMEOUT {
             pool.interruption().wait(Duration::from_millis(200))?;
@@ -275,12 +277,12 @@ struct StepLog {
 impl StepLog {
     fn begin() -> Self {
         StepLog {
-            last: Instant::now(),
+            last: mortar_sys::now(),
         }
     }
 
     fn report(&mut self, what: &str) {
         println!("{:>8.2} s  {what}", self.last.elapsed().as_secs_f64());
-        self.last = Instant::now();
+        self.last = mortar_sys::now();
     }
 }

@@ -1,7 +1,6 @@
 //! The demo's processes: three brickd and a FUSE client, all started from this executable.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
@@ -10,13 +9,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use brickd::daemon::DEFAULT_PORT;
 use fuse_client::mounts;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 use super::interruption::Interruption;
-use brickd::daemon::DEFAULT_PORT;
 
 /// Timeout for a process to start or exit.
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -75,9 +74,10 @@ impl Pool {
     /// fails and the demo can exit.
     fn watch_for_hangs(&self) {
         let (interruption, mount_point) = (Arc::clone(&self.interruption), self.mount_point());
-        std::thread::spawn(move || {
+        // Without the thread, only a hung demo is harder to interrupt.
+        let _ = mortar_sys::spawn("hangs", move || {
             interruption.wait_until_interrupted();
-            std::thread::sleep(HANG_GRACE);
+            mortar_sys::sleep(HANG_GRACE);
             let _ = unmount(mount_point, UnmountFlags::FORCE);
         });
     }
@@ -147,7 +147,7 @@ impl Pool {
             .spawn()
             .map_err(|error| format!("cannot start brickd: {error}"))?;
         self.peers[peer] = Some(child);
-        let began = Instant::now();
+        let began = mortar_sys::now();
         while self.mortar_on_peer(peer, &["peer", "status"]).is_err() {
             if began.elapsed() > PROCESS_TIMEOUT {
                 return Err(format!("brickd on {host} did not respond after starting"));
@@ -214,10 +214,10 @@ impl Pool {
             .spawn()
             .map_err(|error| format!("cannot start the FUSE client: {error}"))?;
         let client = self.client.insert(client);
-        let deadline = Instant::now() + PROCESS_TIMEOUT;
+        let deadline = mortar_sys::now() + PROCESS_TIMEOUT;
         let mount_point = self.dir.join(MOUNT_POINT);
         while mounts::at(&mount_point).is_ok_and(|mount| mount.is_none()) {
-            if !matches!(client.try_wait(), Ok(None)) || Instant::now() > deadline {
+            if !matches!(client.try_wait(), Ok(None)) || mortar_sys::now() > deadline {
                 let error_output = fs::read_to_string(&words).unwrap_or_default();
                 return Err(format!("cannot mount the volume: {}", error_output.trim()));
             }
@@ -330,10 +330,10 @@ impl Drop for Pool {
             let _ = unmount(mount_point, flags);
             // Stop the client before the bricks, so that it can close its session with them.
             terminate(client);
-            wait_or_kill(client, Instant::now() + PROCESS_TIMEOUT);
+            wait_or_kill(client, mortar_sys::now() + PROCESS_TIMEOUT);
         }
         self.peers.iter().flatten().for_each(terminate);
-        let deadline = Instant::now() + PROCESS_TIMEOUT;
+        let deadline = mortar_sys::now() + PROCESS_TIMEOUT;
         for child in self.peers.iter_mut().flatten() {
             wait_or_kill(child, deadline);
         }
@@ -359,7 +359,7 @@ fn terminate(child: &Child) {
 /// Waits for `child` to exit, and kills it if it is still running at `deadline`.
 fn wait_or_kill(child: &mut Child, deadline: Instant) {
     if let Some(process) = pid_of(child).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) {
-        let left = deadline.saturating_duration_since(Instant::now());
+        let left = deadline.saturating_duration_since(mortar_sys::now());
         let mut ended = [PollFd::new(&process, PollFlags::IN)];
         let _ = poll(&mut ended, Timespec::try_from(left).ok().as_ref());
     }
@@ -405,8 +405,9 @@ impl Network {
     }
 }
 
+#[expect(clippy::disallowed_types, reason = "the demo runs real processes")]
 fn is_free(host: &str) -> bool {
-    TcpListener::bind((host, DEFAULT_PORT)).is_ok()
+    std::net::TcpListener::bind((host, DEFAULT_PORT)).is_ok()
 }
 
 fn this_executable() -> Result<PathBuf, String> {

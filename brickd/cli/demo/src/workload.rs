@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::interruption::Interruption;
 
@@ -153,10 +153,10 @@ impl LatencyProbe {
             .open(path)
             .map_err(|error| format!("{}: {error}", path.display()))?;
         let (stop_sender, stopped) = channel();
-        let thread = std::thread::spawn(move || {
+        let thread = mortar_sys::spawn("writer", move || {
             let mut stats = WriterStats::default();
             while stopped.recv_timeout(WRITE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let began = Instant::now();
+                let began = mortar_sys::now();
                 match writeln!(file, "record {}", stats.records).and_then(|()| file.sync_data()) {
                     Ok(()) => stats.records += 1,
                     Err(_) => stats.errors += 1,
@@ -164,7 +164,8 @@ impl LatencyProbe {
                 stats.max_latency = stats.max_latency.max(began.elapsed());
             }
             stats
-        });
+        })
+        .map_err(|error| format!("cannot start the writer: {error}"))?;
         Ok(LatencyProbe {
             stop_sender,
             thread,

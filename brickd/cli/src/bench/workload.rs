@@ -108,7 +108,7 @@ impl Bench {
     /// I/O, otherwise operations. The run ends early at a file count or size limit, or when no
     /// files are left. Rename and remove workloads ignore `time` and process all files.
     pub fn measure(&self, kind: Workload, time: Duration) -> Result<f64, String> {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         let count = self.run_workload(kind, began + time);
         let count = count.map_err(|error| {
             format!(
@@ -200,7 +200,7 @@ fn repeat_until(
     mut work: impl FnMut(usize) -> io::Result<bool>,
 ) -> io::Result<u64> {
     let mut done = 0;
-    while (done == 0 || Instant::now() < until) && work(done)? {
+    while (done == 0 || mortar_sys::now() < until) && work(done)? {
         done += 1;
     }
     Ok(done as u64)
@@ -208,7 +208,7 @@ fn repeat_until(
 
 /// Returns a deadline one hour ahead, for workloads that must run to completion.
 fn distant_deadline() -> Instant {
-    Instant::now() + Duration::from_secs(3600)
+    mortar_sys::now() + Duration::from_secs(3600)
 }
 
 /// Converts the result of a file operation to whether the file existed: `NotFound` becomes `false`.

@@ -5,14 +5,13 @@ use std::time::Duration;
 use mortar_proto::control::claims_client::ClaimsClient;
 use mortar_proto::control::{ClaimId, ClaimList, ClaimReply, Empty};
 use mortar_proto::registry::Claim;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::super::Failure;
-use super::super::connect::{BrickdAddress, unreachable};
 use super::super::grammar::Global;
+use mortar_admin::{BrickdAddress, unreachable};
 
 /// Timeout for connecting to a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,8 +28,7 @@ const RENEWALS_PER_TTL: u32 = 5;
 /// Returns the time since boot, including suspend (`CLOCK_BOOTTIME`), because a lease keeps
 /// expiring on other hosts while this one is suspended.
 pub fn now() -> Duration {
-    let now = clock_gettime(ClockId::Boottime);
-    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
+    mortar_sys::since_boot()
 }
 
 /// A claim that the registry has granted.
@@ -58,7 +56,7 @@ impl PoolClient {
     /// Creates a client for the pool's lock and group membership service, without connecting. It
     /// uses the peers in `--host` (comma-separated) if given, otherwise the local admin socket.
     pub fn new(global: &Global) -> Self {
-        let places = match BrickdAddress::from_flags(global) {
+        let places = match crate::session::address_of(global) {
             BrickdAddress::Host(hosts) => hosts
                 .split(',')
                 .map(|it| BrickdAddress::Host(it.to_owned()))

@@ -10,8 +10,8 @@ use mortar_proto::wire;
 use super::xml::Element;
 use crate::format::{brick_name, status_word, type_word};
 use crate::keywords::StatusView;
-use crate::volume_status::{is_online, self_heal_pids, started, tasks};
-use crate::{heal, rebalance};
+use crate::states::volume::{is_online, self_heal_pids, started, tasks};
+use crate::states::{heal, rebalance};
 
 /// GlusterFS's number for the state "Peer in Cluster".
 const PEER_IN_CLUSTER: u32 = 3;

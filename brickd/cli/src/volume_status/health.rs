@@ -1,13 +1,13 @@
 //! `mortar volume status --check`: a health check that prints only problems, for scripts and
 //! monitoring.
 
-use brickd::admin::health;
+use brickd_pool::admin::health;
 use mortar_proto::control::{Empty, HealAction, VolumeHealRequest};
 use serde_json::json;
 
 use super::{query_status, started};
-use crate::connect::Session;
 use crate::keywords::{self, StatusView};
+use crate::session::Session;
 use crate::{Failure, Report};
 
 /// Runs `mortar volume status [VOLUME|all] --check`: reports problems of the peers and started

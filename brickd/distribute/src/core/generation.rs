@@ -8,9 +8,11 @@
 //!
 //! A new generation is higher than that of every set. Of two backups, the later has the higher one.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use brickd_namespace::keys::Keys;
+use brickd_replica::NotServed;
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
@@ -18,13 +20,12 @@ use mortar_proto::data::migrate::Action;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Op, SetXattrStep};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
+use mortar_sys::{Mutex, MutexGuard};
 
 use super::migration::SkipReason;
 use super::reconcile::pointer_renames::PointerRenames;
-use super::{LocalSet, key_of, make_durable, order_planned};
-use crate::brick::BrickError;
-use crate::replica::NotServed;
-use crate::replica::keys::Keys;
+use super::{key_of, make_durable, order_planned};
+use crate::Distributor;
 
 /// The xattr of [`Gfid::POINTERS`] that holds the generation, in decimal.
 const XATTR: &[u8] = b"trusted.mortar-generation";
@@ -76,27 +77,27 @@ impl Generation {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
 /// Assumes that the previous primary has left a handover unrecorded, if the set has ever had one.
-pub fn on_takeover(set: &impl LocalSet) {
+pub fn on_takeover(set: &Distributor) {
     let traces = [Gfid::RENAME_INTENTS, Gfid::STAGED_POINTERS, Gfid::DECISIONS];
     if stored(set).is_ok_and(|it| it > 0) || traces.iter().any(|it| set.store().object(*it).is_ok())
     {
-        set.generation().outdate();
+        set.generation.outdate();
     }
 }
 
 /// Returns whether the local brick lacks the registry's generation, or cannot be read.
-pub fn is_behind(set: &impl LocalSet) -> bool {
-    let (state, epoch) = (*set.generation().lock(), set.epoch());
+pub fn is_behind(set: &Distributor) -> bool {
+    let (state, epoch) = (*set.generation.lock(), set.epoch());
     if state.registered == 0 || state.seen.0 == epoch && state.seen.1 >= state.registered {
         return false;
     }
     let found = stored(set).unwrap_or(0);
-    set.generation().lock().seen = (epoch, found);
+    set.generation.lock().seen = (epoch, found);
     found < state.registered
 }
 
@@ -104,7 +105,7 @@ pub fn is_behind(set: &impl LocalSet) -> bool {
 ///
 /// # Errors
 /// The status that makes the sender retry.
-pub fn admit(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
+pub fn admit(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     let is_exempt = match &op.op {
         Some(OpKind::Migrate(message)) => {
             !matches!(message.action, Some(Action::Begin(_) | Action::ListBusy(_)))
@@ -125,27 +126,27 @@ pub fn admit(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
 }
 
 /// Returns whether recovery must reconcile the set, or raise its generation.
-pub(super) fn needs_recovery(set: &impl LocalSet) -> bool {
+pub(super) fn needs_recovery(set: &Distributor) -> bool {
     // A registry that was restored from a backup has lost the generation.
-    let is_unregistered = || stored(set).is_ok_and(|it| it > set.generation().registered());
+    let is_unregistered = || stored(set).is_ok_and(|it| it > set.generation.registered());
     is_behind(set)
-        || (set.generation().is_outdated() || is_unregistered())
+        || (set.generation.is_outdated() || is_unregistered())
             && recent_outcome(set).is_none()
             && !set.is_standalone()
             && set.pool_level() >= LEVEL_MIGRATIONS
 }
 
 /// Returns whether the attempt of the current interval has succeeded, if there was one.
-fn recent_outcome(set: &impl LocalSet) -> Option<bool> {
+fn recent_outcome(set: &Distributor) -> Option<bool> {
     let sets = set.layout().map_or(1, |it| it.sets().count() as u32);
-    let (at, has_succeeded) = set.generation().lock().attempt?;
+    let (at, has_succeeded) = set.generation.lock().attempt?;
     (set.now() < at + (INTERVAL_PER_SET * sets).min(INTERVAL_MAX)).then_some(has_succeeded)
 }
 
 /// Raises the generation, at most once per interval. Afterwards, any backup that is older than that
 /// interval is behind.
-pub(super) async fn raise(set: &impl LocalSet) -> Result<(), SkipReason> {
-    let _lock = set.lock_objects(key_of(Gfid::POINTERS)).await;
+pub(super) fn raise(set: &Distributor) -> Result<(), SkipReason> {
+    let _lock = set.lock_objects(key_of(Gfid::POINTERS));
     let epoch = set.epoch();
     if is_behind(set) || set.is_standalone() {
         return Err(SkipReason::NoQuorum);
@@ -153,20 +154,20 @@ pub(super) async fn raise(set: &impl LocalSet) -> Result<(), SkipReason> {
     if let Some(has_succeeded) = recent_outcome(set) {
         return has_succeeded.then_some(()).ok_or(SkipReason::NoQuorum);
     }
-    let next = stored(set)?.max(set.generation().lock().highest) + 1;
-    let was_outdated = std::mem::take(&mut set.generation().lock().is_outdated);
-    let outcome = match store(set, next, epoch).await {
-        Ok(()) if !set.raise_generation(next).await => Err(SkipReason::NoQuorum),
+    let next = stored(set)?.max(set.generation.lock().highest) + 1;
+    let was_outdated = std::mem::take(&mut set.generation.lock().is_outdated);
+    let outcome = match store(set, next, epoch) {
+        Ok(()) if !set.raise_generation(next) => Err(SkipReason::NoQuorum),
         other => other,
     };
-    let mut state = set.generation().lock();
+    let mut state = set.generation.lock();
     state.attempt = Some((set.now(), outcome.is_ok()));
     state.is_outdated |= was_outdated && outcome.is_err();
     outcome
 }
 
 /// Reads the generation from the local brick.
-pub(super) fn stored(set: &impl LocalSet) -> Result<u64, BrickError> {
+pub(super) fn stored(set: &Distributor) -> Result<u64, BrickError> {
     match set.store().get_xattr(Gfid::POINTERS, XATTR) {
         Ok(text) => Ok(String::from_utf8_lossy(&text).parse().unwrap_or(0)),
         Err(BrickError::Refused { .. }) => Ok(0),
@@ -175,24 +176,19 @@ pub(super) fn stored(set: &impl LocalSet) -> Result<u64, BrickError> {
 }
 
 /// Durably stores `generation` on the bricks, unless `epoch` has ended.
-pub(super) async fn store(
-    set: &impl LocalSet,
-    generation: u64,
-    epoch: u64,
-) -> Result<(), SkipReason> {
+pub(super) fn store(set: &Distributor, generation: u64, epoch: u64) -> Result<(), SkipReason> {
     let step = Step::Setxattr(SetXattrStep {
         gfid: Some(Gfid::POINTERS),
         name: Bytes::from_static(XATTR),
         value: generation.to_string().into(),
         new_mode: None,
     });
-    let ordered = order_planned(set, None, Keys::none(), |context| {
+    order_planned(set, None, Keys::none(), |context| {
         if set.epoch() != epoch {
             return Err(FsError::Again.into());
         }
         context.ensure_pointers_root()?;
         Ok(vec![step.clone()])
-    });
-    ordered.await?;
-    Ok(make_durable(set, Gfid::POINTERS).await?)
+    })?;
+    Ok(make_durable(set, Gfid::POINTERS)?)
 }

@@ -9,6 +9,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use brickd_namespace::keys::keys_of;
+use brickd_namespace::plan::{Planned, RemoteObject, pointer_dir_of, read_pointer};
+use brickd_replica::NotServed;
+use brickd_replica::clients::invalidated_dentries::DENTRY_TTL_MS;
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, Pointer, SessionId};
@@ -17,11 +21,8 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, LeaveAway, LostName, Op, Recorded, SetAttrStep, SettledStep};
 
 use super::operation::OTHER_SET_TIMEOUT;
-use super::{LocalSet, has_migrated, op, request_one};
-use crate::replica::NotServed;
-use crate::replica::clients::invalidated_dentries::DENTRY_TTL_MS;
-use crate::replica::keys::keys_of;
-use crate::replica::primary::plan::{Planned, RemoteObject, pointer_dir_of, read_pointer};
+use super::{has_migrated, op, request_one};
+use crate::Distributor;
 
 const DENTRY_TTL: Duration = Duration::from_millis(DENTRY_TTL_MS);
 /// Maximum number of invalidations resent after a failover. With more, none is sent.
@@ -52,7 +53,7 @@ impl Invalidation {
 
 /// Notifies the home sets of the remote files whose entries `planned` has removed or renamed for
 /// session `by`. Adds the files' new attributes to the planned reply.
-pub(super) async fn send(set: &impl LocalSet, planned: &mut Planned, by: SessionId) {
+pub(super) fn send(set: &Distributor, planned: &mut Planned, by: Option<SessionId>) {
     if planned.removed_pointers.is_empty() && planned.renamed.is_empty() {
         return;
     }
@@ -65,7 +66,7 @@ pub(super) async fn send(set: &impl LocalSet, planned: &mut Planned, by: Session
     let mut all_notified = true;
     for invalidation in invalidations {
         let gfid = Some(invalidation.file.object);
-        let result = notify_home(set, invalidation, by).await;
+        let result = notify_home(set, invalidation, by);
         all_notified &= result.is_some();
         let Some(object) = result.and_then(|result| result.objects.first().copied()) else {
             continue;
@@ -77,13 +78,13 @@ pub(super) async fn send(set: &impl LocalSet, planned: &mut Planned, by: Session
         }
     }
     if !all_notified {
-        set.sleep(expiry.saturating_sub(set.now())).await;
+        set.sleep(expiry.saturating_sub(set.now()));
     }
 }
 
 /// Resends the invalidations for `op` if it is a retransmitted unlink or rename that succeeded. The
 /// old primary may have failed before sending them. `recorded` is the cached result of `op`.
-pub(super) async fn resend(set: &impl LocalSet, op: &Op, recorded: &Recorded, by: SessionId) {
+pub(super) fn resend(set: &Distributor, op: &Op, recorded: &Recorded, by: Option<SessionId>) {
     let removes_entry = matches!(&op.op, Some(OpKind::Unlink(_) | OpKind::Rename(_)));
     if !removes_entry || recorded.errno != 0 || set.layout().is_none() {
         return;
@@ -99,16 +100,16 @@ pub(super) async fn resend(set: &impl LocalSet, op: &Op, recorded: &Recorded, by
         .map(Invalidation::removed)
         .chain(renamed.map(Invalidation::renamed));
     while all_notified && let Some(invalidation) = invalidations.next() {
-        all_notified = notify_home(set, invalidation, by).await.is_some();
+        all_notified = notify_home(set, invalidation, by).is_some();
     }
     if !all_notified {
-        set.sleep(expiry.saturating_sub(set.now())).await;
+        set.sleep(expiry.saturating_sub(set.now()));
     }
 }
 
 /// Returns the pointers that the completed operation `op` may have renamed. The cached result
 /// `recorded` names only one object, but an exchange moves two.
-fn renamed_pointers(set: &impl LocalSet, op: &Op, recorded: &Recorded) -> BTreeSet<Gfid> {
+fn renamed_pointers(set: &Distributor, op: &Op, recorded: &Recorded) -> BTreeSet<Gfid> {
     let mut pointers = BTreeSet::from_iter(recorded.gfid.filter(|gfid| gfid.is_pointer()));
     if let Some(OpKind::Rename(rename)) = &op.op {
         let visible_pointer = |parent: Option<Gfid>, name: &Bytes| {
@@ -123,25 +124,25 @@ fn renamed_pointers(set: &impl LocalSet, op: &Op, recorded: &Recorded) -> BTreeS
 
 /// Sends one invalidation. Follows a migrated file to its new set, for up to the dentry TTL.
 /// Returns the reply, or `None` if the home set may not have been notified.
-async fn notify_home(
-    set: &impl LocalSet,
+fn notify_home(
+    set: &Distributor,
     mut invalidation: Invalidation,
-    by: SessionId,
+    by: Option<SessionId>,
 ) -> Option<data::Result> {
     let (file, deadline) = (invalidation.file.object, set.now() + DENTRY_TTL);
     while set.now() < deadline {
         let notice = op(OpKind::LeaveAway(LeaveAway {
             gfid: Some(file),
             name: invalidation.removed_link.clone(),
-            by: set.sessions(|sessions| sessions.mount_of(by)),
+            by: set.sessions(|sessions| sessions.mount_of(by?)),
         }));
         let home = invalidation.file.home_set(&*set.layout()?);
-        let result = request_one(set, home, notice, OTHER_SET_TIMEOUT).await?;
+        let result = request_one(set, home, notice, OTHER_SET_TIMEOUT)?;
         if !has_migrated(&result) {
             return Some(result);
         }
         // The file's pointer will soon name the new home.
-        set.sleep(MIGRATION_POLL).await;
+        set.sleep(MIGRATION_POLL);
         if let Some(pointer) = deleted_pointer_to(set, file) {
             invalidation = Invalidation::removed(pointer);
         } else if invalidation.removed_link.is_empty() {
@@ -155,14 +156,14 @@ async fn notify_home(
 }
 
 /// Returns a deleted pointer to `file` whose target is still to be unlinked.
-fn deleted_pointer_to(set: &impl LocalSet, file: Gfid) -> Option<Pointer> {
+fn deleted_pointer_to(set: &Distributor, file: Gfid) -> Option<Pointer> {
     let deleted = set.sessions(|sessions| sessions.deferred_unlinks());
     let candidates = deleted.into_iter().filter(|id| id.hi == file.pointer(0).hi);
     let mut pointers = candidates.filter_map(|id| load_pointer(set, id));
     pointers.find(|pointer| pointer.object == file)
 }
 
-pub(super) fn load_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Option<Pointer> {
+pub(super) fn load_pointer(set: &Distributor, pointer_id: Gfid) -> Option<Pointer> {
     read_pointer(set.store(), pointer_id).ok()?
 }
 
@@ -171,7 +172,7 @@ pub(super) fn load_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Option<Poin
 ///
 /// # Errors
 /// The status with which the other set is told to retry.
-pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
+pub fn receive(set: &Distributor, op: &Op) -> Result<(), NotServed> {
     let Some(OpKind::LeaveAway(notice)) = &op.op else {
         return Ok(());
     };
@@ -190,14 +191,14 @@ pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
             ..SettledStep::default()
         })
     };
-    let keys = keys_of(&step(notice.name.clone()), SessionId(0));
+    let keys = keys_of(&step(notice.name.clone()));
     let touch = Step::Setattr(SetAttrStep {
         gfid: Some(gfid),
         ..SetAttrStep::default()
     });
-    let keys = keys.union(&keys_of(&touch, SessionId(0)));
-    let guard = set.lock_keys(keys).await;
-    if set.migrations().record_of(gfid).is_some() {
+    let keys = keys.union(&keys_of(&touch));
+    let guard = set.lock_keys(keys);
+    if set.migrations.record_of(gfid).is_some() {
         // The read that follows waits for the cutover, or names the new home.
         return Ok(());
     }
@@ -211,11 +212,11 @@ pub async fn receive(set: &impl LocalSet, op: &Op) -> Result<(), NotServed> {
     let keeps_a_name = |file: data::Object| notice.name.is_empty() || (is_linked && file.nlink > 1);
     let is_repeated = set.sessions(|sessions| sessions.has_pending_unlink(gfid, &notice.name));
     if !is_repeated && set.store().object(gfid).is_ok_and(keeps_a_name) {
-        set.order(touch, None).await?;
+        set.order(touch, None)?;
     }
     match (is_linked, by) {
-        (true, _) => set.order(step(notice.name.clone()), Some(guard)).await,
-        (false, Some(_)) => set.order(step(Bytes::new()), Some(guard)).await,
+        (true, _) => set.order(step(notice.name.clone()), Some(guard)),
+        (false, Some(_)) => set.order(step(Bytes::new()), Some(guard)),
         (false, None) => Ok(()),
     }
 }

@@ -3,22 +3,23 @@
 
 use std::time::Duration;
 
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::plan;
+use brickd_replica::Operation;
 use bytes::Bytes;
-use mortar_client::session::Requester;
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, pointer};
+use mortar_proto::Requester;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Request};
 
-use super::{LocalSet, getattr_op, inspect};
-use crate::replica::Operation;
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::primary::plan;
+use super::inspect;
+use crate::Distributor;
 
 /// Sets the location field `home` of every local object in `results`. If the last operation failed
 /// because its object has migrated, adds the new location to that result.
 pub fn attach_homes(
-    set: &impl LocalSet,
+    set: &Distributor,
     layout: &Layout,
     request: &Request,
     results: &mut [data::Result],
@@ -46,8 +47,8 @@ pub fn attach_homes(
 
 /// Returns whether a directory entry leads to the link `name` of `object` under [`Gfid::REMOTE`], or
 /// `None` if a set that may have it does not reply.
-pub(super) async fn pointer_resolves_here(
-    set: &impl LocalSet,
+pub(super) fn pointer_resolves_here(
+    set: &Distributor,
     object: Gfid,
     name: &Bytes,
     timeout: Duration,
@@ -59,8 +60,8 @@ pub(super) async fn pointer_resolves_here(
     let mut sets: Vec<SetIndex> = layout.sets().collect();
     sets.sort_by_key(|it| it.0 != hint);
     for entry_set in sets {
-        let ops = [pointer_id, object].map(getattr_op);
-        let results = set.request(entry_set, ops.into(), &[], timeout).await?;
+        let ops = [pointer_id, object].map(|it| OpKind::getattr(it).into());
+        let results = set.request(entry_set, ops.into(), &[], timeout)?;
         let [pointer, original] = &results[..] else {
             continue;
         };
@@ -80,12 +81,12 @@ pub(super) async fn pointer_resolves_here(
 /// may lack an entry. Both read a directory and then its pointers, so they miss a pointer that a
 /// local object replaces in between. `collapses` was read before the operation.
 pub fn keys_to_repeat_under(
-    set: &impl LocalSet,
+    set: &Distributor,
     operation: &Operation<'_>,
     result: &data::Result,
     collapses: u64,
 ) -> Option<Keys> {
-    let has_collapsed = set.migrations().collapses() != collapses;
+    let has_collapsed = set.migrations.collapses() != collapses;
     let (directory, keys) = match &operation.op.op {
         Some(OpKind::Lookup(lookup)) if result.errno == libc::ENOENT => {
             let parent = lookup.parent.or(operation.previous)?;
@@ -110,7 +111,7 @@ pub fn keys_to_repeat_under(
 }
 
 /// Returns whether the directory `gfid`, which is not internal, is stored in this set.
-pub fn is_local_directory(set: &impl LocalSet, layout: &Layout, gfid: Gfid) -> bool {
+pub fn is_local_directory(set: &Distributor, layout: &Layout, gfid: Gfid) -> bool {
     match layout.moves_directories() && !gfid.is_in_every_set() {
         true => set.store().object(gfid).is_ok(),
         false => layout.home_of(gfid) == set.index(),

@@ -33,6 +33,10 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{Context, PlanError};
+use brickd_replica::NotServed;
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::migration::{Phase, Record};
 use mortar_common::placement::SetIndex;
@@ -43,18 +47,16 @@ use mortar_proto::data::{BeginMigration, Object};
 use tracing::info;
 
 use self::copy::Copier;
+use super::recovery::IntentKind;
+use super::{generation, key_of, order_planned, sync_bricks};
+use crate::Distributor;
+
 pub use self::copy::PIECE_BYTES;
 pub use self::messages::receive;
 pub(super) use self::messages::send;
 pub use self::record::list_records;
 pub use self::record::load_table;
 pub(super) use self::record::unlink_step;
-use super::recovery::IntentKind;
-use super::{LocalSet, generation, key_of, order_planned, sync_bricks};
-use crate::brick::BrickError;
-use crate::replica::NotServed;
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{Context, PlanError};
 
 /// Timeout of a request to another replica set.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -172,8 +174,8 @@ struct Root {
 }
 
 /// The source side of a migration, up to its commit.
-struct Run<'a, S> {
-    set: &'a S,
+struct Run<'a> {
+    set: &'a Distributor,
     batch: &'a Batch<'a>,
     record: Record,
     /// The epoch in which it began. Writes are tracked only while this replica is primary.
@@ -191,7 +193,7 @@ struct Run<'a, S> {
 /// # Errors
 /// The reason why all objects have stayed here. If this replica is no longer primary, or the target
 /// set has stopped replying, they may migrate nevertheless.
-pub async fn migrate(set: &impl LocalSet, batch: &Batch<'_>) -> Result<Migrated, SkipReason> {
+pub fn migrate(set: &Distributor, batch: &Batch<'_>) -> Result<Migrated, SkipReason> {
     let (epoch, id) = (set.epoch(), Gfid::MIGRATIONS.pointer(batch.attempt));
     load_table(set)?;
     let mut run = Run {
@@ -210,23 +212,23 @@ pub async fn migrate(set: &impl LocalSet, batch: &Batch<'_>) -> Result<Migrated,
         announced: HashMap::new(),
         skipped: Vec::new(),
     };
-    set.migrations().claim(id);
-    let result = run.copy_and_cut_over().await;
+    set.migrations.claim(id);
+    let result = run.copy_and_cut_over();
     run.tracked.iter().for_each(|it| set.writes().untrack(*it));
-    if source::settle(set, id).await.is_err() {
-        set.recovery().request(IntentKind::Migration);
+    if source::settle(set, id).is_err() {
+        set.recovery.request(IntentKind::Migration);
     }
-    set.migrations().unclaim(id);
+    set.migrations.unclaim(id);
     // A detached entry may have been renamed out of its directory before the cutover.
-    let has_directory = run.roots.iter().any(|it| super::is_dir(&it.object));
+    let has_directory = run.roots.iter().any(|it| it.object.is_dir());
     if result.is_err() || !run.skipped.is_empty() || has_directory {
-        set.recovery().request(IntentKind::Pointer);
+        set.recovery.request(IntentKind::Pointer);
     }
     for (session, file) in run.announced.into_keys() {
         // If it is uncertain that the file has stayed here, clients find out by themselves.
-        let has_stayed = set.migrations().record_of(file).is_none();
+        let has_stayed = set.migrations.record_of(file).is_none();
         if has_stayed && set.epoch() == epoch && set.store().object(file).is_ok() {
-            set.announce_migration(session, file, set.index()).await;
+            set.announce_migration(session, file, set.index());
         }
     }
     let skipped = run.skipped;
@@ -234,39 +236,39 @@ pub async fn migrate(set: &impl LocalSet, batch: &Batch<'_>) -> Result<Migrated,
 }
 
 /// Settles the migration `record` after a failure in either set. Returns whether it is gone.
-pub(super) async fn recover(set: &impl LocalSet, record: Record) -> Result<bool, SkipReason> {
+pub(super) fn recover(set: &Distributor, record: Record) -> Result<bool, SkipReason> {
     if !record.phase.is_outgoing() {
-        return target::settle(set, record.id).await;
+        return target::settle(set, record.id);
     }
-    if !set.migrations().claim(record.id) {
+    if !set.migrations.claim(record.id) {
         return Ok(false);
     }
-    let settled = source::settle(set, record.id).await;
-    set.migrations().unclaim(record.id);
+    let settled = source::settle(set, record.id);
+    set.migrations.unclaim(record.id);
     settled.map(|()| true)
 }
 
-impl<S: LocalSet> Run<'_, S> {
-    async fn copy_and_cut_over(&mut self) -> Result<Vec<Object>, SkipReason> {
-        self.prepare().await?;
+impl Run<'_> {
+    fn copy_and_cut_over(&mut self) -> Result<Vec<Object>, SkipReason> {
+        self.prepare()?;
         if self.roots.is_empty() {
             return Ok(Vec::new());
         }
         let (set, moves_root) = (self.set, self.roots.iter().any(|it| it.gfid == Gfid::ROOT));
         self.record.moves_root = moves_root;
-        record::create(set, self.record).await?;
+        record::create(set, self.record)?;
         // This also leaves little for the syncs of the cutover.
-        sync_bricks(set).await?;
+        sync_bricks(set)?;
         let mut copier = Copier::new(set, self.batch, self.record);
         let source = set.index().0;
         let begin = Action::Begin(BeginMigration { source, moves_root });
-        copier.send(begin).await?;
+        copier.send(begin)?;
         for root in self.roots.iter().filter(|it| it.is_precopied) {
-            copier.precopy(root).await?;
+            copier.precopy(root)?;
         }
-        generation::raise(set).await?;
-        let (_locks, objects) = self.cut_over(&mut copier).await?;
-        match source::decide(set, self.record.id).await {
+        generation::raise(set)?;
+        let (_locks, objects) = self.cut_over(&mut copier)?;
+        match source::decide(set, self.record.id) {
             Ok(Some(record)) if record.phase == Phase::Sent => Ok(objects),
             Ok(_) => Err(FsError::Again.into()),
             Err(reason) => {
@@ -278,7 +280,7 @@ impl<S: LocalSet> Run<'_, S> {
     }
 
     /// Orders the steps that `plan` returns, unless the epoch has changed.
-    async fn order(
+    fn order(
         &self,
         keys: Keys,
         plan: impl Fn(&Context<'_>) -> Result<Vec<Step>, PlanError>,
@@ -287,11 +289,16 @@ impl<S: LocalSet> Run<'_, S> {
             true => plan(context),
             false => Err(FsError::Again.into()),
         };
-        Ok(order_planned(self.set, Some(self.record.id), keys, in_epoch).await?)
+        Ok(order_planned(
+            self.set,
+            Some(self.record.id),
+            keys,
+            in_epoch,
+        )?)
     }
 }
 
 /// Waits until the cutover of the migration `id` has ended, if one is running.
-pub async fn wait_for_cutover(set: &impl LocalSet, id: Gfid) {
-    drop(set.lock_objects(key_of(id)).await);
+pub fn wait_for_cutover(set: &Distributor, id: Gfid) {
+    drop(set.lock_objects(key_of(id)));
 }

@@ -2,10 +2,14 @@
 //!
 //! The replica plans the operation against its own set. If the plan needs another set, this module
 //! sends the request and has the replica plan again with the reply, so no conflict key is held
-//! while waiting. `replica/primary/plan/remote.rs` describes the protocols.
+//! while waiting. `brickd/namespace/src/plan/cross_set/remote.rs` describes the protocols.
 
 use std::time::Duration;
 
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::plan::{self, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult};
+use brickd_replica::{Attempt, Executed, NotServed, Operation, error_result};
+use brickd_store::steps::{StepKind, step_info};
 use mortar_common::placement::Layout;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
@@ -14,15 +18,9 @@ use mortar_proto::data::{EndMove, Fsync, Object, Op, Recorded, RenameMode, Reque
 
 use super::recovery::IntentKind;
 use super::{
-    LocalSet, fsync_op, has_migrated, inspect, invalidation, make_durable, migration, op,
-    other_sets, request_one,
+    has_migrated, inspect, invalidation, make_durable, migration, op, other_sets, request_one,
 };
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::primary::plan::{
-    self, OtherSets, Planned, PlannedReply, RemoteRequest, RemoteResult,
-};
-use crate::replica::{Attempt, Executed, NotServed, Operation, error_result};
-use crate::steps::{StepKind, step_info};
+use crate::Distributor;
 
 /// Timeout of a request to another replica set, after which the client is told to retry.
 pub(super) const OTHER_SET_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,13 +37,13 @@ const BACKOFF_LEVELS: u32 = 8;
 ///
 /// # Errors
 /// The status with which the client is told to retry.
-pub async fn execute(
-    set: &impl LocalSet,
+pub fn execute(
+    set: &Distributor,
     layout: Option<&Layout>,
     operation: &Operation<'_>,
 ) -> Result<Executed, NotServed> {
     if let Some(OpKind::Migrate(message)) = &operation.op.op {
-        let result = migration::receive(set, message, operation.payload.clone()).await;
+        let result = migration::receive(set, message, operation.payload.clone());
         return Ok(Executed::unconfirmed(result));
     }
     let is_exchange = is_exchange_between_sets(set, operation.op);
@@ -54,31 +52,31 @@ pub async fn execute(
         // Its decision answers a duplicate. The reply cache could not hold the whole result.
         let request = Request::default();
         let uncached = Operation::internal(operation.op, &request);
-        let executed = resolve_and_apply(set, layout, &uncached).await;
-        set.recovery().request(IntentKind::Decision);
+        let executed = resolve_and_apply(set, layout, &uncached);
+        set.recovery.request(IntentKind::Decision);
         executed
     } else {
-        resolve_and_apply(set, layout, operation).await
+        resolve_and_apply(set, layout, operation)
     };
     if is_exchange {
-        set.recovery().request(IntentKind::Pointer);
+        set.recovery.request(IntentKind::Pointer);
     }
     // The client may give up on its rename, which would leave the entry in both sets.
     if executed.is_err() && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
-        set.recovery().request(IntentKind::Rename);
+        set.recovery.request(IntentKind::Rename);
     }
     executed
 }
 
 /// Executes a mutating operation that no client has requested, and returns its errno if it fails.
 /// It has no session, so nothing enters a reply cache.
-pub(super) async fn execute_internal(
-    set: &impl LocalSet,
+pub(super) fn execute_internal(
+    set: &Distributor,
     op: &Op,
 ) -> Result<Result<(), FsError>, NotServed> {
     let (request, layout) = (Request::default(), set.layout());
     let operation = Operation::internal(op, &request);
-    let executed = Box::pin(resolve_and_apply(set, layout.as_deref(), &operation)).await?;
+    let executed = resolve_and_apply(set, layout.as_deref(), &operation)?;
     Ok(match executed.result.errno {
         0 => Ok(()),
         errno => Err(FsError::from_errno(errno)),
@@ -87,17 +85,17 @@ pub(super) async fn execute_internal(
 
 /// Finishes an interrupted rename of `object` into another replica set, whichever client started
 /// it. If that set rejects the rename, the old name stays and the result is still `Ok`.
-pub(super) async fn complete_rename(set: &impl LocalSet, object: Gfid) -> Result<(), NotServed> {
+pub(super) fn complete_rename(set: &Distributor, object: Gfid) -> Result<(), NotServed> {
     let end = op(OpKind::EndMove(EndMove { gfid: Some(object) }));
-    let completed = execute_internal(set, &end).await.map(drop);
+    let completed = execute_internal(set, &end).map(drop);
     // It may have been an exchange.
-    set.recovery().request(IntentKind::Pointer);
+    set.recovery.request(IntentKind::Pointer);
     completed
 }
 
 /// Attempts an operation repeatedly, supplying what it needs from other sets, until it has a result.
-async fn resolve_and_apply(
-    set: &impl LocalSet,
+fn resolve_and_apply(
+    set: &Distributor,
     layout: Option<&Layout>,
     operation: &Operation<'_>,
 ) -> Result<Executed, NotServed> {
@@ -117,7 +115,7 @@ async fn resolve_and_apply(
             level,
             ..it
         });
-        match set.attempt(operation, others).await? {
+        match set.attempt(operation, others)? {
             Attempt::NeedsRename(object) => {
                 // The other rename may involve an object that this operation has locked.
                 drop(object_locks.take());
@@ -125,34 +123,34 @@ async fn resolve_and_apply(
                 replies.retain(outlives_lock);
                 renames_completed += 1;
                 if renames_completed > RENAMES_COMPLETED_MAX {
-                    return Err(back_off(set).await);
+                    return Err(back_off(set));
                 }
-                complete_rename(set, object).await?;
+                complete_rename(set, object)?;
             }
             Attempt::NeedsReply(request) if !locked.covers(&locks_for(operation.op, &request)) => {
                 // Acquire all locks at once, to avoid deadlock.
                 drop(object_locks.take());
                 locked = locked.union(&locks_for(operation.op, &request));
-                object_locks = Some(set.lock_objects(locked.clone()).await);
+                object_locks = Some(set.lock_objects(locked.clone()));
                 replies.retain(outlives_lock);
             }
             Attempt::NeedsReply(RemoteRequest::Rename(..)) if !intent_is_durable => {
-                make_durable(set, Gfid::RENAME_INTENTS).await?;
+                make_durable(set, Gfid::RENAME_INTENTS)?;
                 intent_is_durable = true;
                 // The object may have begun to migrate before the intent existed.
                 replies.retain(outlives_lock);
             }
             Attempt::NeedsReply(request) => {
-                let reply = ask_other_set(set, layout, &request).await?;
+                let reply = ask_other_set(set, layout, &request)?;
                 replies.push((request, reply));
             }
-            Attempt::Cached(recorded) => return replay(set, layout, operation, &recorded).await,
+            Attempt::Cached(recorded) => return replay(set, layout, operation, &recorded),
             Attempt::Refused(FsError::Again)
                 if matches!(operation.op.op, Some(OpKind::Rename(_))) =>
             {
                 drop(object_locks);
-                set.recovery().request(IntentKind::Pointer);
-                return Err(back_off(set).await);
+                set.recovery.request(IntentKind::Pointer);
+                return Err(back_off(set));
             }
             Attempt::Refused(error) => {
                 unblock_opposing_rename(set, operation.op, error);
@@ -160,20 +158,20 @@ async fn resolve_and_apply(
             }
             Attempt::Applied(mut planned, lease) => {
                 if let (Some(layout), Some(OpKind::Rename(_))) = (layout, &operation.op.op) {
-                    set.generation()
+                    set.generation
                         .pointer_renames
                         .count(layout, &planned.remote_objects);
                 }
                 if is_handover(operation.op, &replies) {
-                    set.generation().outdate();
+                    set.generation.outdate();
                 }
                 if let PlannedReply::Refused(error) = planned.reply {
                     unblock_opposing_rename(set, operation.op, error);
                 }
-                finish(set, operation, &mut planned).await?;
+                finish(set, operation, &mut planned)?;
                 if is_rename_deferred(operation.op, &planned) {
                     drop(object_locks);
-                    return Err(back_off(set).await);
+                    return Err(back_off(set));
                 }
                 let result = plan::build_reply(&planned, set.store()).or_else(error_result)?;
                 return Ok(Executed { result, lease });
@@ -199,7 +197,7 @@ fn is_handover(op: &Op, replies: &[(RemoteRequest, RemoteResult)]) -> bool {
 /// while the other set has made a change that still lacks its entry.
 fn locks_for(op: &Op, request: &RemoteRequest) -> Keys {
     let mut objects = Keys::none();
-    if let Some(directory) = op.op.as_ref().and_then(mortar_client::routing_target) {
+    if let Some(directory) = op.op.as_ref().and_then(mortar_proto::routing_target) {
         objects.add(Key::Object(directory), Mode::Use);
     }
     if let Some(object) = request.object_to_lock() {
@@ -209,18 +207,18 @@ fn locks_for(op: &Op, request: &RemoteRequest) -> Keys {
 }
 
 /// Does what must follow the applied steps of `planned` before the client gets its reply.
-async fn finish(
-    set: &impl LocalSet,
+fn finish(
+    set: &Distributor,
     operation: &Operation<'_>,
     planned: &mut Planned,
 ) -> Result<(), NotServed> {
     if let Some(file) = planned.step().and_then(made_durable) {
-        sync_pointers(set, file).await?;
+        sync_pointers(set, file)?;
     }
     if let Some(directory) = planned.dir_to_sync {
-        make_durable(set, directory).await?;
+        make_durable(set, directory)?;
     }
-    invalidation::send(set, planned, operation.session()).await;
+    invalidation::send(set, planned, operation.requester());
     if let Some(OpKind::MakeAway(make)) = &operation.op.op
         && let Some(file) = make.step.as_ref().and_then(|step| step.gfid)
         && make.named_durably
@@ -233,8 +231,8 @@ async fn finish(
 /// Answers a retransmitted operation from its reply cache entry, without executing it again. First
 /// repeats any fsync or dentry invalidation that a failover may have lost: another replica may have
 /// received the old primary's change without making it durable.
-async fn replay(
-    set: &impl LocalSet,
+fn replay(
+    set: &Distributor,
     layout: Option<&Layout>,
     operation: &Operation<'_>,
     recorded: &Recorded,
@@ -246,9 +244,9 @@ async fn replay(
     };
     if let Some(gfid) = synced {
         // This has an errno only if the object is gone, which leaves nothing to sync.
-        let _ = execute_internal(set, &fsync_op(gfid)).await?;
+        let _ = execute_internal(set, &OpKind::fsync(gfid).into())?;
     }
-    invalidation::resend(set, op, recorded, operation.session()).await;
+    invalidation::resend(set, op, recorded, operation.requester());
     let rebuilt = plan::rebuild_reply(op, operation.previous, recorded, set.store());
     let mut result = rebuilt.or_else(error_result)?;
     for object in &mut result.objects {
@@ -280,8 +278,8 @@ async fn replay(
 
 /// Sends `request` to the set that stores its object, and returns that set's result or errno. Fails
 /// if the outcome is unknown, or if the object is being renamed or has just migrated.
-async fn ask_other_set(
-    set: &impl LocalSet,
+fn ask_other_set(
+    set: &Distributor,
     layout: Option<&Layout>,
     request: &RemoteRequest,
 ) -> Result<RemoteResult, NotServed> {
@@ -294,12 +292,12 @@ async fn ask_other_set(
         return Err(NotServed::not_ready("the primary's lease has expired"));
     }
     let reply = match layout {
-        Some(layout) => request_durably(set, layout, request).await,
+        Some(layout) => request_durably(set, layout, request),
         None => None,
     };
     match (reply, request) {
         (Some(Err(FsError::Again)), RemoteRequest::Rename(..)) => Ok(Err(FsError::Again)),
-        (Some(Err(FsError::Again)), _) => Err(back_off(set).await),
+        (Some(Err(FsError::Again)), _) => Err(back_off(set)),
         // The set has been removed.
         (Some(Err(FsError::Stale)), RemoteRequest::Create(_)) => Ok(Err(FsError::SetDown)),
         (Some(reply), _) => Ok(reply),
@@ -315,14 +313,14 @@ async fn ask_other_set(
 
 /// Returns the result of `request`, with EAGAIN if its object has migrated out of the queried set.
 /// Returns `None` if the set did not reply, or could not make the change durable.
-async fn request_durably(
-    set: &impl LocalSet,
+fn request_durably(
+    set: &Distributor,
     layout: &Layout,
     request: &RemoteRequest,
 ) -> Option<RemoteResult> {
     let (ops, to) = (request.ops(), request.target_set(layout));
     let count = ops.len();
-    let results = set.request(to, ops, &[], OTHER_SET_TIMEOUT).await?;
+    let results = set.request(to, ops, &[], OTHER_SET_TIMEOUT)?;
     let first = results.first()?;
     if has_migrated(first) {
         // The set that holds the pointer will soon learn the new home.
@@ -338,7 +336,7 @@ async fn request_durably(
 
 /// Extends an fsync of the local `file` to its recently created directory entries in other replica
 /// sets, so that a crash cannot leave the synced file without a name.
-async fn sync_pointers(set: &impl LocalSet, file: Gfid) -> Result<(), NotServed> {
+fn sync_pointers(set: &Distributor, file: Gfid) -> Result<(), NotServed> {
     let unsynced = set.sessions(|sessions| sessions.unsynced_pointers(file));
     if unsynced.is_empty() {
         return Ok(());
@@ -350,7 +348,7 @@ async fn sync_pointers(set: &impl LocalSet, file: Gfid) -> Result<(), NotServed>
             data_only: true,
         }));
         // An errno means that the pointer is gone.
-        let reply = request_one(set, entry_set, fsync, OTHER_SET_TIMEOUT).await;
+        let reply = request_one(set, entry_set, fsync, OTHER_SET_TIMEOUT);
         reply.ok_or_else(|| {
             NotServed::not_ready(
                 "cannot fsync the file's directory entry: the replica set that holds it did not \
@@ -364,9 +362,8 @@ async fn sync_pointers(set: &impl LocalSet, file: Gfid) -> Result<(), NotServed>
 
 /// Waits briefly, then returns the status that makes the client retry an operation that a rename or
 /// a migration blocks. Sets that block each other wait for different times.
-async fn back_off(set: &impl LocalSet) -> NotServed {
-    set.sleep(BACKOFF_STEP * (set.index().0 % BACKOFF_LEVELS))
-        .await;
+fn back_off(set: &Distributor) -> NotServed {
+    set.sleep(BACKOFF_STEP * (set.index().0 % BACKOFF_LEVELS));
     NotServed::not_ready(
         "the operation must wait: a rename or file migration between replica sets is in progress",
     )
@@ -375,9 +372,9 @@ async fn back_off(set: &impl LocalSet) -> NotServed {
 /// Schedules the completion of this set's outgoing renames if one of them has made `op` fail with
 /// `error`. An rmdir and an incoming rename fail with EAGAIN instead of waiting, because two sets
 /// may be renaming entries into each other.
-fn unblock_opposing_rename(set: &impl LocalSet, op: &Op, error: FsError) {
+fn unblock_opposing_rename(set: &Distributor, op: &Op, error: FsError) {
     if error == FsError::Again && matches!(op.op, Some(OpKind::Arrive(_) | OpKind::Rmdir(_))) {
-        set.recovery().request(IntentKind::Rename);
+        set.recovery.request(IntentKind::Rename);
     }
 }
 
@@ -388,7 +385,7 @@ fn is_rename_deferred(op: &Op, planned: &Planned) -> bool {
 }
 
 /// Returns the source directory if `op` is a rename into a directory of another replica set.
-fn cross_set_rename_source(set: &impl LocalSet, op: &Op) -> Option<Gfid> {
+fn cross_set_rename_source(set: &Distributor, op: &Op) -> Option<Gfid> {
     let Some(OpKind::Rename(rename)) = &op.op else {
         return None;
     };
@@ -396,7 +393,7 @@ fn cross_set_rename_source(set: &impl LocalSet, op: &Op) -> Option<Gfid> {
 }
 
 /// Returns whether `op` is part of an exchange, which leaves pointers to collapse even if it fails.
-fn is_exchange_between_sets(set: &impl LocalSet, op: &Op) -> bool {
+fn is_exchange_between_sets(set: &Distributor, op: &Op) -> bool {
     match &op.op {
         Some(OpKind::Arrive(arrive)) => arrive.how() == RenameMode::RenameExchange,
         Some(OpKind::Rename(rename)) if rename.how() == RenameMode::RenameExchange => {

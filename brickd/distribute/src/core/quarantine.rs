@@ -8,6 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use brickd_namespace::plan::{INTERNAL_DIR_MODE, pointer_dir_of};
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::name::QUARANTINE_DIR;
@@ -17,9 +19,8 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Create, DirEntry, Lookup, Rename, RenameMode};
 use tracing::{info, warn};
 
-use super::{LocalSet, ensure_link_dir, getattr_op, is_dir, list_entries, op, request_one};
-use crate::brick::BrickError;
-use crate::replica::primary::plan::{INTERNAL_DIR_MODE, pointer_dir_of};
+use super::{ensure_link_dir, list_entries, op, request_one};
+use crate::Distributor;
 
 /// Timeout of a request to another replica set.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +50,7 @@ pub struct Leftovers {
 
 /// Whether an object or pointer exists, according to the replica sets queried.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::distribute) enum Existence {
+pub(crate) enum Existence {
     Exists,
     Missing,
     /// A set did not reply, or replied with an unexpected error.
@@ -57,7 +58,7 @@ pub(in crate::distribute) enum Existence {
 }
 
 /// A local object whose directory entry is a pointer in another replica set.
-pub(in crate::distribute) struct PointerTarget {
+pub(crate) struct PointerTarget {
     pub name: Bytes,
     pub object: Gfid,
     pub is_directory: bool,
@@ -70,7 +71,7 @@ impl PointerTarget {
         let object = entry.gfid?;
         let (pointer, set) = pointer::pointer_to(object, &entry.name)?;
         Some(PointerTarget {
-            is_directory: entry.r#type << 12 == libc::S_IFDIR,
+            is_directory: entry.is_dir(),
             name: entry.name,
             object,
             pointer,
@@ -84,21 +85,16 @@ impl PointerTarget {
 ///
 /// # Errors
 /// Any error from the brick.
-pub async fn scan(
-    set: &impl LocalSet,
-    layout: &Layout,
-) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
+pub fn scan(set: &Distributor, layout: &Layout) -> Result<(BTreeSet<Bytes>, Coverage), BrickError> {
     let mut coverage = Coverage::Complete;
     for directory in quarantine_dirs(set)? {
-        for (remote, existence) in
-            check_pointers(set, layout, pointer_targets_in(set, directory)?).await
+        for (remote, existence) in check_pointers(set, layout, pointer_targets_in(set, directory)?)
         {
             if existence == Existence::Unknown {
                 coverage = Coverage::Partial;
             } else if existence == Existence::Exists
-                && ensure_link_dir(set, &remote.name).await.is_ok()
+                && ensure_link_dir(set, &remote.name).is_ok()
                 && move_pointer_target(set, &remote, directory, Gfid::link_dir_of(&remote.name))
-                    .await
             {
                 info!(gfid = %remote.object, "object moved back from /.mortar-quarantine-SET: its \
                     directory entry has reappeared");
@@ -106,7 +102,7 @@ pub async fn scan(
         }
     }
     let mut suspects = BTreeSet::new();
-    for (remote, existence) in check_pointers(set, layout, pointer_targets(set)?).await {
+    for (remote, existence) in check_pointers(set, layout, pointer_targets(set)?) {
         match existence {
             Existence::Missing if layout.is_draining(set.index()) || has_content(set, &remote) => {
                 suspects.insert(remote.name);
@@ -120,7 +116,7 @@ pub async fn scan(
 
 /// Returns the quarantine directories that this set stores. One may have migrated from another set, or
 /// be quarantined itself.
-pub(in crate::distribute) fn quarantine_dirs(set: &impl LocalSet) -> Result<Vec<Gfid>, BrickError> {
+pub(crate) fn quarantine_dirs(set: &Distributor) -> Result<Vec<Gfid>, BrickError> {
     let link_dirs = [LinkDir::Top, LinkDir::for_entry_of(Gfid::ROOT)];
     let mut parents = BTreeSet::from(link_dirs.map(LinkDir::gfid));
     parents.insert(Gfid::ROOT);
@@ -140,16 +136,16 @@ pub(in crate::distribute) fn quarantine_dirs(set: &impl LocalSet) -> Result<Vec<
 }
 
 /// Returns whether `gfid` is a local directory that the superuser owns.
-fn is_superuser_dir(set: &impl LocalSet, gfid: Gfid) -> bool {
+fn is_superuser_dir(set: &Distributor, gfid: Gfid) -> bool {
     set.store()
         .object(gfid)
-        .is_ok_and(|it| it.uid == 0 && is_dir(&it))
+        .is_ok_and(|it| it.uid == 0 && it.is_dir())
 }
 
 /// Returns whether the local object that `remote` describes is a non-empty file or directory.
 /// An object that has lost its directory entry is quarantined only if it has content, because
 /// empty objects are normal leftovers of interrupted creates.
-fn has_content(set: &impl LocalSet, remote: &PointerTarget) -> bool {
+fn has_content(set: &Distributor, remote: &PointerTarget) -> bool {
     let is_empty = |directory| match set.store().is_empty_dir(directory) {
         Ok(is_empty) => is_empty,
         Err(error) => matches!(error, BrickError::Refused { .. }),
@@ -168,8 +164,8 @@ fn has_content(set: &impl LocalSet, remote: &PointerTarget) -> bool {
 ///
 /// # Errors
 /// Any error from the brick.
-pub async fn confirm(
-    set: &impl LocalSet,
+pub fn confirm(
+    set: &Distributor,
     layout: &Layout,
     names: &BTreeSet<Bytes>,
     new_gfid: Gfid,
@@ -177,19 +173,18 @@ pub async fn confirm(
     let mut remotes = pointer_targets(set)?;
     remotes.retain(|remote| names.contains(&remote.name));
     let (mut directory, mut left) = (None, Leftovers::default());
-    for (remote, existence) in check_pointers(set, layout, remotes).await {
+    for (remote, existence) in check_pointers(set, layout, remotes) {
         if existence != Existence::Missing {
             continue;
         }
         let (name, gfid) = (String::from_utf8_lossy(&remote.name), remote.object);
-        match can_be_quarantined(set, layout, &remote).await {
+        match can_be_quarantined(set, layout, &remote) {
             Some(true) => {
                 if directory.is_none() {
-                    directory = Some(ensure_quarantine_dir(set, layout, new_gfid).await);
+                    directory = Some(ensure_quarantine_dir(set, layout, new_gfid));
                 }
                 if let Some(Some(directory)) = directory
                     && move_pointer_target(set, &remote, Gfid::link_dir_of(&remote.name), directory)
-                        .await
                 {
                     warn!(%name, %gfid, "object quarantined (moved to \
                             /.mortar-quarantine-SET, like lost+found): its directory entry in \
@@ -219,18 +214,14 @@ pub async fn confirm(
 /// Returns `Some(false)` if clients would send requests for the object to another replica set,
 /// or if another set has an object with the same gfid, as after a restore from a backup.
 /// Returns `None` if another set had to be queried and gave no definite reply.
-async fn can_be_quarantined(
-    set: &impl LocalSet,
-    layout: &Layout,
-    remote: &PointerTarget,
-) -> Option<bool> {
+fn can_be_quarantined(set: &Distributor, layout: &Layout, remote: &PointerTarget) -> Option<bool> {
     let this = set.index();
     if !layout.has_migrated() || remote.is_directory && !layout.moves_directories() {
         return Some(layout.home_of(remote.object) == this);
     }
     let others: BTreeSet<SetIndex> = layout.sets().filter(|other| *other != this).collect();
     for other in others {
-        match query_existence(set, other, &[remote.object]).await[0] {
+        match query_existence(set, other, &[remote.object])[0] {
             Existence::Exists => return Some(false),
             Existence::Missing => {}
             Existence::Unknown => return None,
@@ -239,9 +230,7 @@ async fn can_be_quarantined(
     Some(true)
 }
 
-pub(in crate::distribute) fn pointer_targets(
-    set: &impl LocalSet,
-) -> Result<Vec<PointerTarget>, BrickError> {
+pub(crate) fn pointer_targets(set: &Distributor) -> Result<Vec<PointerTarget>, BrickError> {
     let mut all = Vec::new();
     for dir in LinkDir::all() {
         all.extend(pointer_targets_in(set, dir.gfid())?);
@@ -250,7 +239,7 @@ pub(in crate::distribute) fn pointer_targets(
 }
 
 fn pointer_targets_in(
-    set: &impl LocalSet,
+    set: &Distributor,
     directory: Gfid,
 ) -> Result<Vec<PointerTarget>, BrickError> {
     let entries = list_entries(set, directory, directory)?.into_iter();
@@ -260,8 +249,8 @@ fn pointer_targets_in(
 /// Asks other replica sets whether they still hold the directory entries of the local objects
 /// `remotes`. Returns each object with the result. An entry may have been renamed or
 /// migrated into any set, so it counts as missing only if no set has it.
-async fn check_pointers(
-    set: &impl LocalSet,
+fn check_pointers(
+    set: &Distributor,
     layout: &Layout,
     remotes: Vec<PointerTarget>,
 ) -> Vec<(PointerTarget, Existence)> {
@@ -275,7 +264,7 @@ async fn check_pointers(
         checked.extend(
             remotes
                 .into_iter()
-                .zip(query_existence(set, other, &pointers).await),
+                .zip(query_existence(set, other, &pointers)),
         );
     }
     for other in layout.sets() {
@@ -286,7 +275,7 @@ async fn check_pointers(
         let pointers: Vec<Gfid> = moved.iter().map(|(remote, _)| remote.pointer).collect();
         for ((_, existence), found_in_set) in moved
             .into_iter()
-            .zip(query_existence(set, other, &pointers).await)
+            .zip(query_existence(set, other, &pointers))
         {
             *existence = found_in_set;
         }
@@ -297,17 +286,17 @@ async fn check_pointers(
 /// Queries replica set `other` and returns, for each of `gfids`, whether the object exists there.
 /// The result is `Unknown` if that set does not reply or fails, or if this replica stops or is
 /// no longer primary.
-pub(in crate::distribute) async fn query_existence(
-    set: &impl LocalSet,
+pub(crate) fn query_existence(
+    set: &Distributor,
     other: SetIndex,
     gfids: &[Gfid],
 ) -> Vec<Existence> {
     let mut found = Vec::new();
     while found.len() < gfids.len() && set.is_primary() {
         let ops = gfids[found.len()..].iter().take(QUERY_BATCH);
-        let ops = ops.copied().map(getattr_op);
+        let ops = ops.copied().map(|it| OpKind::getattr(it).into());
         // A request stops at its first failed operation.
-        let results = set.request(other, ops.collect(), &[], REMOTE_TIMEOUT).await;
+        let results = set.request(other, ops.collect(), &[], REMOTE_TIMEOUT);
         let Some(results) = results.filter(|results| !results.is_empty()) else {
             break;
         };
@@ -326,7 +315,7 @@ pub(in crate::distribute) async fn query_existence(
 /// Returns `Some(Ok(gfid))` if the directory exists, or `Some(Err(name))` with a free name
 /// under which to create it. Returns `None` if the lookup gets no reply or other files occupy
 /// all candidate names.
-async fn find_quarantine_dir(set: &impl LocalSet) -> Option<Result<Gfid, Bytes>> {
+fn find_quarantine_dir(set: &Distributor) -> Option<Result<Gfid, Bytes>> {
     let mut name = format!("{QUARANTINE_DIR}{}", set.index().0);
     for _ in 0..DIRECTORY_NAMES {
         let lookup = Lookup {
@@ -337,8 +326,7 @@ async fn find_quarantine_dir(set: &impl LocalSet) -> Option<Result<Gfid, Bytes>>
             set,
             set.layout()?.home_of(Gfid::ROOT),
             OpKind::Lookup(lookup),
-        )
-        .await?;
+        )?;
         let gfid = result.objects.first().and_then(|object| object.gfid);
         let directory = gfid.filter(|it| is_superuser_dir(set, *it));
         if directory.is_some() || result.errno == libc::ENOENT {
@@ -349,8 +337,8 @@ async fn find_quarantine_dir(set: &impl LocalSet) -> Option<Result<Gfid, Bytes>>
     None
 }
 
-async fn ensure_quarantine_dir(set: &impl LocalSet, layout: &Layout, gfid: Gfid) -> Option<Gfid> {
-    let name = match find_quarantine_dir(set).await? {
+fn ensure_quarantine_dir(set: &Distributor, layout: &Layout, gfid: Gfid) -> Option<Gfid> {
+    let name = match find_quarantine_dir(set)? {
         Ok(directory) => return Some(directory),
         Err(name) => name,
     };
@@ -362,9 +350,7 @@ async fn ensure_quarantine_dir(set: &impl LocalSet, layout: &Layout, gfid: Gfid)
         exclusive: true,
         ..Create::default()
     };
-    let errno = request_one_op(set, layout.home_of(Gfid::ROOT), OpKind::Create(create))
-        .await?
-        .errno;
+    let errno = request_one_op(set, layout.home_of(Gfid::ROOT), OpKind::Create(create))?.errno;
     if errno != 0 {
         warn!(
             errno,
@@ -372,18 +358,13 @@ async fn ensure_quarantine_dir(set: &impl LocalSet, layout: &Layout, gfid: Gfid)
                  lost their directory entry stay in place on the brick"
         );
     }
-    find_quarantine_dir(set).await?.ok()
+    find_quarantine_dir(set)?.ok()
 }
 
 /// Moves an object into or out of quarantine, by renaming it from directory `from` to directory
 /// `to` under the same name. `remote` describes the object, which is stored in this replica
 /// set. Never overwrites, and returns whether the rename succeeded.
-async fn move_pointer_target(
-    set: &impl LocalSet,
-    remote: &PointerTarget,
-    from: Gfid,
-    to: Gfid,
-) -> bool {
+fn move_pointer_target(set: &Distributor, remote: &PointerTarget, from: Gfid, to: Gfid) -> bool {
     let rename = Rename {
         from_parent: Some(from),
         from_name: remote.name.clone(),
@@ -393,14 +374,14 @@ async fn move_pointer_target(
         how: RenameMode::RenameNoreplace.into(),
         ..Rename::default()
     };
-    let result = request_one_op(set, set.index(), OpKind::Rename(rename)).await;
+    let result = request_one_op(set, set.index(), OpKind::Rename(rename));
     result.is_some_and(|result| result.errno == 0)
 }
 
-pub(in crate::distribute) async fn request_one_op(
-    set: &impl LocalSet,
+pub(crate) fn request_one_op(
+    set: &Distributor,
     other: SetIndex,
     kind: OpKind,
 ) -> Option<data::Result> {
-    request_one(set, other, op(kind), REMOTE_TIMEOUT).await
+    request_one(set, other, op(kind), REMOTE_TIMEOUT)
 }

@@ -25,6 +25,8 @@ mod root;
 
 use std::collections::BTreeMap;
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{Context, PlanError};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::Object;
@@ -33,13 +35,12 @@ use tracing::warn;
 
 use self::inventory::{Inventory, gfid_of};
 use super::migration::{SkipReason, list_records};
-use super::{LocalSet, generation, order_planned, sync_bricks};
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{Context, PlanError};
+use super::{generation, order_planned, sync_bricks};
+use crate::Distributor;
 
 /// One attempt to reconcile the local set.
-struct Reconciler<'a, S> {
-    set: &'a S,
+struct Reconciler<'a> {
+    set: &'a Distributor,
     layout: &'a Layout,
     epoch: u64,
     authorities: Vec<SetIndex>,
@@ -50,37 +51,35 @@ struct Reconciler<'a, S> {
 }
 
 /// Reconciles a set that is behind. Fails if it must be repeated.
-pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
-    let (epoch, target) = (set.epoch(), set.generation().registered());
+pub(super) fn run(set: &Distributor) -> Result<(), SkipReason> {
+    let (epoch, target) = (set.epoch(), set.generation.registered());
     let layout = set
         .layout()
         .filter(|_| set.is_current() && generation::is_behind(set))
         .ok_or(FsError::Again)?;
     // An abandoned set must not wait for another that is lost too.
     if !set.store().is_empty_dir(Gfid::ROOT)? {
-        root::settle(set, &layout).await?;
-        let authorities = authorities(set, &layout).await?;
-        let renames = count_renames(set, &authorities).await?;
+        root::settle(set, &layout)?;
+        let authorities = authorities(set, &layout)?;
+        let renames = count_renames(set, &authorities)?;
         let mut reconciler = Reconciler {
             set,
             layout: &layout,
             epoch,
-            inventory: Inventory::take(set, &layout, &authorities).await?,
+            inventory: Inventory::take(set, &layout, &authorities)?,
             authorities,
             superseded: 0,
             changed: 0,
         };
-        reconciler.forget_renames().await?;
-        reconciler.repair_pointers().await?;
-        reconciler.dissolve_versions_dir().await?;
-        reconciler.repair_objects().await?;
-        reconciler.break_cycles().await?;
-        reconciler.keep_old_versions().await?;
-        reconciler
-            .order_planned(|it| it.ensure_pointers_root().map(|()| Vec::new()))
-            .await?;
-        sync_bricks(set).await?;
-        if count_renames(set, &reconciler.authorities).await? != renames {
+        reconciler.forget_renames()?;
+        reconciler.repair_pointers()?;
+        reconciler.dissolve_versions_dir()?;
+        reconciler.repair_objects()?;
+        reconciler.break_cycles()?;
+        reconciler.keep_old_versions()?;
+        reconciler.order_planned(|it| it.ensure_pointers_root().map(|()| Vec::new()))?;
+        sync_bricks(set)?;
+        if count_renames(set, &reconciler.authorities)? != renames {
             return Err(FsError::Again.into());
         }
         warn!(
@@ -92,18 +91,18 @@ pub(super) async fn run(set: &impl LocalSet) -> Result<(), SkipReason> {
         );
     }
     // The set now differs from any other backup of that generation.
-    set.generation().outdate();
-    generation::store(set, target, epoch).await
+    set.generation.outdate();
+    generation::store(set, target, epoch)
 }
 
 /// Returns the sets that are not behind. Fails with EAGAIN until it is this set's turn, and the
 /// migrations that could change an owner are settled.
-async fn authorities(set: &impl LocalSet, layout: &Layout) -> Result<Vec<SetIndex>, SkipReason> {
+fn authorities(set: &Distributor, layout: &Layout) -> Result<Vec<SetIndex>, SkipReason> {
     let (this, mut authorities) = (set.index(), Vec::new());
     let rank = (generation::stored(set)?, this);
     let mut must_wait = !list_records(set)?.is_empty();
     for other in layout.sets().filter(|it| *it != this) {
-        let state = holdings::query(set, other, &[]).await?;
+        let state = holdings::query(set, other, &[])?;
         must_wait |= state.is_handing_over || state.migrates_with.contains(&this.0);
         match state.is_behind {
             true => must_wait |= (state.generation, other) > rank,
@@ -117,13 +116,13 @@ async fn authorities(set: &impl LocalSet, layout: &Layout) -> Result<Vec<SetInde
 }
 
 /// Returns each authority's epoch, and its number of renamed pointers into this set.
-async fn count_renames(
-    set: &impl LocalSet,
+fn count_renames(
+    set: &Distributor,
     authorities: &[SetIndex],
 ) -> Result<Vec<(u64, Option<u64>)>, SkipReason> {
     let mut counts = Vec::new();
     for other in authorities {
-        let state = holdings::query(set, *other, &[]).await?;
+        let state = holdings::query(set, *other, &[])?;
         counts.push((
             state.epoch,
             state.pointer_renames.get(&set.index().0).copied(),
@@ -132,16 +131,16 @@ async fn count_renames(
     Ok(counts)
 }
 
-impl<S: LocalSet> Reconciler<'_, S> {
+impl Reconciler<'_> {
     /// Returns the current attributes of those of `gfids` that an authority owns.
-    async fn owned_elsewhere(
+    fn owned_elsewhere(
         &self,
         gfids: impl IntoIterator<Item = Gfid>,
     ) -> Result<BTreeMap<Gfid, Object>, SkipReason> {
         let gfids = Vec::from_iter(gfids.into_iter().filter(|it| !it.is_in_every_set()));
         let mut owned = BTreeMap::new();
         for other in self.authorities.iter().filter(|_| !gfids.is_empty()) {
-            let found = holdings::query(self.set, *other, &gfids).await?;
+            let found = holdings::query(self.set, *other, &gfids)?;
             if found.is_behind {
                 return Err(FsError::Again.into());
             }
@@ -156,7 +155,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
     }
 
     /// Orders the steps that `plan` returns, unless another primary may have served meanwhile.
-    async fn order_planned(
+    fn order_planned(
         &self,
         plan: impl Fn(&Context<'_>) -> Result<Vec<Step>, PlanError>,
     ) -> Result<(), SkipReason> {
@@ -164,10 +163,10 @@ impl<S: LocalSet> Reconciler<'_, S> {
             true => plan(context),
             false => Err(FsError::Again.into()),
         };
-        Ok(order_planned(self.set, None, Keys::none(), in_epoch).await?)
+        Ok(order_planned(self.set, None, Keys::none(), in_epoch)?)
     }
 
-    async fn order(&self, step: Step) -> Result<(), SkipReason> {
-        self.order_planned(|_| Ok(vec![step.clone()])).await
+    fn order(&self, step: Step) -> Result<(), SkipReason> {
+        self.order_planned(|_| Ok(vec![step.clone()]))
     }
 }

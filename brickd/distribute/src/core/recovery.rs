@@ -7,9 +7,14 @@
 mod intent;
 mod schedule;
 
+use mortar_proto::data::op::Op as OpKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{INTERNAL_DIR_MODE, unseen_rename};
+use brickd_namespace::session_state::Reclaim;
+use brickd_replica::NotServed;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
@@ -17,14 +22,12 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, SetAttrStep};
 use tracing::debug;
 
-pub(super) use self::intent::gfids_named_in;
 use self::intent::{Intent, Notice, Progress};
+use super::{generation, migration, order_if, order_planned};
+use crate::Distributor;
+
+pub(super) use self::intent::gfids_named_in;
 pub use self::schedule::{IntentKind, Schedule};
-use super::{LocalSet, fsync_op, generation, migration, order_if, order_planned};
-use crate::replica::NotServed;
-use crate::replica::clients::session_state::Reclaim;
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{INTERNAL_DIR_MODE, unseen_rename};
 
 /// Timeout of a request to another replica set.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,11 +38,11 @@ const NOTICE_BATCH: usize = 64;
 
 /// Returns whether there may be intents of `kind` that nobody is settling. If so, the caller must
 /// run [`recover`].
-pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
+pub fn begin_if_due(set: &Distributor, kind: IntentKind) -> bool {
     let is_reclaiming = set.sessions(|sessions| sessions.reclaim()) == Reclaim::Running;
     match kind {
         IntentKind::Generation if !generation::needs_recovery(set) => return false,
-        IntentKind::Generation => set.recovery().request(kind),
+        IntentKind::Generation => set.recovery.request(kind),
         // A reconciliation waits for these. All other intents wait for the reconciliation.
         IntentKind::Migration => {}
         _ if generation::is_behind(set) => return false,
@@ -49,16 +52,16 @@ pub fn begin_if_due(set: &impl LocalSet, kind: IntentKind) -> bool {
         IntentKind::Forward => {}
         IntentKind::UnlinkTarget => {
             if !set.sessions(|sessions| sessions.deferred_unlinks().is_empty()) {
-                set.recovery().request(kind);
+                set.recovery.request(kind);
             }
         }
     }
-    set.recovery().begin(kind, set.now())
+    set.recovery.begin(kind, set.now())
 }
 
 /// Settles all intents of `kind`, and schedules another pass if any remains.
-pub async fn recover(set: &impl LocalSet, kind: IntentKind) {
-    let unsettled = settle_all(set, kind).await.unwrap_or_else(|not_served| {
+pub fn recover(set: &Distributor, kind: IntentKind) {
+    let unsettled = settle_all(set, kind).unwrap_or_else(|not_served| {
         let reason = not_served.reason;
         debug!(
             ?kind,
@@ -67,25 +70,25 @@ pub async fn recover(set: &impl LocalSet, kind: IntentKind) {
         1
     });
     if unsettled > 0 {
-        set.recovery().request(kind);
+        set.recovery.request(kind);
     }
-    set.recovery().end(kind);
+    set.recovery.end(kind);
 }
 
 /// Runs one pass over the intents of `kind`. Returns the number that remain.
-async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotServed> {
+fn settle_all(set: &Distributor, kind: IntentKind) -> Result<usize, NotServed> {
     let mut unsettled = 0;
     let mut outbox: BTreeMap<SetIndex, Vec<Notice>> = BTreeMap::new();
     migration::load_table(set)?;
     let began = set.now();
-    let intents = Intent::list(set, kind).await?;
+    let intents = Intent::list(set, kind)?;
     if kind == IntentKind::Pointer {
         // Listing these reads every pointer on the brick.
         let pause = (set.now() - began) * RESCAN_PAUSE_FACTOR;
-        set.recovery().pause(kind, set.now() + pause);
+        set.recovery.pause(kind, set.now() + pause);
     }
     for intent in intents {
-        match or_postponed(set, intent.advance(set).await)? {
+        match or_postponed(set, intent.advance(set))? {
             Progress::Settled => {}
             Progress::Notify(notice) => outbox.entry(notice.to).or_default().push(notice),
             Progress::Postponed => unsettled += 1,
@@ -94,9 +97,9 @@ async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotS
     for (to, notices) in outbox {
         unsettled += notices.len();
         for batch in notices.chunks(NOTICE_BATCH) {
-            let results = deliver_durably(set, to, batch).await;
+            let results = deliver_durably(set, to, batch);
             for (notice, result) in batch.iter().zip(&results) {
-                let concluded = or_postponed(set, notice.conclude(set, result).await)?;
+                let concluded = or_postponed(set, notice.conclude(set, result))?;
                 unsettled -= usize::from(matches!(concluded, Progress::Settled));
             }
             if results.len() < batch.len() {
@@ -111,7 +114,7 @@ async fn settle_all(set: &impl LocalSet, kind: IntentKind) -> Result<usize, NotS
 /// Postpones an intent whose recovery has failed, so that it does not hold up the others. Fails only
 /// if this replica is no longer primary.
 fn or_postponed(
-    set: &impl LocalSet,
+    set: &Distributor,
     progress: Result<Progress, NotServed>,
 ) -> Result<Progress, NotServed> {
     match progress {
@@ -128,16 +131,12 @@ fn or_postponed(
 ///
 /// Returns the results in order. The list is shorter than `notices` if the set stopped replying, and
 /// empty if the fsync failed.
-async fn deliver_durably(
-    set: &impl LocalSet,
-    to: SetIndex,
-    notices: &[Notice],
-) -> Vec<data::Result> {
+fn deliver_durably(set: &Distributor, to: SetIndex, notices: &[Notice]) -> Vec<data::Result> {
     let mut results = Vec::new();
     while results.len() < notices.len() && set.is_primary() {
         // A request stops at its first failed operation.
         let ops = notices[results.len()..].iter().map(Notice::op).collect();
-        match set.request(to, ops, &[], REMOTE_TIMEOUT).await {
+        match set.request(to, ops, &[], REMOTE_TIMEOUT) {
             Some(some) if !some.is_empty() => results.extend(some),
             Some(_) | None => break,
         }
@@ -151,9 +150,9 @@ async fn deliver_durably(
     let delivered = notices.iter().zip(&results);
     let to_repeat = delivered.filter(|(notice, result)| notice.must_be_confirmed(result));
     let mut ops: Vec<_> = to_repeat.map(|(notice, _)| notice.op()).collect();
-    ops.push(fsync_op(object));
+    ops.push(OpKind::fsync(object).into());
     let count = ops.len();
-    match set.request(to, ops, &[], REMOTE_TIMEOUT).await {
+    match set.request(to, ops, &[], REMOTE_TIMEOUT) {
         Some(done) if done.len() == count && done.iter().all(|it| it.errno == 0) => results,
         // A set that was lost or removed has no intents.
         Some(done)
@@ -174,7 +173,7 @@ async fn deliver_durably(
 
 /// Gives the root's pointer directory its own name. Releases up to 0.3.0 named it after the versions
 /// directory, if that got a pointer first. After a failure, the next primary retries.
-pub async fn rename_root_pointer_dir(set: &impl LocalSet) {
+pub fn rename_root_pointer_dir(set: &Distributor) {
     let [wrong, right] = [Gfid::SPLIT, Gfid::ROOT].map(|it| Bytes::from(it.to_string()));
     let misnamed = || {
         let found = set.store().lookup(Gfid::POINTERS, &wrong).ok();
@@ -187,14 +186,14 @@ pub async fn rename_root_pointer_dir(set: &impl LocalSet) {
     let renamed = order_planned(set, None, Keys::none(), |_| {
         Ok(Vec::from_iter(misnamed().map(rename)))
     });
-    if let Err(error) = renamed.await {
+    if let Err(error) = renamed {
         debug!(%error, "cannot rename the root's pointer directory");
     }
 }
 
 /// Sets the internal directories `Gfid::REMOTE` and `Gfid::POINTERS` to mode 0700 on all replicas.
 /// Releases up to 0.2.0 created them world-readable. After a failure, the next primary retries.
-pub async fn restrict_internal_dirs(set: &impl LocalSet) {
+pub fn restrict_internal_dirs(set: &Distributor) {
     for gfid in [Gfid::REMOTE, Gfid::POINTERS] {
         let chmod = Step::Setattr(SetAttrStep {
             gfid: Some(gfid),
@@ -206,7 +205,7 @@ pub async fn restrict_internal_dirs(set: &impl LocalSet) {
             found.is_ok_and(|dir| dir.mode & 0o777 != INTERNAL_DIR_MODE)
         };
         if is_open()
-            && let Err(NotServed { reason, .. }) = order_if(set, chmod, is_open).await
+            && let Err(NotServed { reason, .. }) = order_if(set, chmod, is_open)
         {
             debug!(
                 reason,

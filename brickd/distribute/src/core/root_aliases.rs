@@ -6,6 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{PlanError, is_internal, pointer_dir_of};
+use brickd_store::brick::offline::handle_path;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::placement::name_hash;
@@ -13,10 +16,8 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, DirEntry, UnlinkStep};
 
 use super::migration::list_records;
-use super::{LocalSet, key_of, list_entries, order_planned};
-use crate::brick::offline::handle_path;
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{PlanError, is_internal, pointer_dir_of};
+use super::{key_of, list_entries, order_planned};
+use crate::Distributor;
 
 /// Maximum number of directory entries read to find the targets of new aliases.
 const SEARCH_ENTRIES_MAX: usize = 50_000;
@@ -27,9 +28,9 @@ const ALIAS_BYTES: u64 = 4096;
 ///
 /// # Errors
 /// If the brick is full or has failed, or this replica is no longer primary.
-pub async fn update(set: &impl LocalSet, root: &[DirEntry]) -> Result<(), PlanError> {
+pub fn update(set: &Distributor, root: &[DirEntry]) -> Result<(), PlanError> {
     // An incoming migration of the root directory takes this lock to remove the aliases.
-    let _lock = set.lock_objects(key_of(Gfid::MIGRATIONS)).await;
+    let _lock = set.lock_objects(key_of(Gfid::MIGRATIONS));
     let (store, mut wanted) = (set.store(), BTreeMap::new());
     let is_stand_in = set
         .layout()
@@ -37,7 +38,7 @@ pub async fn update(set: &impl LocalSet, root: &[DirEntry]) -> Result<(), PlanEr
         && store.object(pointer_dir_of(Gfid::ROOT)).is_err()
         && !list_records(set)?.iter().any(|it| it.moves_root);
     if !is_stand_in {
-        return remove_except(set, |_, _| false).await;
+        return remove_except(set, |_, _| false);
     }
     for entry in root {
         let stored = entry
@@ -49,8 +50,7 @@ pub async fn update(set: &impl LocalSet, root: &[DirEntry]) -> Result<(), PlanEr
         wanted
             .get(name)
             .is_some_and(|object| alias == alias_of(*object, name) && leads_to(set, alias, *object))
-    })
-    .await?;
+    })?;
     wanted.retain(|name, _| store.lookup(Gfid::ROOT, name).is_err());
     if wanted.is_empty() {
         return Ok(());
@@ -72,20 +72,19 @@ pub async fn update(set: &impl LocalSet, root: &[DirEntry]) -> Result<(), PlanEr
             name: name.clone(),
             ..CreateStep::default()
         });
-        let created = order_planned(set, None, Keys::for_entry(Gfid::ROOT, &name), |context| {
+        order_planned(set, None, Keys::for_entry(Gfid::ROOT, &name), |context| {
             context.check_space(ALIAS_BYTES, 1)?;
             let is_free = store.lookup(Gfid::ROOT, &name).is_err()
                 && store.object(alias_of(object, &name)).is_err();
             Ok(Vec::from_iter(is_free.then(|| create.clone())))
-        });
-        created.await?;
+        })?;
     }
     Ok(())
 }
 
 /// Removes the aliases that `keeps` rejects, given their name and gfid.
-pub(super) async fn remove_except(
-    set: &impl LocalSet,
+pub(super) fn remove_except(
+    set: &Distributor,
     keeps: impl Fn(&Bytes, Gfid) -> bool,
 ) -> Result<(), PlanError> {
     for DirEntry {
@@ -104,14 +103,13 @@ pub(super) async fn remove_except(
             unseen: true,
             ..UnlinkStep::default()
         });
-        let removed = order_planned(set, None, Keys::for_entry(Gfid::ROOT, &name), |_| {
+        order_planned(set, None, Keys::for_entry(Gfid::ROOT, &name), |_| {
             let exists = set
                 .store()
                 .lookup(Gfid::ROOT, &name)
                 .is_ok_and(|it| it.gfid == gfid);
             Ok(Vec::from_iter(exists.then(|| unlink.clone())))
-        });
-        removed.await?;
+        })?;
     }
     Ok(())
 }
@@ -120,13 +118,13 @@ fn alias_of(object: Gfid, name: &[u8]) -> Gfid {
     object.pointer(name_hash(Gfid::REMOTE, name))
 }
 
-fn leads_to(set: &impl LocalSet, alias: Gfid, object: Gfid) -> bool {
+fn leads_to(set: &Distributor, alias: Gfid, object: Gfid) -> bool {
     let target = set.store().read_link(alias).unwrap_or_default();
     target == handle_path(object).as_bytes()[1..] || is_remote_link(set, &target, object)
 }
 
 /// Returns whether `path` ends with the name of a link of `object` under [`Gfid::REMOTE`].
-fn is_remote_link(set: &impl LocalSet, path: &[u8], object: Gfid) -> bool {
+fn is_remote_link(set: &Distributor, path: &[u8], object: Gfid) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     set.store()
         .lookup(Gfid::link_dir_of(name), name)

@@ -6,6 +6,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashSet};
 
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::plan::{is_internal, pointer_dir_of};
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::link_dir::LinkDir;
@@ -13,10 +16,8 @@ use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Object, ReadDir};
 
 use super::migration::{BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, SMALL_FILE_BYTES, Unit, list_records};
-use super::{LocalSet, each_entry, each_object, is_dir};
-use crate::brick::BrickError;
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::primary::plan::{is_internal, pointer_dir_of};
+use super::{each_entry, each_object};
+use crate::Distributor;
 
 /// Maximum number of objects that one walk collects in each of its lists.
 const CANDIDATES_MAX: usize = 1 << 16;
@@ -42,7 +43,7 @@ impl Amount {
         Amount {
             bytes: object.blocks.saturating_mul(512),
             // A directory's handle is an inode too.
-            objects: 1 + u64::from(is_dir(object)),
+            objects: 1 + u64::from(object.is_dir()),
         }
     }
 
@@ -168,7 +169,7 @@ enum Visit {
 /// # Errors
 /// Any error from the brick.
 pub fn survey(
-    set: &impl LocalSet,
+    set: &Distributor,
     goal: Goal,
     is_wanted: impl Fn() -> bool,
 ) -> Result<Option<Survey>, BrickError> {
@@ -200,7 +201,7 @@ pub fn survey(
                 };
                 each_entry(set, page, |entry| {
                     let object = entry.gfid.filter(|it| !it.is_in_every_set());
-                    if let Some(object) = object.filter(|_| entry.r#type << 12 == libc::S_IFDIR) {
+                    if let Some(object) = object.filter(|_| entry.is_dir()) {
                         let links = vec![(parent, entry.name)];
                         visits.push(Visit::Enter(Unit { object, links }));
                     }
@@ -216,7 +217,7 @@ pub fn survey(
             .filter(|it| !is_internal(*it));
         for object in orphans
             .filter_map(|it| set.store().object(it).ok())
-            .filter(|it| !is_dir(it))
+            .filter(|it| !it.is_dir())
         {
             let file = survey.add_file(goal, &object, None);
             file.into_iter().for_each(|file| survey.add_single(file));
@@ -229,20 +230,20 @@ pub fn survey(
 ///
 /// # Errors
 /// Any error from the brick.
-pub async fn is_empty(set: &impl LocalSet) -> Result<bool, BrickError> {
+pub fn is_empty(set: &Distributor) -> Result<bool, BrickError> {
     // This waits for arrivals that were planned before the drain began.
     let mut arrivals = Keys::none();
     for dir in LinkDir::all() {
         arrivals.add(Key::Object(dir.gfid()), Mode::Remove);
     }
     arrivals.add(Key::Object(Gfid::MIGRATIONS), Mode::Remove);
-    drop(set.lock_keys(arrivals).await);
+    drop(set.lock_keys(arrivals));
     let has_root = set
         .layout()
         .is_none_or(|it| it.home_of(Gfid::ROOT) == set.index());
     let mut is_empty = !has_root && list_records(set)?.is_empty();
     set.store().each_handle(&|_| true, &mut |gfid| {
-        let is_container = || set.store().object(gfid).is_ok_and(|it| is_dir(&it));
+        let is_container = || set.store().object(gfid).is_ok_and(|it| it.is_dir());
         is_empty &= gfid == Gfid::ROOT || is_internal(gfid) && is_container();
         is_empty
     })?;
@@ -252,7 +253,7 @@ pub async fn is_empty(set: &impl LocalSet) -> Result<bool, BrickError> {
 impl Survey {
     fn add_directory(
         &mut self,
-        set: &impl LocalSet,
+        set: &Distributor,
         goal: Goal,
         directory: Unit,
     ) -> Result<(), BrickError> {
@@ -261,7 +262,7 @@ impl Survey {
         let mut is_complete = true;
         each_object(set, parent, |name, object| {
             let file =
-                (!is_dir(&object)).then(|| self.add_file(goal, &object, Some((parent, name))));
+                (!object.is_dir()).then(|| self.add_file(goal, &object, Some((parent, name))));
             let Some(file) = file.flatten() else { return };
             group.total.add(file.amount);
             if is_top {
@@ -349,7 +350,7 @@ impl Survey {
         };
         if let Goal::Files(bytes_min) | Goal::Trees(bytes_min) = goal
             && amount.bytes >= bytes_min
-            && object.mode & libc::S_IFMT == libc::S_IFREG
+            && object.is_file()
         {
             self.largest.push(Reverse(file.clone()));
             if self.largest.len() > CANDIDATES_MAX {

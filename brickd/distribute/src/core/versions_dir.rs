@@ -2,18 +2,19 @@
 //!
 //! The directory never migrates: its entries must be in the same set as the files in conflict.
 
+use brickd_store::brick::BrickError;
 use mortar_common::Gfid;
 use mortar_proto::data::RmDir;
 use mortar_proto::data::op::Op as OpKind;
 
 use super::migration::SkipReason;
+use super::op;
 use super::operation::execute_internal;
-use super::{LocalSet, op};
-use crate::brick::BrickError;
+use crate::Distributor;
 
 /// Removes the versions directory if it is an entry of `directory`, which is about to migrate. Fails
 /// if it is not empty, so a drain waits until every conflict is resolved.
-pub(super) async fn remove_from(set: &impl LocalSet, directory: Gfid) -> Result<(), SkipReason> {
+pub(super) fn remove_from(set: &Distributor, directory: Gfid) -> Result<(), SkipReason> {
     let store = set.store();
     // Releases up to 0.3.0 let users move it out of the root.
     match store.parent_of_dir(Gfid::SPLIT) {
@@ -29,5 +30,5 @@ pub(super) async fn remove_from(set: &impl LocalSet, directory: Gfid) -> Result<
         name: store.name_of_dir(Gfid::SPLIT)?,
         gfid: Some(Gfid::SPLIT),
     }));
-    Ok(execute_internal(set, &rmdir).await??)
+    Ok(execute_internal(set, &rmdir)??)
 }

@@ -1,19 +1,18 @@
 //! Selects the spill-over target: another replica set with free space, in which new objects are
 //! placed while this set is nearly full.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use brickd_replica::primary::space::is_low_on_space;
+use brickd_store::brick::free_space_of;
 use mortar_common::placement::{Layout, SetIndex, Slot};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{StatFs, StatFsOp, result};
+use mortar_sys::{Mutex, now_ms};
 
-use crate::brick::free_space_of;
-use crate::distribute::core::{LocalSet, op, request_one};
-use crate::distribute::{Distributor, lock, run};
-use crate::replica::now_ms;
-use crate::replica::primary::space::is_low_on_space;
+use crate::Distributor;
+use crate::core::{op, request_one};
 
 /// Interval between checks of this set's free space.
 const CHECK_INTERVAL_MS: u64 = 100;
@@ -55,12 +54,12 @@ impl Distributor {
             self.in_background(move |this| {
                 let found = this.find_spill_over_slot(&layout);
                 let cache = &this.placement_hints.spill_over;
-                *lock(&cache.slot) = found;
+                *cache.slot.lock() = found;
                 cache.queried_ms.store(now_ms(), Ordering::Relaxed);
                 cache.is_busy.store(false, Ordering::Release);
             });
         }
-        *lock(&cache.slot)
+        *cache.slot.lock()
     }
 
     /// Queries the other replica sets and returns one of the hash slots of the set with the most
@@ -81,9 +80,9 @@ impl Distributor {
 
     /// Queries the capacity and free space of replica set `set`. Returns `None` if it does not
     /// reply.
-    pub(in crate::distribute) fn statfs_of_set(&self, set: SetIndex) -> Option<StatFs> {
+    pub(crate) fn statfs_of_set(&self, set: SetIndex) -> Option<StatFs> {
         let statfs = op(OpKind::Statfs(StatFsOp {}));
-        match run(request_one(self, set, statfs, QUERY_TIMEOUT))?.ok {
+        match request_one(self, set, statfs, QUERY_TIMEOUT)?.ok {
             Some(result::Ok::Statfs(disk)) => Some(disk),
             _ => None,
         }

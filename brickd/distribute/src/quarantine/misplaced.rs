@@ -4,6 +4,8 @@
 //! object whose gfid has a later timestamp may still have been created under the old layout, so
 //! clients look for it in the wrong replica set.
 
+use brickd_namespace::plan::is_internal;
+use brickd_store::brick::BrickError;
 use mortar_common::placement::Layout;
 use mortar_common::{Gfid, Pointer};
 use mortar_proto::data::op::Op as OpKind;
@@ -11,13 +13,10 @@ use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{GetAttr, ReadLink};
 use tracing::{debug, warn};
 
-use crate::brick::BrickError;
-use crate::distribute::core::LocalSet;
-use crate::distribute::core::quarantine::{
+use crate::Distributor;
+use crate::core::quarantine::{
     Coverage, Existence, PointerTarget, pointer_targets, query_existence, request_one_op,
 };
-use crate::distribute::{Distributor, run};
-use crate::replica::primary::plan::is_internal;
 
 impl Distributor {
     /// Finds the objects that clock skew during add-brick misplaced in this replica set, where
@@ -35,7 +34,7 @@ impl Distributor {
         let mut misplaced = Vec::new();
         for gfid in suspects {
             // A set restored from a backup may hold a duplicate of the object.
-            match run(query_existence(self, layout.home_of(gfid), &[gfid]))[0] {
+            match query_existence(self, layout.home_of(gfid), &[gfid])[0] {
                 Existence::Missing => misplaced.push(gfid),
                 Existence::Exists => {}
                 Existence::Unknown => return Ok(Coverage::Partial),
@@ -85,7 +84,7 @@ impl Distributor {
             |is_directory| !layout.has_migrated() || is_directory && !layout.moves_directories();
         let needs_layout = |gfid: Gfid| {
             let object = self.store().object(gfid);
-            object.is_ok_and(|it| is_immobile(it.mode & libc::S_IFMT == libc::S_IFDIR))
+            object.is_ok_and(|it| is_immobile(it.is_dir()))
         };
         let mut suspects = Vec::new();
         self.store().each_handle(&|_| true, &mut |gfid| {
@@ -118,11 +117,7 @@ impl Distributor {
     /// Returns `Some(false)` if the entry is missing, and `None` if the entry's set does not reply.
     fn pointer_relies_on_layout(&self, file: &PointerTarget) -> Option<bool> {
         let (set, gfid) = (file.pointer_set, Some(file.pointer));
-        let text = run(request_one_op(
-            self,
-            set,
-            OpKind::Readlink(ReadLink { gfid }),
-        ))?;
+        let text = request_one_op(self, set, OpKind::Readlink(ReadLink { gfid }))?;
         let Some(Answer::Bytes(text)) = text.ok else {
             return Some(false);
         };
@@ -134,7 +129,7 @@ impl Distributor {
             gfid,
             ..GetAttr::default()
         };
-        let found = run(request_one_op(self, set, OpKind::Getattr(get)))?;
+        let found = request_one_op(self, set, OpKind::Getattr(get))?;
         Some(
             found
                 .objects

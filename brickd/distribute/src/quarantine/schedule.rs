@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::distribute::core::quarantine::Coverage;
+use crate::core::quarantine::Coverage;
 
 /// Maximum pause between two scans. Scans follow events only, so an undisturbed set is never scanned.
 const PAUSE_MAX_MS: u64 = 600_000;

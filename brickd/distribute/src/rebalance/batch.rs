@@ -1,14 +1,14 @@
 //! Verifies and migrates one batch, at the pace that the throttle allows.
 
 use std::cell::{Cell, RefCell};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_replica::primary::scrub::{ScrubError, Verifier};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, ids};
 
-use crate::distribute::core::migration::{self, Batch, Migrated, PIECE_BYTES, SkipReason, Unit};
-use crate::distribute::{Distributor, lock, run};
-use crate::replica::primary::scrub::{ScrubError, Verifier};
+use crate::Distributor;
+use crate::core::migration::{self, Batch, Migrated, PIECE_BYTES, SkipReason, Unit};
 
 /// Cap on the work time from which a throttling pause is computed. Any excess was spent waiting.
 const WORK_MAX: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ impl Distributor {
         to: SetIndex,
         verifier: &RefCell<Verifier>,
     ) -> Result<Migrated, SkipReason> {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         // The pauses so far, and the work that they followed.
         let throttled = Cell::new(Duration::ZERO);
         let throttle = |work| {
@@ -40,7 +40,7 @@ impl Distributor {
             },
             throttle: &throttle,
         };
-        let result = run(migration::migrate(self, &batch));
+        let result = migration::migrate(self, &batch);
         let work = began.elapsed().saturating_sub(throttled.get());
         // The cause of an interrupted pause is detected before the next batch.
         let _ = self.pause_after(work.min(WORK_MAX));
@@ -68,7 +68,7 @@ impl Distributor {
         {
             at = start.saturating_add(if is_hole { len } else { len.min(PIECE_BYTES) });
             if !is_hole {
-                let began = Instant::now();
+                let began = mortar_sys::now();
                 match verifier.verify(replica, file, start..at, None) {
                     Ok(()) => throttle(began.elapsed())?,
                     Err(ScrubError::Brick(failure)) => return Err(failure.into()),
@@ -82,7 +82,11 @@ impl Distributor {
     /// Sleeps in proportion to `work`, the time just spent migrating, and returns for how long. Fails
     /// if rebalancing is disabled or the replica stops.
     fn pause_after(&self, work: Duration) -> Result<Duration, SkipReason> {
-        let settings = lock(&self.rebalancer.settings).ok_or(FsError::Interrupted)?;
+        let settings = self
+            .rebalancer
+            .settings
+            .lock()
+            .ok_or(FsError::Interrupted)?;
         let activity = self.replica.client_activity();
         let pause = settings.pace.pause_after(work, activity);
         match !pause.is_zero() && self.replica.stops_within(pause) {

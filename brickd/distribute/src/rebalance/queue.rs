@@ -4,12 +4,10 @@
 //! one. A large file migrates alone, to leave disk and network bandwidth to applications.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
-use mortar_common::Signal;
+use mortar_sys::{Mutex, Signal};
 
-use super::lock;
-use crate::distribute::core::selection::Work;
+use crate::core::selection::Work;
 
 /// Maximum total size of the batches in flight. A larger one migrates alone.
 const BYTES_IN_FLIGHT_MAX: u64 = 4 << 20;
@@ -40,7 +38,7 @@ impl MigrationQueue {
     /// Returns the next batch, for which the caller must call [`MigrationQueue::finish`]. Blocks while
     /// too many bytes are in flight.
     pub fn next(&self) -> Option<Work> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         loop {
             let together = state
                 .bytes_in_flight
@@ -55,13 +53,13 @@ impl MigrationQueue {
 
     /// Records that the migration of `batch` has ended.
     pub fn finish(&self, batch: &Work) {
-        lock(&self.state).bytes_in_flight -= batch.amount.bytes;
+        self.state.lock().bytes_in_flight -= batch.amount.bytes;
         self.ended.notify_all();
     }
 
     /// Drops the remaining batches, and wakes blocked workers.
     pub fn close(&self) {
-        lock(&self.state).batches.clear();
+        self.state.lock().batches.clear();
         self.ended.notify_all();
     }
 }
@@ -74,7 +72,7 @@ mod tests {
     use mortar_common::placement::SetIndex;
 
     use super::*;
-    use crate::distribute::core::selection::Amount;
+    use crate::core::selection::Amount;
 
     #[test]
     fn large_batch_migrates_alone_and_small_ones_concurrently() {

@@ -3,7 +3,7 @@
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::StatFs;
 
-use crate::distribute::core::selection::{Amount, Demand, Target};
+use crate::core::selection::{Amount, Demand, Target};
 
 /// A set may exceed its share by this fraction of the share,
 const SHARE_TOLERANCE: f64 = 0.05;

@@ -1,20 +1,20 @@
 //! The threads that migrate the batches of one round.
 
 use std::cell::RefCell;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use brickd_options::RebalanceThrottle;
+use brickd_replica::primary::scrub::Verifier;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
+use mortar_sys::Mutex;
 use tracing::debug;
 
 use super::Round;
 use super::queue::MigrationQueue;
-use crate::distribute::core::migration::{Migrated, SkipReason, Unit};
-use crate::distribute::core::selection::Selection;
-use crate::distribute::{Distributor, lock};
-use crate::options::RebalanceThrottle;
-use crate::replica::primary::scrub::Verifier;
+use crate::Distributor;
+use crate::core::migration::{Migrated, SkipReason, Unit};
+use crate::core::selection::Selection;
 
 /// The combined result of the migrations of one round.
 #[derive(Default)]
@@ -39,29 +39,29 @@ struct Workers<'a> {
 impl Distributor {
     /// Migrates `selection`: first its files, concurrently, then its directories.
     pub(super) fn run_workers(&self, selection: Selection, pace: RebalanceThrottle) -> Outcome {
-        lock(&self.rebalancer.progress).skipped = 0;
+        self.rebalancer.progress.lock().skipped = 0;
         let workers = Workers {
             distributor: self,
-            began: Instant::now(),
+            began: mortar_sys::now(),
             outcome: Mutex::default(),
         };
         let files = MigrationQueue::new(selection.files);
         std::thread::scope(|scope| {
             for number in 1..pace.concurrent_files() {
-                let thread = std::thread::Builder::new().name(format!("rebalance-{number}"));
-                if let Err(error) = thread.spawn_scoped(scope, || workers.run(&files)) {
+                if let Err(error) =
+                    mortar_sys::spawn_scoped(scope, &format!("rebalance-{number}"), || {
+                        workers.run(&files)
+                    })
+                {
                     debug!(%error, "rebalance: cannot spawn a worker thread");
                 }
             }
             workers.run(&files);
         });
-        if lock(&workers.outcome).ended.is_none() {
+        if workers.outcome.lock().ended.is_none() {
             workers.run(&MigrationQueue::new(selection.directories));
         }
-        workers
-            .outcome
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner)
+        workers.outcome.into_inner()
     }
 }
 
@@ -71,7 +71,7 @@ impl Workers<'_> {
         while let Some(work) = queue.next() {
             if let Err(round) = self.migrate(&work.units, work.to, &verifier) {
                 queue.close();
-                lock(&self.outcome).ended.get_or_insert(round);
+                self.outcome.lock().ended.get_or_insert(round);
             }
             queue.finish(&work);
         }
@@ -130,18 +130,16 @@ impl Workers<'_> {
                 self.distributor.request_quarantine_scan();
             }
         }
-        let files = objects
-            .iter()
-            .filter(|it| it.mode & libc::S_IFMT != libc::S_IFDIR);
+        let files = objects.iter().filter(|it| !it.is_dir());
         let bytes: u64 = files.clone().map(|it| it.blocks.saturating_mul(512)).sum();
         let has_stayed = |gfid: &Gfid| objects.iter().all(|it| it.gfid != Some(*gfid));
-        let mut outcome = lock(&self.outcome);
+        let mut outcome = self.outcome.lock();
         outcome.migrated += objects.len();
         outcome.bytes += bytes;
         outcome
             .stuck
             .extend(units.iter().map(|it| it.object).filter(has_stayed));
-        let mut progress = lock(&self.distributor.rebalancer.progress);
+        let mut progress = self.distributor.rebalancer.progress.lock();
         progress.files += files.count() as u64;
         progress.bytes += bytes;
         progress.skipped += skipped.len() as u64;

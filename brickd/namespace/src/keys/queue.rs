@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::hash::Hash;
 
-use foldhash::HashMap;
+use mortar_sys::HashMap;
 
 use super::{Key, Keys, Mode};
 

@@ -123,7 +123,7 @@ fn gfid(lo: u64) -> Gfid {
 }
 
 fn keys(step: Step) -> Keys {
-    keys_of(&step, SessionId(1))
+    keys_of_all([&step], Some(SessionId(1)))
 }
 
 fn conflict(earlier: &Keys, later: &Keys) -> bool {

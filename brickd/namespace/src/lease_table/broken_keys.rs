@@ -1,11 +1,10 @@
 //! The lease keys that a step breaks.
 
-use mortar_client::lease::LeaseKey;
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::Gfid;
 use mortar_proto::data::RecallCause;
 use mortar_proto::data::change::Step;
-
-use crate::steps::{Effect, step_info};
+use mortar_proto::lease::LeaseKey;
 
 /// A key to recall, and why.
 pub type BrokenKey = (LeaseKey, RecallCause);

@@ -1,8 +1,8 @@
 //! The running and recent changes of each key, which decide whether it may be granted.
 
-use foldhash::HashMap;
-use mortar_client::lease::LeaseKey;
 use mortar_common::SessionId;
+use mortar_proto::lease::LeaseKey;
+use mortar_sys::HashMap;
 
 /// A recalled key is not granted until it has been unchanged for this long. Otherwise each append
 /// under `tail -f` would cost a recall. Older changes are forgotten, which bounds the table.
@@ -12,13 +12,26 @@ const COOLDOWN_MS: u64 = 1_000;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Stamp(u64);
 
-/// A client's request. The default stands for a change whose client is unknown.
+/// Who makes a change or a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Author {
-    /// The client's session.
-    pub session: SessionId,
-    /// The slot and sequence number of a request whose reply describes the change.
-    pub request: Option<(u32, u64)>,
+pub enum Author {
+    /// This or another replica set, possibly for a client that is unknown here.
+    #[default]
+    Server,
+    /// A client, which does not learn of the change from a reply.
+    Session(SessionId),
+    /// A client's request, with its slot and sequence number. The reply describes the change.
+    Request(SessionId, u32, u64),
+}
+
+impl Author {
+    /// Returns the client's session.
+    pub fn session(self) -> Option<SessionId> {
+        match self {
+            Author::Server => None,
+            Author::Session(session) | Author::Request(session, ..) => Some(session),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +51,7 @@ impl History {
     }
 
     fn is_last_by(&self, author: Author) -> bool {
-        self.author == author && author.request.is_some()
+        self.author == author && matches!(author, Author::Request(..))
     }
 }
 
@@ -65,7 +78,7 @@ impl Changes {
     /// Records a change that takes no time.
     pub fn touch(&mut self, key: LeaseKey) {
         self.begin(key, self.swept_ms);
-        self.end(key, Author::default(), self.swept_ms);
+        self.end(key, Author::Server, self.swept_ms);
     }
 
     /// Returns when `key` was last being changed, or 0.

@@ -1,14 +1,16 @@
 //! Builds the lease part of a reply: the outstanding recalls, the renewal and the grants.
 
-use mortar_client::lease::LeaseKey;
-use mortar_client::lease::facts::{Binding, Fact, is_directory};
-use mortar_common::Gfid;
+use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{LeaseReply, LeaseStatus};
+use mortar_proto::lease::LeaseKey;
+use mortar_proto::lease::facts::{Binding, Fact};
 
 use super::{Author, KEYS_MAX, KEYS_PER_SESSION_MAX, LEASE_WAIT_MS, LeaseTable, Stamp};
 
 /// A request that has been executed, and whose reply states `facts`.
 pub struct Served<'a> {
+    /// The session that has sent the request.
+    pub session: SessionId,
     /// The request.
     pub author: Author,
     /// The table's time before the request read anything.
@@ -32,7 +34,7 @@ struct Granting<'a> {
 impl LeaseTable {
     /// Returns the lease part of the reply to `served`.
     pub fn reply(&mut self, served: &Served<'_>, now_ms: u64) -> LeaseReply {
-        let index = self.index_of(served.author.session);
+        let index = self.index_of(served.session);
         let mut grants = Vec::new();
         if served.status == LeaseStatus::LeaseRenewed {
             self.make_room(index);
@@ -77,6 +79,7 @@ impl LeaseTable {
 impl Granting<'_> {
     fn run(mut self) -> Vec<u64> {
         let Served {
+            session,
             author,
             began,
             facts,
@@ -97,15 +100,15 @@ impl Granting<'_> {
         for fact in facts {
             match fact {
                 Fact::Attributes(gfid, object) => {
-                    if self.table.has_other_writer(*gfid, author.session)
+                    if self.table.has_other_writer(*gfid, Some(session))
                         || !self.grant_uncontended(LeaseKey::object(*gfid))
                     {
                         continue;
                     }
-                    if is_directory(object) {
+                    if object.is_dir() {
                         self.grant_uncontended(LeaseKey::entries(*gfid));
                     } else if self.served.writable == Some(*gfid)
-                        && self.table.grant_write(*gfid, author.session, self.now_ms)
+                        && self.table.grant_write(*gfid, session, self.now_ms)
                     {
                         let key = LeaseKey::write(*gfid);
                         self.granted.extend([key.scope, key.item]);

@@ -4,9 +4,9 @@
 //! A silent holder is passed over, and may lose its buffers. So silence counts only while a healthy
 //! client could have reached this primary.
 
-use mortar_client::lease::LeaseKey;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{Recall, RecallCause};
+use mortar_proto::lease::LeaseKey;
 
 use super::{Author, LEASE_WAIT_MS, LeaseTable, RecallStage, Stamp};
 
@@ -39,9 +39,9 @@ impl LeaseTable {
         // A session that has lost all its keys to an eviction may not know that yet.
         let object = [(LeaseKey::object(file), RecallCause::RecallRevoked)];
         let is_free = self
-            .wait_until(&object, session, RecallStage::Dropped, now_ms)
+            .wait_until(&object, Some(session), RecallStage::Dropped, now_ms)
             .is_none_or(|it| it <= now_ms)
-            && !self.is_held_by_other(file, session)
+            && !self.is_held_by_other(file, Some(session))
             && self.writers.get(&file).is_none_or(|it| it.recall.is_none())
             && !self.changes.is_contended(LeaseKey::write(file), now_ms);
         if is_free {
@@ -76,14 +76,14 @@ impl LeaseTable {
 
     /// Ends the write lease, if any, of a session that has flushed and closed `file`.
     pub fn release_write(&mut self, file: Gfid, session: SessionId) {
-        if self.writers.contains_key(&file) && !self.has_other_writer(file, session) {
+        if self.writers.contains_key(&file) && !self.has_other_writer(file, Some(session)) {
             self.suspend_write(file);
             self.remove_writer(file);
         }
     }
 
     /// Returns whether a session other than `session` may have buffered changes to `file`.
-    pub fn has_other_writer(&self, file: Gfid, session: SessionId) -> bool {
+    pub fn has_other_writer(&self, file: Gfid, session: Option<SessionId>) -> bool {
         self.writers
             .get(&file)
             .is_some_and(|it| self.holders[it.index].session != session)
@@ -112,11 +112,11 @@ impl LeaseTable {
     }
 
     /// Returns whether a read of `files` that `session` began at `began` may have missed buffered changes.
-    pub fn was_buffered(&self, files: &[Gfid], session: SessionId, began: Stamp) -> bool {
+    pub fn was_buffered(&self, files: &[Gfid], session: Option<SessionId>, began: Stamp) -> bool {
         let has_ended = |file| {
             !self
                 .changes
-                .is_stable(LeaseKey::write(file), Author::default(), began)
+                .is_stable(LeaseKey::write(file), Author::Server, began)
         };
         files
             .iter()
@@ -125,7 +125,12 @@ impl LeaseTable {
 
     /// Recalls the write lease on `file` for its use by `session`. Returns `None` once the holder has
     /// flushed or is passed over, and otherwise the time at which to call again at the latest.
-    pub fn recall_write(&mut self, file: Gfid, session: SessionId, now_ms: u64) -> Option<u64> {
+    pub fn recall_write(
+        &mut self,
+        file: Gfid,
+        session: Option<SessionId>,
+        now_ms: u64,
+    ) -> Option<u64> {
         let Writer { index, recall } = *self
             .writers
             .get(&file)

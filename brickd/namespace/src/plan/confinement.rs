@@ -14,7 +14,7 @@ impl Context<'_> {
         if self.confined_to == ProjectId::NONE {
             return Ok(());
         }
-        let target = mortar_client::routing_target(op).or(self.previous);
+        let target = mortar_proto::routing_target(op).or(self.previous);
         match op {
             Op::Statfs(_) | Op::SessionOpen(_) | Op::SessionClose(_) | Op::Keepalive(_) => {
                 return Ok(());
@@ -29,9 +29,7 @@ impl Context<'_> {
                 return Ok(());
             }
             // The file may have been opened before the client was confined.
-            Op::Release(_) | Op::ReleaseOwner(_)
-                if self.query_state(|it| it.has_open(self.session, target.unwrap_or_default())) =>
-            {
+            Op::Release(_) | Op::ReleaseOwner(_) if target.is_some_and(|it| self.has_open(it)) => {
                 return Ok(());
             }
             Op::Create(create) => self.check_inside_if_here(create.gfid)?,

@@ -1,15 +1,15 @@
 //! Lookups and validity checks shared by the planners of all operations.
 
+use brickd_store::brick::SpaceClass;
+use brickd_store::brick::store::{BrickError, Store};
 use mortar_common::name::{PRIVATE_DIR, check_entry_name, is_reserved};
 use mortar_common::placement::name_slot;
-use mortar_common::{FsError, Gfid};
+use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::{Caller, Object, Presence, SplitWork};
 
-use super::remote::Dentry;
+use super::cross_set::remote::Dentry;
 use super::{Context, PlanError, reserve_fits_pointer};
-use crate::brick::SpaceClass;
-use crate::brick::store::{BrickError, Store};
-use crate::replica::clients::session_state::{SessionStatus, SessionTable};
+use crate::session_state::{SessionStatus, SessionTable};
 
 pub(super) const S_IFMT: u32 = libc::S_IFMT;
 pub(super) const S_IFREG: u32 = libc::S_IFREG;
@@ -26,18 +26,6 @@ pub(super) const METADATA_BYTES: u64 = 8192;
 pub(super) const DIRECTORY_OBJECTS: u64 = 2;
 /// Inodes used by a whiteout: its own, and one for the record that is kept until it is linked.
 pub(super) const WHITEOUT_OBJECTS: u64 = 2;
-
-pub(super) fn is_dir(object: &Object) -> bool {
-    object.mode & S_IFMT == S_IFDIR
-}
-
-pub(super) fn is_file(object: &Object) -> bool {
-    object.mode & S_IFMT == S_IFREG
-}
-
-pub(super) fn is_symlink(object: &Object) -> bool {
-    object.mode & S_IFMT == S_IFLNK
-}
 
 pub(super) fn has_xattr_kind(object: &Object, bit: Presence) -> bool {
     object.presence & bit as u32 != 0
@@ -105,7 +93,7 @@ pub(super) fn group_of_new(parent: &Object, caller: &Caller) -> u32 {
 /// Returns `mode` without those bits (`None` if unchanged), and whether there is a capability xattr
 /// to remove. Setgid is cleared only if the file is group-executable.
 pub(super) fn clear_privileges(object: &Object, mode: u32) -> (Option<u32>, bool) {
-    if !is_file(object) {
+    if !object.is_file() {
         return (None, false);
     }
     let mut after = mode & !S_ISUID;
@@ -154,7 +142,7 @@ impl Context<'_> {
     /// Returns the attributes of the directory `gfid`, or ENOTDIR if it is not a directory.
     pub(super) fn directory(&self, gfid: Gfid) -> Result<Object, PlanError> {
         let object = self.object(gfid)?;
-        if is_dir(&object) {
+        if object.is_dir() {
             Ok(object)
         } else {
             Err(FsError::NotDirectory.into())
@@ -165,9 +153,9 @@ impl Context<'_> {
     /// EINVAL for other types.
     pub(super) fn file(&self, gfid: Gfid) -> Result<Object, PlanError> {
         let object = self.object(gfid)?;
-        if is_file(&object) {
+        if object.is_file() {
             Ok(object)
-        } else if is_dir(&object) {
+        } else if object.is_dir() {
             Err(FsError::IsDirectory.into())
         } else {
             Err(FsError::Invalid.into())
@@ -270,12 +258,26 @@ impl Context<'_> {
         value
     }
 
+    /// Returns the caller's session. Fails with ENOTCONN for an internal operation.
+    pub(super) fn session(&self) -> Result<SessionId, PlanError> {
+        Ok(self.requester.ok_or(FsError::NotConnected)?)
+    }
+
+    /// Returns whether the caller has a session for which `holds` is true.
+    pub(super) fn session_is(&self, holds: impl Fn(&SessionTable, SessionId) -> bool) -> bool {
+        self.requester
+            .is_some_and(|session| self.query_state(|it| holds(it, session)))
+    }
+
+    /// Returns whether the caller's session has `gfid` open.
+    pub(super) fn has_open(&self, gfid: Gfid) -> bool {
+        self.session_is(|sessions, it| sessions.has_open(it, gfid))
+    }
+
     /// Fails with ENOTCONN unless the caller's session is established. Only such a session may open
     /// or lock files.
     pub(super) fn check_session(&self) -> Result<(), PlanError> {
-        if self
-            .query_state(|sessions| sessions.session_status(self.session) == SessionStatus::Known)
-        {
+        if self.session_is(|sessions, it| sessions.session_status(it) == SessionStatus::Known) {
             Ok(())
         } else {
             Err(FsError::NotConnected.into())
@@ -286,7 +288,7 @@ impl Context<'_> {
     /// is not open and ENOMEM at the limit of open files.
     pub(super) fn check_open(&self) -> Result<(), PlanError> {
         self.check_session()?;
-        if self.query_state(|sessions| sessions.can_add_open(self.session)) {
+        if self.session_is(SessionTable::can_add_open) {
             Ok(())
         } else {
             Err(FsError::NoMemory.into())
@@ -294,7 +296,7 @@ impl Context<'_> {
     }
 
     pub(super) fn is_open(&self, gfid: Gfid) -> bool {
-        self.query_state(|it| it.is_open(gfid) || it.leases.is_held_by_other(gfid, self.session))
+        self.query_state(|it| it.is_open(gfid) || it.leases.is_held_by_other(gfid, self.requester))
     }
 }
 

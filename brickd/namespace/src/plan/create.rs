@@ -1,24 +1,23 @@
 //! Plans the creation of files, directories, symlinks and special files.
 
+use brickd_store::xattr_size::xattr_bytes;
 use bytes::Bytes;
 use mortar_common::name::{QUARANTINE_DIR, check_entry_name};
 use mortar_common::placement::policy::PlacementPolicy;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::SplitWork;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence};
+use mortar_proto::data::{Create, CreateStep, Object, OpenStep, Presence, SplitWork};
 use mortar_proto::wire::LEVEL_PLACEMENT;
 
 use super::acl::{self, Acl, Inherited};
 use super::context::{
     DIRECTORY_OBJECTS, METADATA_BYTES, PERMISSIONS, S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, S_ISGID,
-    group_of_new, has_xattr_kind, is_dir, is_file,
+    group_of_new, has_xattr_kind,
 };
-use super::remote::{Dentry, OtherSets, PointerEntry};
-use super::versions_dir::check_takes_pointers;
+use super::cross_set::remote::{Dentry, OtherSets, PointerEntry};
+use super::cross_set::versions_dir::check_takes_pointers;
 use super::xattr::xattr_value;
 use super::{Context, PlanError, Planned};
-use crate::xattr_size::xattr_bytes;
 
 /// The maximum length of a symlink target, in bytes.
 const TARGET_BYTES_MAX: usize = 4095;
@@ -29,7 +28,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
     let has_name = !op.name.is_empty();
     if has_name {
         let is_quarantine = op.name.starts_with(QUARANTINE_DIR.as_bytes())
-            && context.query_state(|sessions| sessions.is_inter_set_session(context.session));
+            && context.session_is(|sessions, it| sessions.is_inter_set_session(it));
         match is_quarantine {
             true => check_entry_name(&op.name)?,
             false => context.check_new_name(parent_gfid, &op.name)?,
@@ -128,7 +127,7 @@ pub(super) fn create(op: &Create, context: &Context<'_>) -> Result<Planned, Plan
 /// created it, or `None` if the gfid is unused. Fails with EINVAL if another object has that gfid.
 fn existing_unnamed_file(gfid: Gfid, context: &Context<'_>) -> Result<Option<Object>, PlanError> {
     match context.object(gfid) {
-        Ok(found) if is_file(&found) && found.nlink == 0 => Ok(Some(found)),
+        Ok(found) if found.is_file() && found.nlink == 0 => Ok(Some(found)),
         Ok(_) => Err(FsError::Invalid.into()),
         Err(PlanError::Refused(FsError::Stale)) => Ok(None),
         Err(error) => Err(error),
@@ -153,26 +152,25 @@ fn plan_existing_local(
         if op.exclusive || !wants_file {
             return Err(FsError::Exists.into());
         }
-        if is_dir(found) {
+        if found.is_dir() {
             return Err(FsError::IsDirectory.into());
         }
-        if !is_file(found) {
+        if !found.is_file() {
             // A symlink or special file has appeared meanwhile. ESTALE makes the kernel look it up
             // again and handle it.
             return Err(FsError::Stale.into());
         }
     }
     let touched = vec![gfid, parent];
-    let planned =
-        if op.open && !context.query_state(|sessions| sessions.has_open(context.session, gfid)) {
-            let step = OpenStep {
-                session: context.session.0,
-                gfid: Some(gfid),
-            };
-            Planned::memory(Step::Open(step), touched)
-        } else {
-            Planned::nothing(touched)
+    let planned = if op.open && !context.has_open(gfid) {
+        let step = OpenStep {
+            session: context.session()?.0,
+            gfid: Some(gfid),
         };
+        Planned::memory(Step::Open(step), touched)
+    } else {
+        Planned::nothing(touched)
+    };
     Ok(if is_retry { planned.created() } else { planned })
 }
 

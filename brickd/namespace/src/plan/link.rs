@@ -5,10 +5,10 @@ use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Link, LinkStep};
 
-use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES, is_dir};
-use super::remote::{Dentry, pointer_dir_of};
-use super::remote_request::{RemoteObject, RemoteRequest};
-use super::versions_dir::check_takes_pointers;
+use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES};
+use super::cross_set::remote::{Dentry, pointer_dir_of};
+use super::cross_set::remote_request::{RemoteObject, RemoteRequest};
+use super::cross_set::versions_dir::check_takes_pointers;
 use super::{Context, PlanError, Planned};
 
 pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -45,7 +45,7 @@ pub(super) fn link(op: &Link, context: &Context<'_>) -> Result<Planned, PlanErro
     let Some(object) = object else {
         return link_remote(op, gfid, parent, context);
     };
-    if is_dir(&object) {
+    if object.is_dir() {
         return Err(FsError::NotPermitted.into());
     }
     let orphan = object.nlink == 0;

@@ -6,7 +6,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Lock, LockKind, LockStep, LockType, ReleaseOwner, SetLock};
 
 use super::{Context, PlanError, Planned, PlannedReply};
-use crate::replica::clients::session_state::{LockScope, normalize_lock};
+use crate::session_state::{LockScope, normalize_lock};
 
 /// The highest byte offset that a lock can cover.
 const END_OF_FILE: u64 = i64::MAX as u64;
@@ -57,7 +57,7 @@ pub(super) fn release(op: &ReleaseOwner, context: &Context<'_>) -> Result<Planne
         end: END_OF_FILE,
         owner: op.owner,
         handle: op.handle,
-        session: context.session.0,
+        session: context.session()?.0,
         ..Default::default()
     };
     lock.set_kind(kind);
@@ -116,7 +116,7 @@ pub(super) fn validated_lock(
     let lock = lock.ok_or(FsError::Invalid)?;
     LockKind::try_from(lock.kind).map_err(|_| FsError::Invalid)?;
     LockType::try_from(lock.r#type).map_err(|_| FsError::Invalid)?;
-    let lock = normalize_lock(lock, context.session);
+    let lock = normalize_lock(lock, context.session()?);
     if lock.start > lock.end || lock.end > END_OF_FILE {
         return Err(FsError::Invalid.into());
     }

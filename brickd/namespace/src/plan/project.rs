@@ -12,8 +12,8 @@ use mortar_proto::data::{
 };
 use mortar_proto::registry::{Quota, QuotaState};
 
-use super::context::{METADATA_BYTES, check_name, gfid_of, is_dir};
-use super::remote::{Dentry, is_internal};
+use super::context::{METADATA_BYTES, check_name, gfid_of};
+use super::cross_set::remote::{Dentry, is_internal};
 use super::{Context, PlanError, Planned, Prerequisite, RemoteObject, RemoteRequest};
 
 pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -22,7 +22,7 @@ pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Plan
     // Until this primary knows the quota, it would let tagged objects leave.
     context.quota(op.project).ok_or(FsError::Again)?;
     // A file with links in two projects stays in the first.
-    let is_taken = |other: &Quota| other.root() == gfid || !is_dir(&object) && object.nlink > 1;
+    let is_taken = |other: &Quota| other.root() == gfid || !object.is_dir() && object.nlink > 1;
     Ok(
         match object.project == op.project || context.quota(object.project).is_some_and(is_taken) {
             true => Planned::nothing(vec![gfid]),
@@ -169,7 +169,7 @@ impl Context<'_> {
         };
         match dentry {
             _ if self.live_project(&object) != 0 => Ok(()),
-            Dentry::Local(..) if !is_dir(&object) => {
+            Dentry::Local(..) if !object.is_dir() => {
                 self.check_space(METADATA_BYTES, 0)?;
                 Err(Prerequisite::Local(vec![tag_step(gfid_of(&object)?, project)]).into())
             }
@@ -199,7 +199,7 @@ impl Context<'_> {
         let file = file.and_then(|it| self.store.object(it).ok());
         match (version, file.map(|it| self.live_project(&it))) {
             (Dentry::Local(gfid, object), Some(project))
-                if project != 0 && project != object.project && !is_dir(object) =>
+                if project != 0 && project != object.project && !object.is_dir() =>
             {
                 self.check_space(METADATA_BYTES, 0)?;
                 Err(Prerequisite::Local(vec![tag_step(*gfid, project)]).into())

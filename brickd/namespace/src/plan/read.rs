@@ -1,5 +1,6 @@
 //! Executes read-only operations against the state that has been applied locally.
 
+use brickd_store::brick::Store;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
@@ -8,13 +9,12 @@ use mortar_proto::data::{
     ReadDirPage, Result as Answered, Seek, Whence, result,
 };
 
-use super::context::{check_name, is_dir, is_file, is_symlink, missing_as_stale};
+use super::context::{check_name, missing_as_stale};
+use super::cross_set::remote::{Dentry, is_internal, pointer_dir_of, read_pointer};
 use super::lock::validated_lock;
-use super::remote::{Dentry, is_internal, pointer_dir_of, read_pointer};
 use super::space::per_set_share;
 use super::xattr::is_private;
 use super::{Context, PlanError, min_statfs};
-use crate::brick::Store;
 
 /// The maximum number of bytes that one read returns.
 pub const READ_BYTES_MAX: u32 = 1 << 20;
@@ -47,15 +47,14 @@ pub fn read(
             if gfid.is_pointer() {
                 return describe_pointer(gfid, context);
             }
-            if op.held && !context.query_state(|sessions| sessions.has_open(context.session, gfid))
-            {
+            if op.held && !context.has_open(gfid) {
                 return Err(FsError::Stale.into());
             }
             Ok(reply_with(context.object(gfid)?, None))
         }
         OpKind::Readlink(op) => {
             let object = context.object(context.gfid_or_previous(op.gfid)?)?;
-            if !is_symlink(&object) {
+            if !object.is_symlink() {
                 return Err(FsError::Invalid.into());
             }
             let text = context
@@ -250,7 +249,7 @@ fn get_xattr(op: &GetXattr, context: &Context<'_>) -> Result<Answered, PlanError
 fn seek(op: &Seek, context: &Context<'_>) -> Result<Answered, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
-    if !is_file(&object) || is_dir(&object) {
+    if !object.is_file() {
         return Err(FsError::Invalid.into());
     }
     let hole = match Whence::try_from(op.whence).map_err(|_| FsError::Invalid)? {

@@ -5,15 +5,15 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, Rename, RenameMode, RenameStep, SplitWork};
 
-use super::context::{check_name, is_dir};
-use super::remote::{Dentry, PointerEntry};
+use super::context::check_name;
+use super::cross_set::remote::{Dentry, PointerEntry};
+use super::cross_set::rename_pointer::{check_mode_supported, check_replaced, move_pointer};
+use super::cross_set::rename_source::plan_source;
 use super::rename_exchange::{End, exchange};
-use super::rename_pointer::{check_mode_supported, check_replaced, move_pointer};
-use super::rename_source::plan_source;
 use super::unlink::{check_empty, without_links};
 use super::whiteout::Whiteout;
 use super::{Context, Plan, PlanError, Planned};
-use crate::replica::keys::{Key, Keys, Mode};
+use crate::keys::{Key, Keys, Mode};
 
 /// The maximum directory depth. A longer chain of ancestors is treated as a corrupt tree.
 const ANCESTORS_MAX: usize = 1 << 16;
@@ -44,7 +44,7 @@ pub(super) fn rename(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanErr
     if let Some(old) = &resolved.pointer {
         // Fail before a replaced directory is removed.
         Whiteout::of(op, resolved.from_parent, context)?;
-        check_replaced(op, resolved.how, old, is_dir(&resolved.source), context)?;
+        check_replaced(op, resolved.how, old, resolved.source.is_dir(), context)?;
     }
     resolved.plan(context)
 }
@@ -212,8 +212,8 @@ impl ResolvedRename<'_> {
             && self
                 .target
                 .as_ref()
-                .is_some_and(|(_, target)| is_dir(target));
-        self.from_parent != self.to_parent && (is_dir(&self.source) || target_moves)
+                .is_some_and(|(_, target)| target.is_dir());
+        self.from_parent != self.to_parent && (self.source.is_dir() || target_moves)
     }
 
     /// Rejects a rename that would move a directory into its own subtree or replace an ancestor of
@@ -222,11 +222,11 @@ impl ResolvedRename<'_> {
         if self.from_parent == self.to_parent {
             return Ok(());
         }
-        if is_dir(&self.source) && is_in_subtree(self.to_parent, self.gfid, context)? {
+        if self.source.is_dir() && is_in_subtree(self.to_parent, self.gfid, context)? {
             return Err(FsError::Invalid.into());
         }
         if let Some((gfid, target)) = &self.target
-            && is_dir(target)
+            && target.is_dir()
             && is_in_subtree(self.from_parent, *gfid, context)?
         {
             return Err(match self.how {
@@ -241,8 +241,8 @@ impl ResolvedRename<'_> {
     /// empty, and that no parent exceeds the link limit. For an exchange, checks only the link
     /// limit.
     fn check_types(&self, context: &Context<'_>) -> Result<(), PlanError> {
-        let source_is_dir = is_dir(&self.source);
-        let target_is_dir = self.target.as_ref().map(|(_, target)| is_dir(target));
+        let source_is_dir = self.source.is_dir();
+        let target_is_dir = self.target.as_ref().map(|(_, target)| target.is_dir());
         if self.how == RenameMode::RenameExchange {
             if self.from_parent != self.to_parent && source_is_dir && target_is_dir == Some(false) {
                 context.check_links(&self.to_directory)?;
@@ -273,11 +273,11 @@ impl ResolvedRename<'_> {
         if let Some((gfid, target)) = self.target
             && self.how != RenameMode::RenameExchange
         {
-            let is_last = is_dir(&target) || target.nlink <= 1;
+            let is_last = target.is_dir() || target.nlink <= 1;
             // A merge frees the replaced file even if it is open, so that applications cannot keep
             // writing to an old version that nobody sees.
             let is_kept = context.split == SplitWork::SplitNone && context.is_open(gfid);
-            replaced_orphan = is_last && !is_dir(&target) && is_kept;
+            replaced_orphan = is_last && !target.is_dir() && is_kept;
             freed = (is_last && !replaced_orphan).then(|| without_links(target));
         }
         let replaced = self.target.as_ref().map(|(gfid, _)| *gfid);

@@ -14,8 +14,8 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Rename, RenameMode, RenameStep, UnlinkStep};
 
-use super::remote::{Dentry, PointerEntry};
-use super::remote_request::RemoteObject;
+use super::cross_set::remote::{Dentry, PointerEntry};
+use super::cross_set::remote_request::RemoteObject;
 use super::rename::rename_onto_pointer;
 use super::{Context, Plan, PlanError, Planned, Work};
 

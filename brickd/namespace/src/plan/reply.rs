@@ -1,14 +1,14 @@
 //! Builds the replies to completed mutating operations.
 
+use brickd_store::brick::store::Store;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Object, Op, Recorded, Result as Answered, result};
 
 use super::context::object_of;
-use super::remote::read_pointer;
+use super::cross_set::remote::read_pointer;
 use super::{PlanError, Planned, PlannedReply};
-use crate::brick::store::Store;
 
 /// Builds the reply to a planned operation after its change, if any, has been applied. The reply
 /// carries the objects' current attributes (nlink 0 if deleted), or only the errno if the plan

@@ -3,6 +3,7 @@
 //! The results only tell the client where to look. It then fetches the attributes with an ordinary
 //! request, which applies the rules for hidden and migrating objects.
 
+use brickd_store::brick::Freshness;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, pointer};
@@ -10,9 +11,8 @@ use mortar_proto::data::search::What;
 use mortar_proto::data::{self, Object, Search, result};
 
 use super::context::missing_as_stale;
-use super::remote::is_internal;
+use super::cross_set::remote::is_internal;
 use super::{Context, PlanError};
-use crate::brick::Freshness;
 
 pub(super) fn search(search: &Search, context: &Context<'_>) -> Result<data::Result, PlanError> {
     let store = context.store;

@@ -9,13 +9,14 @@ use mortar_proto::data::{
     Open, OpenStep, Release, ReleaseStep, SessionEndStep, SessionOpen, SessionOpenStep,
 };
 
-use super::context::{is_dir, is_file, is_symlink, object_of};
+use super::context::object_of;
 use super::setattr::truncate_and_open;
 use super::{Context, PlanError, Planned};
-use crate::replica::clients::session_state::SessionStatus;
+use crate::session_state::SessionStatus;
 
 pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, PlanError> {
-    let status = context.query_state(|sessions| Some(sessions.session_status(context.session)));
+    let session = context.session()?;
+    let status = context.query_state(|sessions| Some(sessions.session_status(session)));
     if status == Some(SessionStatus::Fenced) {
         return Err(FsError::NotConnected.into());
     }
@@ -26,7 +27,7 @@ pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, 
         return Err(FsError::Busy.into());
     }
     let step = SessionOpenStep {
-        session: context.session.0,
+        session: session.0,
         host: op.host.clone(),
         pid: op.pid,
         mount_point: op.mount_point.clone(),
@@ -36,7 +37,7 @@ pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, 
 
 pub(super) fn close(context: &Context<'_>) -> Result<Planned, PlanError> {
     let step = SessionEndStep {
-        session: context.session.0,
+        session: context.session()?.0,
     };
     Ok(Planned::memory(Step::SessionEnd(step), Vec::new()))
 }
@@ -48,10 +49,10 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
         true => object_of(context.store, gfid)?,
         false => context.object(gfid)?,
     };
-    if is_symlink(&object) {
+    if object.is_symlink() {
         return Err(FsError::Loop.into());
     }
-    if is_dir(&object) {
+    if object.is_dir() {
         // Directory opens are not tracked, since there is no data to keep after a removal.
         return if op.truncate {
             Err(FsError::IsDirectory.into())
@@ -59,7 +60,7 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
             Ok(Planned::nothing(vec![gfid]))
         };
     }
-    if !is_file(&object) {
+    if !object.is_file() {
         return Err(FsError::NoDevice.into());
     }
     context.check_open()?;
@@ -71,11 +72,11 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
     if op.truncate {
         return truncate_and_open(&object, op.kill_suidgid, context);
     }
-    if context.query_state(|sessions| sessions.has_open(context.session, gfid)) {
+    if context.has_open(gfid) {
         return Ok(Planned::nothing(vec![gfid]));
     }
     let step = OpenStep {
-        session: context.session.0,
+        session: context.session()?.0,
         gfid: Some(gfid),
     };
     Ok(Planned::memory(Step::Open(step), vec![gfid]))
@@ -83,13 +84,13 @@ pub(super) fn open(op: &Open, context: &Context<'_>) -> Result<Planned, PlanErro
 
 pub(super) fn release(op: &Release, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
-    if !context.query_state(|sessions| sessions.has_open(context.session, gfid)) {
+    if !context.has_open(gfid) {
         // ESTALE if the file, and the open with it, has migrated to another replica set.
         context.object(gfid)?;
         return Ok(Planned::nothing(vec![gfid]));
     }
     let step = ReleaseStep {
-        session: context.session.0,
+        session: context.session()?.0,
         gfid: Some(gfid),
     };
     Ok(Planned::memory(Step::Release(step), vec![gfid]))

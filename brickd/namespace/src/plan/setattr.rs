@@ -5,7 +5,7 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, SetAttr, SetAttrStep, SetTime, Time, set_time};
 
-use super::context::{PERMISSIONS, S_IFMT, S_ISGID, clear_privileges, is_dir, is_file, is_symlink};
+use super::context::{PERMISSIONS, S_IFMT, S_ISGID, clear_privileges};
 use super::{Context, PlanError, Planned, Stamp};
 
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
@@ -13,7 +13,7 @@ const NANOS_PER_SECOND: u32 = 1_000_000_000;
 pub(super) fn setattr(op: &SetAttr, context: &Context<'_>) -> Result<Planned, PlanError> {
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
-    if op.mode.is_some() && is_symlink(&object) {
+    if op.mode.is_some() && object.is_symlink() {
         return Err(FsError::NotSupported.into());
     }
     check_size(op.size, &object, context)?;
@@ -103,10 +103,10 @@ pub(super) fn truncate_and_open(
 
 fn check_size(size: Option<u64>, object: &Object, context: &Context<'_>) -> Result<(), PlanError> {
     let Some(size) = size else { return Ok(()) };
-    if is_dir(object) {
+    if object.is_dir() {
         return Err(FsError::IsDirectory.into());
     }
-    if !is_file(object) {
+    if !object.is_file() {
         return Err(FsError::Invalid.into());
     }
     if size > context.file_bytes_max() {

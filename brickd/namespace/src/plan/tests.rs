@@ -7,18 +7,21 @@ mod order;
 mod placement;
 mod sessions;
 
+use brickd_store::brick::store::Store;
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{FsError, Gfid, SessionId};
+use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    Caller, Change, Create, Op, Result as Answered, SessionOpen, Time, Unlink, change::Step,
+    Caller, Change, Create, Op, Result as Answered, SessionOpen, Time, Unlink, Write,
 };
 use mortar_proto::registry::Limits;
 
-use super::fake_store::FakeStore;
 use super::*;
-use crate::replica::clients::session_state::SessionTable;
-use crate::replica::keys::keys_of_op;
+use crate::keys::keys_of_op;
+use crate::session_state::SessionTable;
 
 const FILE: u32 = libc::S_IFREG;
 const DIR: u32 = libc::S_IFDIR;
@@ -26,7 +29,7 @@ const LINK: u32 = libc::S_IFLNK;
 
 /// A replica set with a single replica, which plans, applies and replies to operations in sequence.
 struct TestSet {
-    store: FakeStore,
+    store: MemBrick,
     memory: SessionTable,
     limits: Limits,
     space: Space,
@@ -37,6 +40,8 @@ struct TestSet {
     last: Option<Step>,
     /// Every applied change, with its payload.
     log: Vec<(Change, Vec<u8>)>,
+    /// The numbers of the changes that concern only the session state.
+    memory_changes: Vec<u64>,
     /// This set's index and the layout, in a volume with several sets.
     placement: Option<(u32, Layout)>,
     migrations: Migrations,
@@ -45,7 +50,7 @@ struct TestSet {
 impl TestSet {
     fn new() -> Self {
         let mut set = TestSet {
-            store: FakeStore::new(),
+            store: MemBrick::new(Tree::new()),
             memory: SessionTable::new(),
             limits: Limits {
                 links: 5,
@@ -68,11 +73,22 @@ impl TestSet {
             number: 0,
             last: None,
             log: Vec::new(),
+            memory_changes: Vec::new(),
             placement: None,
             migrations: Migrations::default(),
         };
         set.run_ok(OpKind::SessionOpen(SessionOpen::default()));
         set
+    }
+
+    /// Changes an object's attributes without the planner.
+    fn edit(&self, gfid: Gfid, edit: impl FnOnce(&mut mortar_proto::data::Object)) {
+        edit(&mut self.store.tree.lock().nodes.get_mut(&gfid).unwrap().object);
+    }
+
+    /// Makes a file one hole of `size` bytes.
+    fn make_sparse(&self, gfid: Gfid, size: u64) {
+        self.edit(gfid, |object| (object.size, object.blocks) = (size, 0));
     }
 
     fn context<'a>(&'a self, held: &'a Keys, previous: Option<Gfid>) -> Context<'a> {
@@ -81,7 +97,7 @@ impl TestSet {
             quotas: Default::default(),
             split: Default::default(),
             caller: &self.caller,
-            session: self.session,
+            requester: Some(self.session),
             previous,
             store: &self.store,
             session_state: &self.memory,
@@ -107,7 +123,7 @@ impl TestSet {
     /// Plans `op` as a primary does: first with the operation's own conflict keys, then with any
     /// that the planner requests.
     fn plan(&self, op: &Op) -> Result<Planned, FsError> {
-        let mut held = keys_of_op(op, self.session, None);
+        let mut held = keys_of_op(op, Some(self.session), None);
         for _ in 0..3 {
             match plan(op, &self.context(&held, None)).map_err(errno)? {
                 Plan::Ready(planned) => return Ok(*planned),
@@ -151,6 +167,8 @@ impl TestSet {
                 self.store
                     .apply(&change, bytes)
                     .expect("an ordered step cannot fail");
+            } else {
+                self.memory_changes.push(self.number);
             }
             self.memory.apply(&change);
             self.log.push((change, bytes.to_vec()));
@@ -217,9 +235,6 @@ impl TestSet {
         }));
     }
 }
-
-use crate::brick::store::Store;
-use mortar_proto::data::Write;
 
 fn errno(error: PlanError) -> FsError {
     match error {

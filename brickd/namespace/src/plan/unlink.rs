@@ -7,11 +7,11 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, ReadDir, RmDir, RmDirStep, Unlink, UnlinkStep};
 use mortar_proto::wire::LEVEL_REMOTE_ENTRIES;
 
-use super::context::{check_name, is_dir};
-use super::remote::{
+use super::context::check_name;
+use super::cross_set::remote::{
     Dentry, PointerEntry, Prerequisite, has_pointers, is_internal, pointer_dir_of,
 };
-use super::remote_request::RemoteRequest;
+use super::cross_set::remote_request::RemoteRequest;
 use super::{Context, PlanError, Planned};
 
 pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -24,7 +24,7 @@ pub(super) fn unlink(op: &Unlink, context: &Context<'_>) -> Result<Planned, Plan
         return unlink_pointer(op, &at, parent);
     }
     let (gfid, object) = dentry.into_local(op.gfid)?;
-    if is_dir(&object) {
+    if object.is_dir() {
         return Err(FsError::IsDirectory.into());
     }
     context.clear_hidden_pointer(parent, &op.name)?;
@@ -100,7 +100,7 @@ pub(super) fn rmdir(op: &RmDir, context: &Context<'_>) -> Result<Planned, PlanEr
         return rmdir_pointer(op, &at, parent, context);
     }
     let (gfid, object) = dentry.into_local(op.gfid)?;
-    if !is_dir(&object) {
+    if !object.is_dir() {
         return Err(FsError::NotDirectory.into());
     }
     clear_dangling(gfid, context)?;

@@ -18,7 +18,7 @@ pub(super) fn update(op: &Update, context: &Context<'_>) -> Result<Planned, Plan
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.file(gfid)?;
     // The client was passed over or evicted. Its old data must not replace what another has synced.
-    if !context.query_state(|sessions| sessions.last_writer(gfid) == Some(context.session)) {
+    if !context.session_is(|sessions, it| sessions.last_writer(gfid) == Some(it)) {
         return Err(FsError::Io.into());
     }
     let (mut steps, mut bytes) = (Vec::new(), 0);

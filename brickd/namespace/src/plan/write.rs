@@ -4,7 +4,7 @@ use mortar_common::FsError;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Fsync, FsyncStep, Write, WriteStep, result};
 
-use super::context::{bytes_allocated, clear_privileges, is_dir, is_file};
+use super::context::{bytes_allocated, clear_privileges};
 use super::{Context, PlanError, Planned};
 
 pub(super) fn write(op: &Write, context: &Context<'_>) -> Result<Planned, PlanError> {
@@ -71,7 +71,7 @@ pub(super) fn fsync(op: &Fsync, context: &Context<'_>) -> Result<Planned, PlanEr
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     // Other replica sets fsync the pointers to their files.
-    if !is_file(&object) && !is_dir(&object) && !gfid.is_pointer() {
+    if !object.is_file() && !object.is_dir() && !gfid.is_pointer() {
         return Err(FsError::Invalid.into());
     }
     let step = FsyncStep {

@@ -1,5 +1,6 @@
 //! Plans setting and removing extended attributes and ACLs.
 
+use brickd_store::xattr_size::xattr_bytes;
 use bytes::Bytes;
 use mortar_common::labels::is_host_label;
 use mortar_common::placement::policy::PlacementPolicy;
@@ -10,9 +11,8 @@ use mortar_proto::data::{
 };
 
 use super::acl::{self, Acl};
-use super::context::{METADATA_BYTES, S_ISGID, has_xattr_kind, is_dir, is_file, is_symlink};
+use super::context::{METADATA_BYTES, S_ISGID, has_xattr_kind};
 use super::{Context, PlanError, Planned};
-use crate::xattr_size::xattr_bytes;
 
 /// The maximum length of an xattr name, in bytes.
 const NAME_BYTES_MAX: usize = 255;
@@ -44,7 +44,7 @@ pub(super) fn set(op: &SetXattr, context: &Context<'_>) -> Result<Planned, PlanE
             Some(acl) => return set_acl(op, class, &acl, gfid, &object, context),
             None => return remove_acl(&op.name, class, gfid, &object),
         },
-        XattrClass::User if !is_file(&object) && !is_dir(&object) => {
+        XattrClass::User if !object.is_file() && !object.is_dir() => {
             return Err(FsError::NotPermitted.into());
         }
         XattrClass::User | XattrClass::Plain => &op.value,
@@ -74,7 +74,7 @@ pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Planned,
         XattrClass::AclAccess | XattrClass::AclDefault => {
             return remove_acl(&op.name, class, gfid, &object);
         }
-        XattrClass::User if !is_file(&object) && !is_dir(&object) => {
+        XattrClass::User if !object.is_file() && !object.is_dir() => {
             return Err(FsError::NotPermitted.into());
         }
         XattrClass::User | XattrClass::Plain => {}
@@ -93,14 +93,14 @@ pub(super) fn remove(op: &RemoveXattr, context: &Context<'_>) -> Result<Planned,
 /// is a known policy.
 fn check_placement_policy(object: &Object, value: &[u8]) -> Result<(), FsError> {
     match PlacementPolicy::parse(value) {
-        Some(_) if is_dir(object) => Ok(()),
+        Some(_) if object.is_dir() => Ok(()),
         _ => Err(FsError::Invalid),
     }
 }
 
 /// Returns whether the xattr `name` is internal to the brick and hidden from clients.
 pub(super) fn is_private(name: &[u8]) -> bool {
-    crate::brick::is_brick_xattr(name)
+    brickd_store::brick::is_brick_xattr(name)
 }
 
 fn classify(name: &[u8]) -> Result<XattrClass, PlanError> {
@@ -162,11 +162,11 @@ fn set_acl(
     object: &Object,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    if is_symlink(object) || !context.store.supports_acls() {
+    if object.is_symlink() || !context.store.supports_acls() {
         return Err(FsError::NotSupported.into());
     }
     if class == XattrClass::AclDefault {
-        if !is_dir(object) {
+        if !object.is_dir() {
             return Err(FsError::Access.into());
         }
         return step(gfid, object, &op.name, acl.to_bytes().into(), None, context);
@@ -194,7 +194,7 @@ fn remove_acl(
     gfid: Gfid,
     object: &Object,
 ) -> Result<Planned, PlanError> {
-    if is_symlink(object) {
+    if object.is_symlink() {
         return Err(FsError::NotSupported.into());
     }
     let bit = match class {

@@ -310,7 +310,7 @@ fn set_range(held: &mut Vec<Lock>, lock: &Lock) {
 
 /// Returns the lock from a client request with `session` filled in, and with the range set to the
 /// whole file if it is a flock lock.
-pub(in crate::replica) fn normalize_lock(lock: &Lock, session: SessionId) -> Lock {
+pub fn normalize_lock(lock: &Lock, session: SessionId) -> Lock {
     let mut lock = Lock {
         session: session.0,
         ..*lock

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use foldhash::HashMap;
 use mortar_common::{Gfid, SessionId};
+use mortar_sys::HashMap;
 
 /// Maximum number of objects that one session can have open.
 pub const OPENS_PER_SESSION_MAX: usize = 1 << 20;

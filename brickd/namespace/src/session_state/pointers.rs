@@ -7,11 +7,10 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::Change;
-
-use crate::steps::{Effect, step_info};
 
 /// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
 /// of its set has either synced it or been evicted.

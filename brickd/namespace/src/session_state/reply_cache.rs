@@ -3,10 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use brickd_store::steps::step_info;
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::{Change, Recorded, SlotSeq};
-
-use crate::steps::step_info;
 
 /// Maximum number of operations per request whose results are cached; a longer request violates the
 /// protocol.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use foldhash::HashSet;
 use mortar_common::SessionId;
 use mortar_proto::data::SessionOpen;
+use mortar_sys::HashSet;
 
 use super::owners::Owner;
 use super::reply_cache::ReplyCache;

@@ -1,9 +1,9 @@
 //! A one-line summary of which hosts may mount volumes and administer the pool.
 
+use brickd_options::MountAccess;
 use mortar_proto::registry::{View, Volume};
 
 use super::PORT;
-use crate::options::MountAccess;
 
 /// Returns a one-line summary of which hosts may mount `volumes` and administer the pool. Where
 /// access is open to any host, the summary includes the command that restricts it.

@@ -1,7 +1,8 @@
 //! Checks that the disk of a new brick can hold the data and the xattrs of its replica set.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_store::xattr_size::xattr_room;
 use mortar_common::BrickId;
 use mortar_proto::control::{
     BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickRequest, PrepareStep,
@@ -10,7 +11,6 @@ use mortar_proto::data::DiskSpace;
 use mortar_proto::registry::{Limits, Peer, Volume};
 
 use super::{AdminService, Refusal};
-use crate::xattr_size::xattr_room;
 
 /// Time limit for summing the space used by a volume's objects. After it, the partial sum decides.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -151,7 +151,7 @@ impl AdminService {
             taken: true,
             ..progress_request(volume, replica)
         };
-        let started = Instant::now();
+        let started = mortar_sys::now();
         loop {
             let page: CheckPage = match self.check_page_on(peer, request.clone()).await {
                 Ok(page) => page,

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
+use brickd_repair::check::{LinkCounts, LinkSums, NestingGraph, PageMerger, PointerSums, Row};
 use futures::future::try_join_all;
 use mortar_common::Gfid;
 use mortar_common::placement::{Layout, SetIndex};
@@ -18,7 +19,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{AdminService, Refusal};
-use crate::check::{LinkCounts, LinkSums, NestingGraph, PageMerger, PointerSums, Row};
 use cross_set::CrossSetCheck;
 
 mod cross_set;
@@ -114,7 +114,7 @@ impl AdminService {
                 layout: &layout,
                 report: &mut report,
                 report_progress: sender,
-                last_progress: Instant::now(),
+                last_progress: mortar_sys::now(),
             };
             check.run(all_in_sync).await?;
             let sides = check.scans;
@@ -307,7 +307,7 @@ impl Check<'_> {
     async fn recheck(&mut self, mut suspects: BTreeSet<Gfid>) -> Result<(), Refusal> {
         let mut before: BTreeMap<Gfid, (Row, u32)> = BTreeMap::new();
         let mut wrong: BTreeMap<Gfid, Row> = BTreeMap::new();
-        let started = Instant::now();
+        let started = mortar_sys::now();
         let mut rechecks = 0;
         while !suspects.is_empty() && rechecks < RECHECKS_MAX {
             // A new primary frees orphans one by one, after sessions have had time to report their
@@ -461,7 +461,7 @@ impl Check<'_> {
     async fn wait_for_in_flight_changes(&mut self) -> Result<Progress, Refusal> {
         let ordered = self.progress().await?.ordered;
         tokio::time::sleep(RECHECK_INTERVAL).await;
-        let started = Instant::now();
+        let started = mortar_sys::now();
         loop {
             let progress = self.progress().await?;
             if progress.complete >= ordered {
@@ -551,7 +551,7 @@ impl Check<'_> {
         if self.last_progress.elapsed() < PROGRESS_INTERVAL {
             return;
         }
-        self.last_progress = Instant::now();
+        self.last_progress = mortar_sys::now();
         let bricks = self.scans.iter().map(|side| side.counted.clone());
         let so_far = VolumeCheckReply {
             bricks: bricks.collect(),

@@ -2,8 +2,9 @@
 
 mod network;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_options::MountAccess;
 use futures::future::join_all;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
 use mortar_proto::registry::{Peer, QuotaState, View, Volume};
@@ -11,7 +12,6 @@ use mortar_proto::registry::{Peer, QuotaState, View, Volume};
 use super::health::{self, brick_name};
 use super::overview::{PoolOverview, VolumeOverview};
 use super::{AdminService, access_summary, lost_set};
-use crate::options::MountAccess;
 use network::PeerReport;
 
 /// Timeout of a host name lookup.
@@ -68,7 +68,7 @@ impl AdminService {
 
     async fn diagnose_peers(&self, peers: impl Iterator<Item = &Peer>) -> Vec<PeerReport> {
         join_all(peers.map(|peer| async move {
-            let began = Instant::now();
+            let began = mortar_sys::now();
             let examined = self.test_connectivity_from(peer).await;
             let local = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
             PeerReport {

@@ -1,5 +1,5 @@
 //! `volume remove-brick V BRICK… start|stop|commit`: empties a replica set into all others, and removes
-//! it. The set's primary does the work (`distribute/rebalance.rs`).
+//! it. The set's primary does the work (`brickd/distribute/src/rebalance.rs`).
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use brickd_options::{Options, SELF_HEAL_KEY, SelfHeal, merges_splits};
 use futures::future::join_all;
 use mortar_proto::control::{
     BrickHeal, BrickState, CopyReason, CopyRole, Done, HealAction, HealEntry, VolumeHealReply,
@@ -14,7 +15,6 @@ use super::peer_rpc::brick_hosts;
 use super::state_reason::reason_of;
 use super::volumes::find_brick;
 use super::{AdminService, Refusal};
-use crate::options::{Options, SELF_HEAL_KEY, SelfHeal, merges_splits};
 
 /// The status that `heal info` prints for a brick whose host does not reply.
 const NOT_CONNECTED: &str = "Transport endpoint is not connected";

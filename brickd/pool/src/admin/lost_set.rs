@@ -4,18 +4,17 @@
 //! A rebooting host is indistinguishable from a lost one. So the administrator must have named
 //! every brick of the set, and none may be readable. The old brick directories are not modified.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_proto::control::{PrepareStep, VolumeReplaceBrickRequest};
 use mortar_proto::registry::{Brick, BrickStatus, Volume};
 
-use super::bricks;
 use super::health::brick_name;
 use super::move_targets::choose_move_targets;
 use super::provisioning::Provisioning;
 use super::replace::OutgoingBrick;
 use super::volumes::POLL_INTERVAL;
-use super::{AdminService, Refusal};
+use super::{AdminService, Refusal, bricks};
 
 /// Maximum wait for the first new brick of a set to start serving.
 const PRIMARY_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -117,7 +116,7 @@ impl AdminService {
             let primary = volume.bricks.iter().find(|it| it.id == epoch.primary)?;
             Some(is_up(primary) && epoch.in_sync.iter().all(|replica| replica.incarnation != 0))
         };
-        let began = Instant::now();
+        let began = mortar_sys::now();
         while self.volume(volume).ok().and_then(serves) != Some(true)
             && began.elapsed() < PRIMARY_WAIT_MAX
         {

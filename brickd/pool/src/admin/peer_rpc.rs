@@ -1,7 +1,6 @@
 //! Requests to other peers and to this host's bricks, each with a timeout.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -11,6 +10,7 @@ use mortar_proto::control::{
     PrepareBrickRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
 };
 use mortar_proto::registry::{Peer, View};
+use mortar_sys::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{AdminService, MESSAGE_BYTES_MAX, PEER_TIMEOUT, Peers, Refusal};
@@ -43,7 +43,7 @@ pub struct DirectPeers {
 impl Peers for DirectPeers {
     fn channel(&self, peer: &Peer) -> Result<Channel, Refusal> {
         let address = address(&peer.host, peer.port);
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some((known, channel)) = channels.get(&peer.id)
             && *known == address
         {

@@ -1,12 +1,12 @@
 //! Peer commands: probe, detach, status and `pool admin-allow`.
 
+use brickd_options::HostList;
 use futures::future::join_all;
 use mortar_proto::control::{PeerDetachRequest, PeerState, PeerStatusReply};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, SetAdminAllow};
 
 use super::{AdminService, ProbeOutcome, REGISTRY_TIMEOUT, Refusal};
-use crate::options::HostList;
 use crate::registry::has_host_name;
 
 /// The reply of `peer probe` when the target is this host.

@@ -256,6 +256,6 @@ pub(super) fn new_sets(planned: &[PlannedBrick]) -> Vec<ReplicaSet> {
 }
 
 pub(super) fn now_secs() -> i64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let since = mortar_sys::wall_clock().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |since| since.as_secs() as i64)
 }

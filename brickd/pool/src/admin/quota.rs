@@ -10,6 +10,7 @@ mod walks;
 
 use std::time::Duration;
 
+use brickd_options::{Access, Options};
 use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::quota::Resource;
@@ -20,7 +21,6 @@ use mortar_proto::registry::{
 };
 
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
-use crate::options::{Access, Options};
 use crate::registry::{apply, quotas_disabled};
 use tree::{Node, Tree, components};
 
@@ -449,7 +449,7 @@ impl AdminService {
             )));
         }
         let (tree, (send, outcome)) = (Tree::new(self, volume), tokio::sync::oneshot::channel());
-        crate::workers::spawn(move || drop(send.send(work(&tree))));
+        mortar_sys::workers::spawn(move || drop(send.send(work(&tree))));
         outcome.await.unwrap_or(Err(FsError::Io)).map_err(|error| {
             Refusal(match error {
                 FsError::NotFound | FsError::NotDirectory => format!(

@@ -4,18 +4,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_options::{self, InvalidOption, RootOwner};
 use mortar_client::router::Router;
 use mortar_client::session::{Caching, Call, Idempotency, MountInfo};
 use mortar_client::view::{Host, ViewWatch};
 use mortar_common::{FsError, Gfid};
 use mortar_net::Dialer;
 use mortar_proto::control::{VolumeResetRequest, VolumeSetRequest};
-use mortar_proto::data::{Caller, GetAttr, Op, SetAttr, op};
+use mortar_proto::data::{Caller, Op, SetAttr, op};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{Peer, ResetOptions, SetOptions, VolumeStatus};
 
 use super::{AdminService, Refusal};
-use crate::options::{self, InvalidOption, RootOwner};
 
 /// Maximum number of options that are set on one volume.
 const OPTIONS_MAX: usize = 256;
@@ -36,7 +36,7 @@ impl AdminService {
         }
         let (mut set, mut notes) = (HashMap::new(), Vec::new());
         for (key, text) in request.options {
-            let assignment = options::assign(&key, &text)?;
+            let assignment = brickd_options::assign(&key, &text)?;
             notes.extend(assignment.note);
             if let Some((key, value)) = assignment.entry
                 && set.insert(key.clone(), value).is_some()
@@ -71,7 +71,7 @@ impl AdminService {
     ) -> Result<String, Refusal> {
         self.volume(&request.volume)?;
         let keys = request.keys.iter().filter(|key| *key != "all");
-        let keys = keys.map(|key| options::stored_key(key));
+        let keys = keys.map(|key| brickd_options::stored_key(key));
         let command = ResetOptions {
             keys: keys.collect::<Result<Vec<String>, InvalidOption>>()?,
             volume: request.volume,
@@ -135,12 +135,7 @@ fn chown_if_different(router: &Router, RootOwner { uid, gid }: RootOwner) -> Res
             .call(Call::new(Caller::default(), ops, idempotency))?
             .take(0)
     };
-    let get = GetAttr {
-        gfid,
-        ..GetAttr::default()
-    };
-    let objects = call(op::Op::Getattr(get), Idempotency::Read)?.objects;
-    let root = objects.first().ok_or(FsError::Io)?;
+    let root = call(op::Op::getattr(Gfid::ROOT), Idempotency::Read)?.object()?;
     if uid.is_none_or(|it| it == root.uid) && gid.is_none_or(|it| it == root.gid) {
         return Ok(());
     }

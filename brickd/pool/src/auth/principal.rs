@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
+use brickd_options::READ_ONLY;
 use mortar_common::ProjectId;
 use mortar_net::Fingerprint;
 use mortar_proto::registry::{Client, Right, Security, View};
 use mortar_proto::security::ALL_VOLUMES;
-
-use crate::options::READ_ONLY;
 
 /// The denial of a caller whose key is not registered.
 pub const UNKNOWN_KEY: &str = "this host's key is not registered in the pool: run 'mortar token' \

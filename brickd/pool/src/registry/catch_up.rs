@@ -4,12 +4,13 @@
 //! leader joined while this peer was offline, this peer learns of it from the peers it already
 //! knows.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mortar_proto::control::WatchViewRequest;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::{Peer, View};
+use mortar_sys::Mutex;
 
 use super::transport::MESSAGE_BYTES_MAX;
 use super::{Inner, Registry};
@@ -28,10 +29,10 @@ impl Registry {
     /// may succeed.
     pub fn newer_view(&self) -> Option<Arc<View>> {
         let own = self.view();
-        let catch_up = self.inner.catch_up.0.lock();
-        let (fetched_at, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
+        let mut catch_up = self.inner.catch_up.0.lock();
+        let (fetched_at, newest) = &mut *catch_up;
         if fetched_at.is_none_or(|fetched_at| fetched_at.elapsed() >= FETCH_INTERVAL) {
-            *fetched_at = Some(Instant::now());
+            *fetched_at = Some(mortar_sys::now());
             let handle = self.handle().ok()?;
             for peer in own.peers.values() {
                 let (inner, peer) = (Arc::clone(&self.inner), peer.clone());
@@ -51,8 +52,8 @@ impl Inner {
         let views = client.watch_view(WatchViewRequest::default()).await.ok()?;
         let view = views.into_inner().message().await.ok()??;
         let own = self.instance().applied.view();
-        let catch_up = self.catch_up.0.lock();
-        let (_, newest) = &mut *catch_up.unwrap_or_else(PoisonError::into_inner);
+        let mut catch_up = self.catch_up.0.lock();
+        let (_, newest) = &mut *catch_up;
         let known = newest.as_deref().filter(|known| is_later(known, &own));
         if is_later(&view, known.unwrap_or(&own)) {
             *newest = Some(Arc::new(view));

@@ -84,7 +84,7 @@ impl Inner {
             0
         };
         let grace = Duration::from_millis(grace_ms);
-        let now = std::time::Instant::now();
+        let now = mortar_sys::now();
         let overdue = node.renewals().expire(term, &claims, now, grace);
         for id in overdue {
             let change = Change {
@@ -160,7 +160,7 @@ impl Inner {
         }
         let term = node.metrics().current_term;
         let exists = self.has_claim(id);
-        let held = exists && node.renewals().renew(term, id, std::time::Instant::now());
+        let held = exists && node.renewals().renew(term, id, mortar_sys::now());
         Some(reply(held))
     }
 

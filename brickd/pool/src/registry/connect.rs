@@ -2,11 +2,12 @@
 //! keepalive pings time out.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mortar_net::Dialer;
 use mortar_proto::registry::Peer;
+use mortar_sys::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
@@ -93,7 +94,7 @@ impl Connections {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<CachedChannel>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.channels.lock()
     }
 
     /// Returns the cached channel to `peer`, creating it if needed.
@@ -135,7 +136,7 @@ impl Connections {
         channels.push_back(CachedChannel {
             address: address.to_owned(),
             channel: channel.clone(),
-            since: Instant::now(),
+            since: mortar_sys::now(),
         });
         Ok(channel)
     }

@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use mortar_sys::Mutex;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 use tokio::sync::oneshot;
 
@@ -153,10 +154,10 @@ impl Disk {
         let (queue, writes) = sync_channel(QUEUE_MAX);
         let instance = Arc::new(AtomicU64::new(1));
         let current = Arc::clone(&instance);
-        let thread = std::thread::Builder::new()
-            .name("registry-disk".to_owned())
-            .spawn(move || run_writer(database, writes, &current))
-            .map_err(|error| error.to_string())?;
+        let thread = mortar_sys::spawn("registry-disk", move || {
+            run_writer(database, writes, &current)
+        })
+        .map_err(|error| error.to_string())?;
         let shared = Shared {
             queue: Mutex::new(Some(queue)),
             thread: Mutex::new(Some(thread)),
@@ -175,7 +176,7 @@ impl Disk {
     /// The completion `then` is notified once they are durable or have failed. With
     /// `Completion::Lazy`, no one is notified and the commit may be delayed.
     pub fn write(&self, puts: Vec<Put>, then: Completion) {
-        let queue = lock(&self.shared.queue).clone();
+        let queue = self.shared.queue.lock().clone();
         let write = Write {
             instance: self.instance,
             puts,
@@ -219,16 +220,12 @@ impl Disk {
 
     /// Flushes the queued writes, closes the database and joins the writer thread.
     pub fn close(&self) {
-        lock(&self.shared.queue).take();
-        if let Some(thread) = lock(&self.shared.thread).take() {
+        self.shared.queue.lock().take();
+        if let Some(thread) = self.shared.thread.lock().take() {
             // A panic in the thread has already been reported.
             drop(thread.join());
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Serializes `value` as JSON, the registry's encoding for stored data and Raft messages.

@@ -8,11 +8,12 @@
 //! continues: both generations are in use, and the administrator decides which absorbs the other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
+use mortar_sys::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::Inner;
@@ -295,7 +296,7 @@ impl GenerationTracker {
     /// Returns whether this peer's registry is current, was superseded by a `registry recover` on
     /// another peer, or has not been checked yet since the restart.
     pub fn get(&self) -> GenerationStatus {
-        lock(&self.now).clone()
+        self.now.lock().clone()
     }
 
     /// Returns the ids of peers that are in a separate Raft cluster since a `registry recover`, and
@@ -303,7 +304,7 @@ impl GenerationTracker {
     /// current.
     pub fn peers_in_other_generations(&self) -> BTreeSet<u64> {
         match self.get() {
-            GenerationStatus::Current => lock(&self.peers_in_other_generations).clone(),
+            GenerationStatus::Current => self.peers_in_other_generations.lock().clone(),
             GenerationStatus::Unknown | GenerationStatus::Superseded(_) => BTreeSet::new(),
         }
     }
@@ -311,15 +312,15 @@ impl GenerationTracker {
     /// Removes `peer`, which has just rejoined, from the list of peers that must be probed again
     /// after a `registry recover`.
     pub(super) fn record_join(&self, peer: u64) {
-        lock(&self.peers_in_other_generations).remove(&peer);
+        self.peers_in_other_generations.lock().remove(&peer);
     }
 
     fn set(&self, next: GenerationStatus) {
-        *lock(&self.now) = next;
+        *self.now.lock() = next;
     }
 
     fn record_reports(&self, mine: &PoolMeta, reports: &[GenerationReport]) {
-        let mut apart = lock(&self.peers_in_other_generations);
+        let mut apart = self.peers_in_other_generations.lock();
         for answer in reports {
             let is_mine = match answer.generation_id {
                 0 => answer.generation == mine.generation,
@@ -331,10 +332,6 @@ impl GenerationTracker {
             };
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -13,20 +13,22 @@
 //! release.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use brickd_options as options;
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
-use mortar_proto::registry::{ChangeSecurity, Command, Peer, change_security, command::What};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{ChangeSecurity, Command, Peer, change_security};
 use mortar_proto::wire::{self, VersionSupport};
+use mortar_sys::{Mutex, MutexGuard};
 
 use super::disk::{Completion, Disk, Key, Put, Stored, to_json};
 use super::error::RegistryError;
 use super::network::address;
 use super::node::Node;
 use super::{Inner, Registry};
-use crate::options;
 
 /// Timeout of a level query, in milliseconds.
 const QUERY_TIMEOUT_MS: u64 = 500;
@@ -130,7 +132,7 @@ impl Levels {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<u64, u32>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 
@@ -154,15 +156,6 @@ impl Registry {
     pub async fn require_level(&self, level: u32) -> Result<(), RegistryError> {
         self.run(move |inner| async move { inner.require_level(level).await })
             .await
-    }
-
-    /// Checks that every pool member supports at least feature level (op-version) `level`; blocking
-    /// version of [`Registry::require_level`].
-    ///
-    /// # Errors
-    /// As [`Registry::require_level`].
-    pub fn require_level_blocking(&self, level: u32) -> Result<(), RegistryError> {
-        self.run_blocking(move |inner| async move { inner.require_level(level).await })
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mortar_sys::{Mutex, MutexGuard};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{BasicNode, Config, EntryPayload, SnapshotPolicy};
 
@@ -144,7 +145,7 @@ impl Node {
     /// Locks the leader's record of lease renewals for locks and group memberships. Hold the guard
     /// only briefly.
     pub fn renewals(&self) -> MutexGuard<'_, RenewalTracker> {
-        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.renewals.lock()
     }
 
     /// Initializes a new Raft cluster with this peer, at `address`, as the only voter. Does nothing

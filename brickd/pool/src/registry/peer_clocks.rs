@@ -6,7 +6,6 @@ use futures::future::join_all;
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::Peer;
-use rand::seq::SliceRandom;
 
 use super::{Inner, Registry};
 
@@ -24,7 +23,7 @@ impl Registry {
         if others.is_empty() {
             return None;
         }
-        others.shuffle(&mut rand::rng());
+        others.sort_by_cached_key(|_| mortar_sys::random());
         others.truncate(PEERS_ASKED_MAX);
         let clocks = self.run_blocking(|inner| async move {
             let replies = join_all(others.iter().map(|peer| inner.wall_clock_of(peer))).await;

@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use mortar_common::ids::random_id;
 use mortar_proto::control::{Done, JoinReply, JoinRequest, LeaveRequest};
+use mortar_proto::registry::command::What;
 use mortar_proto::registry::{
-    Command, FoundPool, NewGeneration, Peer, Policy, PutPeer, View, VolumeStatus, command::What,
+    Command, FoundPool, NewGeneration, Peer, Policy, PutPeer, View, VolumeStatus,
 };
 use mortar_proto::wire::{self, VersionSupport};
 use tokio::time::Instant;
@@ -388,10 +389,7 @@ impl Inner {
 
     pub(super) fn renew_identity(&self) -> Result<Identity, RegistryError> {
         let renewed = Identity::renew(self.data_dir())?;
-        let mut identity = self
-            .identity
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut identity = self.identity.lock();
         *identity = renewed.clone();
         Ok(renewed)
     }

@@ -11,11 +11,12 @@
 //! evaluates the replies.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{RecallReply, RecallRequest};
+use mortar_sys::{Mutex, MutexGuard};
 use openraft::entry::RaftEntry;
 use serde::{Deserialize, Serialize};
 
@@ -134,7 +135,7 @@ impl PeerPositions {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<u64, Position>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 }
 

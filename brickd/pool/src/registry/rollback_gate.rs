@@ -8,8 +8,9 @@
 //! directory was saved before this peer knew any other.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use mortar_sys::{Mutex, MutexGuard};
 use openraft::entry::RaftEntry;
 
 use super::disk::Stored;
@@ -198,7 +199,7 @@ impl RollbackGate {
     }
 
     fn lock(&self) -> MutexGuard<'_, GateState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

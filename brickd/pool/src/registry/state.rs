@@ -8,7 +8,7 @@ mod drain;
 mod quotas;
 mod replace;
 mod replicas;
-pub mod revocations;
+pub(crate) mod revocations;
 mod security;
 mod sets;
 

@@ -1,11 +1,12 @@
 //! The Raft state machine: applies changes, publishes views and builds snapshots.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::{Stream, TryStreamExt};
 use mortar_proto::registry::{Outcome, View};
+use mortar_sys::{Mutex, MutexGuard};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
@@ -40,7 +41,7 @@ impl AppliedState {
     /// Locks and returns the registry state that results from the Raft entries applied so far. Hold
     /// the guard only briefly.
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the most recently published snapshot of the registry contents.
@@ -124,10 +125,7 @@ impl StateMachine {
         };
         if let Some((meta, bytes)) = stored.snapshot.take() {
             machine.load_snapshot(&meta, &bytes)?;
-            *machine
-                .current
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = Some((meta, bytes));
+            *machine.current.lock() = Some((meta, bytes));
         }
         Ok(machine)
     }
@@ -208,7 +206,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.current.lock();
         Ok(current
             .clone()
             .map(|(meta, snapshot)| Snapshot { meta, snapshot }))
@@ -251,7 +249,7 @@ async fn save(
     ];
     let (done, completion) = oneshot::channel();
     {
-        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = current.lock();
         if current
             .as_ref()
             .is_some_and(|(kept, _)| kept.last_log_id > meta.last_log_id)

@@ -6,13 +6,15 @@ mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use mortar_proto::registry::{Command, FoundPool, Outcome, Peer, PutPeer, command::What};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, FoundPool, Outcome, Peer, PutPeer};
+use mortar_sys::Mutex;
 use openraft::BasicNode;
 use tempfile::TempDir;
 
@@ -55,18 +57,15 @@ impl Network {
         let links = others
             .iter()
             .flat_map(|other| [(one, *other), (*other, one)]);
-        self.partition
-            .lock()
-            .unwrap()
-            .extend(links.filter(|(a, b)| a != b));
+        self.partition.lock().extend(links.filter(|(a, b)| a != b));
     }
 
     fn heal(&self) {
-        self.partition.lock().unwrap().clear();
+        self.partition.lock().clear();
     }
 
     fn is_partitioned(&self, from: u64, to: u64) -> bool {
-        self.partition.lock().unwrap().contains(&(from, to))
+        self.partition.lock().contains(&(from, to))
     }
 }
 
@@ -92,7 +91,7 @@ impl Transport for FakeTransport {
                 Rpc::Snapshot => network.snapshots.fetch_add(1, Ordering::Relaxed),
                 _ => 0,
             };
-            let node = network.nodes.lock().unwrap().get(&to.id).cloned();
+            let node = network.nodes.lock().get(&to.id).cloned();
             if network.is_partitioned(from, to.id) {
                 let votes = usize::from(rpc == Rpc::Vote);
                 network.votes_dropped.fetch_add(votes, Ordering::Relaxed);
@@ -181,11 +180,7 @@ impl Cluster {
         let (disk, stored) = Disk::open(&dir.path().join("registry.redb")).unwrap();
         let applied = AppliedState::default();
         let node = self.raft(id, disk.clone(), stored, applied.clone()).await;
-        self.network
-            .nodes
-            .lock()
-            .unwrap()
-            .insert(id, Arc::new(node));
+        self.network.nodes.lock().insert(id, Arc::new(node));
         self.storage.insert(id, PeerStorage { dir, applied, disk });
     }
 
@@ -220,7 +215,7 @@ impl Cluster {
     /// Stops peer `id` without notifying the others, as a crash would, and returns its data
     /// directory.
     async fn stop(&mut self, id: u64) -> TempDir {
-        let node = self.network.nodes.lock().unwrap().remove(&id).unwrap();
+        let node = self.network.nodes.lock().remove(&id).unwrap();
         node.raft.shutdown().await.unwrap();
         let place = self.storage.remove(&id).unwrap();
         place.disk.close();
@@ -228,14 +223,14 @@ impl Cluster {
     }
 
     fn node(&self, id: u64) -> Arc<Node> {
-        Arc::clone(&self.network.nodes.lock().unwrap()[&id])
+        Arc::clone(&self.network.nodes.lock()[&id])
     }
 
     fn enable_elections(&self) {
         self.network
             .elections_disabled
             .store(false, Ordering::Relaxed);
-        for node in self.network.nodes.lock().unwrap().values() {
+        for node in self.network.nodes.lock().values() {
             node.raft.runtime_config().elect(true);
         }
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::{Stream, stream};
 use mortar_proto::control::WatchViewRequest;
 use mortar_proto::registry::{ReplicaSet, View, Volume};
+use mortar_sys::ProcessLocal;
 use tokio::sync::watch::Receiver;
 
 use super::Inner;
@@ -27,7 +28,7 @@ const STAGGER_MAX_MS: u64 = 3_000;
 /// Interval between the read barriers that confirm this peer's view while it has streams.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 
-static STREAMS: AtomicU64 = AtomicU64::new(0);
+static STREAMS: ProcessLocal<AtomicU64> = ProcessLocal::new(AtomicU64::default);
 
 struct ViewStream {
     views: Receiver<Arc<View>>,
@@ -83,7 +84,8 @@ impl ViewStream {
                     .load(Ordering::Relaxed)
                     .saturating_sub(PROMPT_STREAMS_MAX);
                 if others > 0 {
-                    let delay_ms = rand::random_range(0..(others * STAGGER_MS).min(STAGGER_MAX_MS));
+                    let delay_ms =
+                        mortar_sys::random_below((others * STAGGER_MS).min(STAGGER_MAX_MS));
                     tokio::time::sleep(Duration::from_millis(delay_ms)).await;
                 }
             }

@@ -1,6 +1,6 @@
 //! Asks the peers how far they have followed the security settings.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use mortar_proto::control::security_client::SecurityClient;
@@ -63,7 +63,7 @@ impl SecurityService {
         &self,
         timeout: Duration,
     ) -> Result<Vec<SecurityReport>, String> {
-        let (view, deadline) = (self.registry.view(), Instant::now() + timeout);
+        let (view, deadline) = (self.registry.view(), mortar_sys::now() + timeout);
         let version = view.security.as_ref().map(|it| it.version);
         let (local, mut peers) = (self.registry.local(), view.peers.clone());
         peers.insert(local.id, local);
@@ -77,7 +77,7 @@ impl SecurityService {
             if failures.is_empty() {
                 return Ok(reports.into_iter().flatten().collect());
             }
-            if Instant::now() >= deadline {
+            if mortar_sys::now() >= deadline {
                 failures.sort();
                 return Err(failures.join(", "));
             }

@@ -4,7 +4,7 @@
 //! 2. Once every peer has stored that, TLS is required. Peers close the connections without a key.
 
 use std::collections::{BTreeSet, HashSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_proto::control::{SecureRequest, SecurityReport};
 use mortar_proto::registry::change_security::What;
@@ -77,10 +77,10 @@ impl SecurityService {
 
     /// Returns the clients that have not switched to a registered key in time.
     async fn wait_for_clients(&self) -> Result<Vec<String>, Refusal> {
-        let deadline = Instant::now() + SWITCH_TIMEOUT;
+        let deadline = mortar_sys::now() + SWITCH_TIMEOUT;
         loop {
             let keyless = keyless_clients(&self.all_reports().await?, &self.registry.view());
-            if keyless.is_empty() || Instant::now() >= deadline {
+            if keyless.is_empty() || mortar_sys::now() >= deadline {
                 return Ok(keyless.into_iter().collect());
             }
             tokio::time::sleep(4 * POLL_INTERVAL).await;

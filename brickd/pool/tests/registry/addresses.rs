@@ -3,8 +3,9 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use brickd::registry::ProbeOutcome;
-use mortar_proto::registry::{Command, PutPeer, command::What};
+use brickd_pool::registry::ProbeOutcome;
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, PutPeer};
 
 use super::{Host, kill_all, pool, slow, wait, wait_for_convergence};
 

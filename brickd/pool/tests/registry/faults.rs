@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use brickd::registry::{ProbeOutcome, RegistryError, Timing};
+use brickd_pool::registry::{ProbeOutcome, RegistryError, Timing};
 
 use super::{Host, create, kill_all, leader, option, pool, slow, wait, wait_for_convergence};
 

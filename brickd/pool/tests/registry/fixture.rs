@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use brickd::registry::LocalBricks;
-use brickd::registry::{ProbeOutcome, Registry, RegistryConfig, RegistryError, Timing, services};
+use brickd_pool::registry::{
+    LocalBricks, ProbeOutcome, Registry, RegistryConfig, RegistryError, Timing, services,
+};
 use mortar_common::placement::Layout;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
@@ -14,9 +15,8 @@ use mortar_proto::control::{
     RootNamesRequest, VolumeHealReply, VolumeHealRequest,
 };
 use mortar_proto::layout::to_ranges;
-use mortar_proto::registry::{
-    Brick, Command, CreateVolume, ReplicaSet, SetOptions, Volume, command::What,
-};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Brick, Command, CreateVolume, ReplicaSet, SetOptions, Volume};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;

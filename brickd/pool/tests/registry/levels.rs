@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use brickd::registry::{ProbeOutcome, RegistryError};
+use brickd_pool::registry::{ProbeOutcome, RegistryError};
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::{
     BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, Identity, JoinReply, JoinRequest,
@@ -15,7 +15,8 @@ use mortar_proto::registry::{Command, Outcome, View};
 use mortar_proto::wire;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
-use tonic::{Request, Response, Status, transport::Server};
+use tonic::transport::Server;
+use tonic::{Request, Response, Status};
 
 use super::{Host, kill_all, pool, slow, wait};
 

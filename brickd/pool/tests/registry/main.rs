@@ -1,5 +1,7 @@
 //! Several registries in one process, over gRPC on loopback ports.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
 mod addresses;
 mod faults;
 mod fixture;

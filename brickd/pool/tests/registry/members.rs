@@ -1,13 +1,14 @@
 //! Peer probe and detach, and the pool service's replies to peers and clients.
 
-use brickd::registry::{ProbeOutcome, RegistryError};
+use brickd_pool::registry::{ProbeOutcome, RegistryError};
 use mortar_common::PeerId;
 use mortar_common::cancellation::always;
 use mortar_proto::control::raft_client::RaftClient;
 use mortar_proto::control::{
     Empty, JoinRequest, LeaveRequest, RaftMessage, VolumeName, WatchViewRequest,
 };
-use mortar_proto::registry::{Command, Peer, SetVolumeStatus, VolumeStatus, command::What};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, Peer, SetVolumeStatus, VolumeStatus};
 use tokio::net::TcpListener;
 
 use super::{Host, create, kill_all, leader, option, pool, slow, wait, wait_for_convergence};

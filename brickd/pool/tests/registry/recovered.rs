@@ -1,7 +1,8 @@
 //! `registry recover` on one or both peers, and the behaviour of peers that return afterwards.
 
-use brickd::registry::{GenerationStatus, ProbeOutcome, Timing};
-use mortar_proto::registry::{Command, DeleteVolume, command::What};
+use brickd_pool::registry::{GenerationStatus, ProbeOutcome, Timing};
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{Command, DeleteVolume};
 
 use super::{Host, create, kill_all, leader, option, pool, slow, wait, wait_for_convergence};
 

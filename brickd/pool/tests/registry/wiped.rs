@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use brickd::registry::{ProbeOutcome, Timing};
+use brickd_pool::registry::{ProbeOutcome, Timing};
 use mortar_common::PeerId;
 use tempfile::TempDir;
 

@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use brickd_store::brick::store::check_sort_key;
 use mortar_common::Gfid;
 use mortar_proto::control::{CheckOrder, CheckedName, CheckedObject, CheckedOrphan};
 use mortar_proto::data::{Object, Time};
-
-use crate::brick::store::check_sort_key;
 
 /// Maximum number of differing entry names listed per directory.
 const NAMES_REPORTED_MAX: usize = 5;
@@ -182,7 +181,7 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
     };
     hidden("the extended attributes".to_owned(), same_xattrs);
     hidden("the symlink targets".to_owned(), a.target == b.target);
-    if one.mode & libc::S_IFMT == libc::S_IFDIR {
+    if one.is_dir() {
         hidden(
             format!("the directory entries{}", differing_names(a, b)),
             a.content == b.content,

@@ -4,6 +4,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use brickd_store::brick::store::handle_bucket;
+use brickd_store::brick::{Brick, BrickError, HealSource, Store};
+use brickd_store::xattr_size::xattr_bytes;
 use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::control::{
     CheckAsk, CheckCursor, CheckOrder, CheckPage, CheckPart, CheckRequest, CheckedName,
@@ -13,9 +16,7 @@ use mortar_proto::data::{DiskSpace, HealObjectStep, ReadDir, Xattr};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{enclosing_remote_dir, pointers};
-use crate::brick::{Brick, BrickError, HealSource, Store, store::handle_bucket};
 use crate::heal::query::with_labels;
-use crate::xattr_size::xattr_bytes;
 
 /// Limits of one page: number of objects, bytes of entry gfids, and approximate duration.
 const OBJECTS_MAX: usize = 1_024;
@@ -84,7 +85,7 @@ pub fn page(
         brick,
         is_open,
         ask,
-        started: Instant::now(),
+        started: mortar_sys::now(),
         page: CheckPage {
             tells_pointers: true,
             order: request.order,
@@ -98,7 +99,7 @@ pub fn page(
 /// returns the usage of the objects scanned, plus a cursor if more remain. `from` is the previous
 /// call's cursor (the number of a `.mortar/handle` subdirectory), or 0 to start a new scan.
 fn disk_usage(brick: &Brick, mut from: u32) -> Result<CheckPage, BrickError> {
-    let started = Instant::now();
+    let started = mortar_sys::now();
     let mut page = CheckPage::default();
     let mut taken = DiskSpace::default();
     if from == 0 {
@@ -128,7 +129,7 @@ fn find_oversized(
     request: &CheckRequest,
     cursor: &CheckCursor,
 ) -> Result<CheckPage, BrickError> {
-    let started = Instant::now();
+    let started = mortar_sys::now();
     let mut handles = Handles::after(brick, request, cursor);
     let mut page = CheckPage::default();
     while let Some(gfid) = handles.next()? {
@@ -333,7 +334,7 @@ impl Pager<'_> {
         let mut object = step.object.unwrap_or_default();
         (object.blocks, object.atime, object.presence) = (0, None, 0);
         object.mtime = self.brick.flushed_mtime(gfid).or(object.mtime);
-        let is_dir = object.mode & libc::S_IFMT == libc::S_IFDIR;
+        let is_dir = object.is_dir();
         // The orphan flag is irrelevant for a file that is still linked.
         let marked = (is_dir || object.nlink == 0) && self.brick.is_marked_orphan(gfid);
         let nameless = if is_dir { marked } else { object.nlink == 0 };

@@ -7,13 +7,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use brickd_store::brick::{Brick, BrickError, HealSource, Store};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{Gfid, Pointer, pointer};
 use mortar_proto::control::{CheckPage, CheckedPointer};
 use mortar_proto::data::HealObjectStep;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use crate::brick::{Brick, BrickError, HealSource, Store};
 
 const CELLS: usize = 1 << 16;
 /// Maximum number of pointers matched individually. A later check finds the remaining mismatches

@@ -16,16 +16,15 @@
 //! rolled back.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use foldhash::HashMap;
+use brickd_store::brick::store::{DIRTY_SPANS_MAX, HANDLE_BUCKET_BITS, handle_bucket};
+use brickd_store::brick::{BrickError, Store};
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
+use mortar_sys::{HashMap, Mutex, MutexGuard};
 use tracing::info;
-
-use crate::brick::store::{DIRTY_SPANS_MAX, HANDLE_BUCKET_BITS, handle_bucket};
-use crate::brick::{BrickError, Store};
-use crate::steps::{Effect, step_info};
 
 /// The span widths, as log2 of the number of handle directories covered: 268 seconds, 5 hours, 13
 /// days, everything.
@@ -224,7 +223,7 @@ impl DirtySpans {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Spans>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
@@ -375,8 +374,8 @@ fn each_gfid(change: &Change, each: &mut dyn FnMut(Gfid)) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::heal::fixture::mem_brick::MemBrick;
-    use crate::heal::fixture::tree::Tree;
+    use brickd_store::memory::mem_brick::MemBrick;
+    use brickd_store::memory::tree::Tree;
     use mortar_common::placement::Slot;
     use mortar_proto::data::WriteStep;
     use mortar_proto::data::change::Step;

@@ -3,13 +3,13 @@
 
 use std::ops::Range;
 
+use brickd_store::steps::{Effect, StepKind, step_info};
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
 
 use super::links::EntryBinding;
-use crate::steps::{Effect, StepKind, step_info};
 
-pub use crate::steps::END_OF_FILE;
+pub use brickd_store::steps::END_OF_FILE;
 
 /// The part of an object's metadata that is stale on a replica that missed a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

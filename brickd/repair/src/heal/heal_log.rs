@@ -1,16 +1,17 @@
 //! The heal log of one offline or syncing partner replica: its in-memory dirty records and their
 //! journal, kept consistent.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_store::brick::{BrickError, Store};
 use mortar_common::{BrickId, Gfid, Incarnation};
 use mortar_proto::data::{Change, EpochRef};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::dirty::{CompareScope, DirtyRecords};
 use super::journal::{EvictionInfo, Journal, LogTrust, PageCacheId};
 use super::record::DirtyBatch;
-use crate::brick::{BrickError, Store};
 
 /// Whether a client change is forwarded to a syncing replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,7 +75,7 @@ pub enum PartnerApplied {
 pub struct HealLog {
     partner: BrickId,
     inner: Mutex<Inner>,
-    marked: Condvar,
+    marked: Signal,
 }
 
 impl HealLog {
@@ -136,7 +137,7 @@ impl HealLog {
         HealLog {
             partner,
             inner: Mutex::new(inner),
-            marked: Condvar::new(),
+            marked: Signal::default(),
         }
     }
 
@@ -442,11 +443,10 @@ impl HealLog {
     /// Blocks until the dirty records are edited or `timeout` elapses. May wake spuriously.
     pub(super) fn wait(&self, timeout: Duration) {
         let inner = self.lock();
-        let waited = self.marked.wait_timeout(inner, timeout);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        drop(self.marked.wait_timeout(inner, timeout));
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }

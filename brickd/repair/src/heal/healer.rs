@@ -29,6 +29,7 @@ use super::port::{HealError, HealPort, Key, TargetLost};
 use super::progress::{HealControl, Progress};
 use super::query::{file_type, if_exists, stat_query, with_labels};
 use compare::Walk;
+
 pub use compare::next_chunk;
 
 /// Number of dirty objects processed per batch.
@@ -285,7 +286,7 @@ impl<'a> Healer<'a> {
                     return self.postpone_for_space(gfid);
                 }
                 (TransferOutcome::Unreadable, _) | (_, TransferOutcome::Unreadable) => {
-                    self.unreadable.insert(gfid, Instant::now());
+                    self.unreadable.insert(gfid, mortar_sys::now());
                     return Ok(());
                 }
                 (TransferOutcome::Done, TransferOutcome::Done) => {}

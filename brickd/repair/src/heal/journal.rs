@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use brickd_store::brick::{BrickError, Store};
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use prost::Message;
@@ -16,7 +17,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::dirty::{CompareScope, DirtyRecords};
 use super::record::{DirtyBatch, HeaderRecord};
-use crate::brick::{BrickError, Store};
 
 /// Version of the record format.
 const FORMAT: u32 = 1;

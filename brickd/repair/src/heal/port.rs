@@ -1,12 +1,12 @@
 //! The interface that the healer needs from the driver of the replica set.
 
+use brickd_store::brick::{BrickError, HealSource};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Op};
 
 use super::heal_log::HealLog;
-use crate::brick::{BrickError, HealSource};
 
 /// A conflict key: changes that share a key are applied in order.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]

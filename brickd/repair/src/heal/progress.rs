@@ -2,16 +2,16 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use mortar_common::{Gfid, Signal};
+use brickd_store::brick::HealSource;
+use mortar_common::Gfid;
 use mortar_proto::control::{BrickHeal, HealEntry};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::dirty::{CompareScope, DirtySummary};
 use super::footprint::END_OF_FILE;
 use super::heal_log::HealLog;
-use crate::brick::HealSource;
 
 /// Maximum number of entries listed by path; the rest are only counted.
 const ENTRIES_LISTED: usize = 1_000;
@@ -56,7 +56,7 @@ impl HealControl {
     }
 
     fn lock(&self) -> MutexGuard<'_, Switch> {
-        self.switch.lock().unwrap_or_else(PoisonError::into_inner)
+        self.switch.lock()
     }
 }
 
@@ -72,7 +72,7 @@ pub struct Progress {
 impl Default for Progress {
     fn default() -> Self {
         Progress {
-            started: Instant::now(),
+            started: mortar_sys::now(),
             bytes: AtomicU64::new(0),
             records: AtomicU64::new(0),
             compared: AtomicU64::new(0),

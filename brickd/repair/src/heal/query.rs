@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use brickd_store::brick::{BrickError, HealSource};
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as Ask;
@@ -13,7 +14,6 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::dirty_spans::{Span, read_dirty_spans};
-use crate::brick::{BrickError, HealSource};
 
 /// Maximum number of gfids in one reply to [`Orphans`].
 const ORPHANS_PER_REPLY: usize = 4_096;

@@ -8,11 +8,11 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::control::HealEntry;
+use mortar_sys::{Mutex, MutexGuard};
 
 /// Maximum number of findings listed; the rest are only counted.
 const FINDINGS_MAX: usize = 1_000;
@@ -223,7 +223,7 @@ impl Scrub {
     }
 
     fn findings(&self) -> MutexGuard<'_, Findings> {
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.findings.lock()
     }
 }
 

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use foldhash::HashMap;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::Change;
+use mortar_sys::HashMap;
 
 use super::dirty::{CompareScope, DirtyRecords};
 use super::footprint::{Footprint, StaleMetadata, for_each_footprint};

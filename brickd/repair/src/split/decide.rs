@@ -2,35 +2,9 @@
 //! replicas to an action. The surviving replica checks for conflicts with its own changes when the
 //! request arrives.
 
+use brickd_options::FavoriteChildPolicy;
 use mortar_common::Gfid;
 use mortar_proto::data::Object;
-
-/// Value of `cluster.favorite-child-policy`: selects automatically which version wins when both
-/// replicas changed a file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum FavoriteChildPolicy {
-    /// No automatic choice: the file becomes a conflict.
-    #[default]
-    None,
-    /// The larger version wins.
-    Size,
-    /// The version with the later ctime wins.
-    Ctime,
-    /// The version with the later mtime wins.
-    Mtime,
-    /// The version on most replicas wins. Two replicas never yield a majority.
-    Majority,
-}
-
-/// Value of `cluster.split-unit`: the granularity at which a split-brain is resolved.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum SplitUnit {
-    /// Each file is resolved separately.
-    #[default]
-    File,
-    /// One replica wins for the whole volume; nothing is merged.
-    Volume,
-}
 
 /// The version that a policy or command selects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,7 +51,7 @@ impl SurvivorEntry {
         let Some(gfid) = found.and_then(|object| object.gfid) else {
             return SurvivorEntry::Missing;
         };
-        match found.is_some_and(|object| object.mode & libc::S_IFMT == libc::S_IFDIR) {
+        match found.is_some_and(|object| object.is_dir()) {
             true => SurvivorEntry::Directory(gfid),
             false => SurvivorEntry::File(gfid),
         }

@@ -4,6 +4,7 @@
 //! others. So the version is copied into the file, which returns EIO until the version is removed.
 
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{HealObjectStep, Object, SetAttr, Xattr};
 
@@ -30,6 +31,7 @@ pub(super) fn overwrite(
     let source = version.gfid.unwrap_or_default();
     survivor.set_xattr(source, CHOSEN_XATTR, &Bytes::new())?;
     survivor.sync(source)?;
+    Site::LinkedConflict.confirm(is_chosen(survivor, version)?, file)?;
     survivor.setattr(SetAttr {
         gfid: Some(file),
         size: Some(0),

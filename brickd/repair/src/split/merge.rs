@@ -10,22 +10,19 @@ mod lookup;
 
 use std::collections::{HashMap, HashSet};
 
+use brickd_options::FavoriteChildPolicy;
+use brickd_store::brick::{BrickError, HealSource};
 use bytes::Bytes;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::{EpochRef, Object, ReadDir, RenameMode, SplitWork};
 
-use directory_moves::{NameAvailability, PendingMove};
-
-use super::decide::{
-    self, Divergence, FavoriteChildPolicy, FencedEntry, MergeAction, SurvivorEntry,
-};
+use super::decide::{self, Divergence, FencedEntry, MergeAction, SurvivorEntry};
 use super::stage::{
     copy_directory_attributes, copy_preallocation, is_identical, report_discarded_attributes,
 };
 use super::survivor::{Dentry, Survivor, SurvivorOps};
-use super::version::PAGE_BYTES;
-use crate::brick::{BrickError, HealSource};
 use crate::heal::DirtyRecords;
+use directory_moves::{NameAvailability, PendingMove};
 
 /// Maximum number of attempts to merge an entry that keeps changing concurrently. The merge then
 /// fails and is retried later.
@@ -218,35 +215,24 @@ impl<'a> Merger<'a> {
     }
 
     fn walk(&mut self, directory: Gfid, below: &mut Vec<Gfid>) -> Result<(), MergeError> {
-        let mut page = ReadDir {
-            gfid: Some(directory),
-            max_bytes: PAGE_BYTES,
-            ..Default::default()
-        };
-        loop {
-            let listed = self.source.read_dir(&page)?;
-            for entry in &listed.entries {
-                let Some(gfid) = entry.gfid.filter(|gfid| *gfid != Gfid::SPLIT) else {
-                    continue;
-                };
-                if entry.r#type << 12 == libc::S_IFDIR {
-                    let come_back = OnBlocked::Defer;
-                    match self.visit_directory(directory, &entry.name, gfid, come_back)? {
-                        EntryOutcome::Done => below.push(gfid),
-                        EntryOutcome::Blocked => {
-                            self.postponed_directories
-                                .push((directory, entry.name.clone(), gfid));
-                        }
-                    }
-                } else {
-                    self.visit_file(directory, &entry.name, gfid, OnBlocked::Defer)?;
-                }
-            }
-            let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
-                return Ok(());
+        let source = self.source;
+        for entry in ReadDir::first(directory).entries(|page| source.read_dir(page)) {
+            let entry = entry?;
+            let Some(gfid) = entry.gfid.filter(|gfid| *gfid != Gfid::SPLIT) else {
+                continue;
             };
-            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
+            if !entry.is_dir() {
+                self.visit_file(directory, &entry.name, gfid, OnBlocked::Defer)?;
+                continue;
+            }
+            match self.visit_directory(directory, &entry.name, gfid, OnBlocked::Defer)? {
+                EntryOutcome::Done => below.push(gfid),
+                EntryOutcome::Blocked => self
+                    .postponed_directories
+                    .push((directory, entry.name, gfid)),
+            }
         }
+        Ok(())
     }
 
     fn visit_directory(
@@ -303,7 +289,7 @@ impl<'a> Merger<'a> {
             return Ok(*known);
         }
         let survivor_object = self.survivor.getattr(gfid)?;
-        let found = if survivor_object.is_some_and(|it| is_directory(&it)) {
+        let found = if survivor_object.is_some_and(|it| it.is_dir()) {
             gfid
         } else {
             self.create_directory(gfid, depth)?
@@ -562,8 +548,4 @@ fn was_applied(result: Result<(), FsError>) -> Result<bool, MergeError> {
         ) => Ok(false),
         Err(error) => Err(error.into()),
     }
-}
-
-fn is_directory(object: &Object) -> bool {
-    object.mode & libc::S_IFMT == libc::S_IFDIR
 }

@@ -267,7 +267,7 @@ fn apply_resolution(
     found: &ConflictedFile,
     choice: ResolutionPolicy,
 ) -> Result<(), ResolveError> {
-    let mixed = |saved: &&SavedVersion| is_directory(&saved.object) || is_directory(&found.object);
+    let mixed = |saved: &&SavedVersion| saved.object.is_dir() || found.object.is_dir();
     if let Some(saved) = found.saved.iter().find(mixed) {
         let name = String::from_utf8_lossy(&saved.version.name()).into_owned();
         return refused(format!(
@@ -340,8 +340,4 @@ fn best_version_by<'a, Key: Ord>(
         Some(std::cmp::Ordering::Less) => Ok(None),
         Some(std::cmp::Ordering::Equal) | None => refused(tie_message),
     }
-}
-
-fn is_directory(object: &Object) -> bool {
-    object.mode & libc::S_IFMT == libc::S_IFDIR
 }

@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use mortar_client::router::Router;
-use mortar_client::routing_target;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{GetAttr, SplitWork};
+use mortar_proto::routing_target;
 
 use super::survivor::{OpReply, RemoteSurvivor, Survivor};
 

@@ -3,6 +3,8 @@
 
 use std::cmp::Ordering;
 
+use brickd_namespace::plan::COPY_RANGE_BYTES_MAX;
+use brickd_store::brick::HealSource;
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::set_time::When;
@@ -10,8 +12,6 @@ use mortar_proto::data::{HealObjectStep, Object, SetAttr, SetTime, Time};
 
 use super::merge::MergeError;
 use super::survivor::{Dentry, SurvivorOps};
-use crate::brick::HealSource;
-use crate::replica::primary::plan::COPY_RANGE_BYTES_MAX;
 
 /// Bytes copied or compared per request.
 pub(super) const CHUNK_BYTES: u32 = 512 << 10;
@@ -44,7 +44,7 @@ pub(super) fn stage_object(
         return Err(FsError::NoSpace.into());
     }
     survivor.create(dentry, gfid, &object, &metadata.target)?;
-    if object.mode & libc::S_IFMT == libc::S_IFREG {
+    if object.is_file() {
         copy_data(source, survivor, source_gfid, gfid)?;
     }
     apply_metadata(survivor, gfid, &metadata)?;
@@ -155,8 +155,8 @@ pub fn apply_metadata(
     for xattr in &metadata.xattrs {
         survivor.set_xattr(gfid, &xattr.name, &xattr.value)?;
     }
-    let regular = object.mode & libc::S_IFMT == libc::S_IFREG;
-    let symlink = object.mode & libc::S_IFMT == libc::S_IFLNK;
+    let regular = object.is_file();
+    let symlink = object.is_symlink();
     survivor.setattr(SetAttr {
         gfid: Some(gfid),
         mode: None,
@@ -301,7 +301,7 @@ pub(super) fn compare_objects(
     let metadata = source.heal_object(fenced_gfid)?;
     let object = metadata.object.unwrap_or_default();
     let gfid = existing.gfid.unwrap_or_default();
-    let is_regular = object.mode & libc::S_IFMT == libc::S_IFREG;
+    let is_regular = object.is_file();
     let same_metadata = object.mode == existing.mode
         && (object.uid, object.gid) == (existing.uid, existing.gid)
         && object.rdev == existing.rdev

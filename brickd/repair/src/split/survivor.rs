@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mortar_client::session::{Call, Idempotency, Requester, Session};
+use mortar_client::session::{Call, Idempotency, Session};
 use mortar_common::name::SPLIT_DIR;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{
-    self, Caller, CopyRange, Create, Extent, Fallocate, Fsync, GetAttr, GetXattr, Link, ListXattr,
-    Lookup, Object, Op, Read, ReadDir, ReadDirPage, ReadLink, RemoveXattr, Rename, RenameMode,
-    RmDir, SetAttr, SetXattr, SplitWork, StatFsOp, Unlink, Write,
+    self, Caller, CopyRange, Create, Extent, Fallocate, Link, ListXattr, Object, Op, Read, ReadDir,
+    ReadDirPage, ReadLink, RemoveXattr, Rename, RenameMode, RmDir, SetAttr, SetXattr, SplitWork,
+    StatFsOp, Unlink, Write,
 };
+use mortar_proto::{Client, Requester};
 
 use super::version::PATH_XATTR;
 
@@ -40,7 +41,7 @@ pub struct RemoteSurvivor(pub Arc<Session>);
 impl Survivor for RemoteSurvivor {
     fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
         let op = Op { op: Some(op) };
-        let effect = match crate::replica::primary::plan::is_read(&op) {
+        let effect = match brickd_namespace::plan::is_read(&op) {
             true => Idempotency::Read,
             false => Idempotency::NonIdempotent,
         };
@@ -91,6 +92,12 @@ pub struct SurvivorOps<'a> {
     work: SplitWork,
 }
 
+impl Client for SurvivorOps<'_> {
+    fn call(&self, op: OpKind) -> Result<data::Result, FsError> {
+        Ok(self.survivor.call(self.work, op, &[])?.result)
+    }
+}
+
 impl<'a> SurvivorOps<'a> {
     /// Creates a handle for file operations on the replica that survives a split-brain. `work` tags
     /// each request as part of the split-brain merge or of a conflict resolution.
@@ -108,34 +115,16 @@ impl<'a> SurvivorOps<'a> {
         }
     }
 
-    fn call(&self, op: OpKind) -> Result<OpReply, FsError> {
-        self.survivor.call(self.work, op, &[])
-    }
-
     /// Returns the attributes of `gfid` on the surviving replica, or `None` if the object does not
     /// exist.
     pub fn getattr(&self, gfid: Gfid) -> Result<Option<Object>, FsError> {
-        let get = GetAttr {
-            gfid: Some(gfid),
-            ..Default::default()
-        };
-        none_if_missing(
-            self.call(OpKind::Getattr(get))
-                .map(|reply| first_object(&reply)),
-        )
+        none_if_missing(self.attributes(gfid))
     }
 
     /// Looks up a directory entry on the surviving replica. Returns the object's attributes, or
     /// `None` if the entry does not exist.
     pub fn lookup(&self, dentry: &Dentry) -> Result<Option<Object>, FsError> {
-        let lookup = Lookup {
-            parent: Some(dentry.parent),
-            name: dentry.name.clone(),
-        };
-        none_if_missing(
-            self.call(OpKind::Lookup(lookup))
-                .map(|reply| first_object(&reply)),
-        )
+        none_if_missing(self.child(dentry.parent, &dentry.name))
     }
 
     /// Reads `len` bytes at `offset` from a file on the surviving replica. Returns fewer only at
@@ -146,34 +135,28 @@ impl<'a> SurvivorOps<'a> {
             offset,
             len,
         };
-        self.call(OpKind::Read(read)).map(|reply| reply.payload)
+        Ok(self
+            .survivor
+            .call(self.work, OpKind::Read(read), &[])?
+            .payload)
     }
 
     /// Returns the target of a symlink on the surviving replica.
     pub fn read_link(&self, gfid: Gfid) -> Result<Bytes, FsError> {
         let request = ReadLink { gfid: Some(gfid) };
-        self.call(OpKind::Readlink(request))
-            .map(|reply| bytes(&reply))
+        self.call(OpKind::Readlink(request))?.into_bytes()
     }
 
     /// Reads one page of directory entries from the surviving replica.
     pub fn read_dir(&self, page: &ReadDir) -> Result<ReadDirPage, FsError> {
-        let reply = self.call(OpKind::Readdir(page.clone()))?;
-        match reply.result.ok {
-            Some(Answer::Readdir(page)) => Ok(page),
-            _ => Err(FsError::Io),
-        }
+        self.call(OpKind::Readdir(page.clone()))?.into_page()
     }
 
     /// Returns the value of the xattr `name` on the surviving replica, or `None` if the xattr or
     /// the object does not exist.
     pub fn xattr(&self, gfid: Gfid, name: &[u8]) -> Result<Option<Bytes>, FsError> {
-        let get = GetXattr {
-            gfid: Some(gfid),
-            name: Bytes::copy_from_slice(name),
-        };
-        match self.call(OpKind::Getxattr(get)) {
-            Ok(reply) => Ok(Some(bytes(&reply))),
+        match Client::xattr(self, gfid, name) {
+            Ok(value) => Ok(Some(value)),
             Err(FsError::NoAttribute | FsError::NotFound | FsError::Stale) => Ok(None),
             Err(error) => Err(error),
         }
@@ -240,8 +223,7 @@ impl<'a> SurvivorOps<'a> {
 
     /// Returns the free space on the surviving replica, in bytes.
     pub fn free_space(&self) -> Result<u64, FsError> {
-        let reply = self.call(OpKind::Statfs(StatFsOp {}))?;
-        match reply.result.ok {
+        match self.call(OpKind::Statfs(StatFsOp {}))?.ok {
             Some(Answer::Statfs(sizes)) => Ok(sizes.blocks_available * sizes.block_size),
             _ => Err(FsError::Io),
         }
@@ -255,8 +237,7 @@ impl<'a> SurvivorOps<'a> {
     /// Returns the NUL-terminated xattr names of an object on the surviving replica.
     pub fn xattr_names(&self, gfid: Gfid) -> Result<Bytes, FsError> {
         let list = ListXattr { gfid: Some(gfid) };
-        self.call(OpKind::Listxattr(list))
-            .map(|reply| bytes(&reply))
+        self.call(OpKind::Listxattr(list))?.into_bytes()
     }
 
     /// Sets an xattr of an object on the surviving replica.
@@ -297,11 +278,7 @@ impl<'a> SurvivorOps<'a> {
 
     /// Fsyncs an object on the surviving replica. For a directory, this makes its entries durable.
     pub fn sync(&self, gfid: Gfid) -> OpResult {
-        let sync = Fsync {
-            gfid: Some(gfid),
-            data_only: false,
-        };
-        self.call(OpKind::Fsync(sync)).map(drop)
+        self.fsync(gfid)
     }
 
     /// Renames the entry `from`, which must refer to `gfid`, to `to` on the surviving replica.
@@ -368,9 +345,7 @@ impl<'a> SurvivorOps<'a> {
             }
         }
     }
-}
 
-impl SurvivorOps<'_> {
     /// Removes the versions directory (`/.split-brain`) if it exists and is empty. Also succeeds if
     /// the surviving replica refuses the removal as conflicting with its own changes.
     pub fn remove_versions_dir_if_empty(&self) -> OpResult {
@@ -393,17 +368,6 @@ fn rename_op(from: &Dentry, gfid: Gfid, to: &Dentry, how: RenameMode) -> Rename 
         to_name: to.name.clone(),
         how: how.into(),
         ..Rename::default()
-    }
-}
-
-fn first_object(reply: &OpReply) -> Object {
-    reply.result.objects.first().copied().unwrap_or_default()
-}
-
-fn bytes(reply: &OpReply) -> Bytes {
-    match &reply.result.ok {
-        Some(Answer::Bytes(bytes)) => bytes.clone(),
-        _ => Bytes::new(),
     }
 }
 

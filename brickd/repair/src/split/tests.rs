@@ -4,13 +4,13 @@ mod conflict_resolution;
 pub mod test_replica;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 
+use brickd_options::FavoriteChildPolicy;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{EpochRef, SplitWork};
+use mortar_sys::Mutex;
 
-use super::decide::FavoriteChildPolicy;
 use super::merge::{MergeError, MergeParams as Merging, MergeStats, Merger};
 use super::survivor::{OpReply, Survivor};
 use super::version::Version;
@@ -41,7 +41,7 @@ struct FailingSurvivor<'a> {
 
 impl Survivor for FailingSurvivor<'_> {
     fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
-        let mut left = self.requests_left.lock().unwrap();
+        let mut left = self.requests_left.lock();
         *left = left.checked_sub(1).ok_or(FsError::TimedOut)?;
         self.survivor.call(work, op, payload)
     }
@@ -484,7 +484,7 @@ fn objects_without_space_for_another_xattr_are_merged() {
         let report = merge(&survivor, &fenced, FavoriteChildPolicy::None).unwrap();
         assert_eq!(report.conflicts, 1);
         let dir = survivor.gfid_of("/dir");
-        let grown = crate::brick::Store::get_xattr(survivor.brick(), dir, grows.as_bytes());
+        let grown = brickd_store::brick::Store::get_xattr(survivor.brick(), dir, grows.as_bytes());
         assert_eq!(grown.unwrap().len(), 900);
     }
 }

@@ -5,8 +5,6 @@ use mortar_common::name::SPLIT_TEMP_SUFFIX;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::{DirEntry, Object, ReadDir, ReadDirPage};
 
-/// Size of one readdir page.
-pub(super) const PAGE_BYTES: u32 = 64 << 10;
 /// Suffix of a directory that is parked until its rename destination is free.
 pub(super) const PARKED_SUFFIX: &[u8] = b".aside";
 /// Xattr on a conflict version that stores the file's path for administrators.
@@ -41,7 +39,7 @@ impl Version {
     /// Returns whether this is a version of `file` itself, and a rename over it would leave the other
     /// content under its further hard links.
     pub fn would_split_links_of(&self, file: &Object) -> bool {
-        file.mode & libc::S_IFMT == libc::S_IFREG
+        file.is_file()
             && file.nlink > 1
             && file.gfid == Some(self.survivor)
             && self.other == self.survivor
@@ -92,20 +90,10 @@ fn select<Item, Error>(
     mut read_dir: impl FnMut(&ReadDir) -> Result<Option<ReadDirPage>, Error>,
     item_of: impl Fn(&DirEntry) -> Option<Item>,
 ) -> Result<Vec<Item>, Error> {
-    let mut page = ReadDir {
-        gfid: Some(Gfid::SPLIT),
-        max_bytes: PAGE_BYTES,
-        ..Default::default()
-    };
-    let mut found = Vec::new();
-    while let Some(listed) = read_dir(&page)? {
-        found.extend(listed.entries.iter().filter_map(&item_of));
-        let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
-            break;
-        };
-        (page.after_hash, page.after_name) = (last.hash, last.name.clone());
-    }
-    Ok(found)
+    let entries = ReadDir::first(Gfid::SPLIT).entries(|it| Ok(read_dir(it)?.unwrap_or_default()));
+    entries
+        .filter_map(|it| it.map(|it| item_of(&it)).transpose())
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! A generator of random, mostly valid changes.
 
+use brickd_store::memory::tree::{Node, Tree};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -7,8 +8,6 @@ use mortar_proto::data::{
     CopyRangeStep, CreateStep, FallocateStep, FreeStep, FsyncStep, LinkStep, RemoveXattrStep,
     RenameMode, RenameStep, RmDirStep, SetAttrStep, SetXattrStep, UnlinkStep, WriteStep,
 };
-
-use super::tree::{Node, Tree};
 
 /// A small deterministic pseudo-random number generator.
 pub struct Random(pub u64);
@@ -49,7 +48,7 @@ fn view(tree: &Tree) -> View {
             .map(|(gfid, _)| *gfid)
             .collect()
     };
-    let regular = |node: &Node| node.object.mode & libc::S_IFMT == libc::S_IFREG;
+    let regular = |node: &Node| node.object.is_file();
     View {
         dirs: all(&Node::is_dir),
         files: all(&regular),

@@ -1,10 +1,9 @@
 //! Tests of a file's dirty ranges while they are healed block by block.
 
+use brickd_repair::heal::dirty::DirtyRecords;
+use brickd_repair::heal::footprint::Footprint;
+use brickd_repair::heal::record::DirtyBatch;
 use mortar_common::Gfid;
-
-use brickd::heal::dirty::DirtyRecords;
-use brickd::heal::footprint::Footprint;
-use brickd::heal::record::DirtyBatch;
 
 const BLOCK: u64 = 256 << 10;
 const FILE: Gfid = Gfid { hi: 0, lo: 7 };

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use brickd_repair::heal::dirty::{CompareScope, DirtyRecords, DirtyState};
+use brickd_repair::heal::footprint::{END_OF_FILE, Footprint, StaleMetadata};
+use brickd_repair::heal::links::EntryBinding;
+use brickd_repair::heal::ranges::RangeValue;
+use brickd_repair::heal::record::DirtyBatch;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, FreeStep};
 
 use super::changes::Random;
-use brickd::heal::dirty::{CompareScope, DirtyRecords, DirtyState};
-use brickd::heal::footprint::{END_OF_FILE, Footprint, StaleMetadata};
-use brickd::heal::links::EntryBinding;
-use brickd::heal::ranges::RangeValue;
-use brickd::heal::record::DirtyBatch;
 
 const NAMES: [&[u8]; 3] = [b"a", b"b", b"c"];
 

@@ -2,8 +2,16 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use mortar_sys::{Mutex, MutexGuard};
+
+use brickd_repair::heal::query::{file_type, if_exists};
+use brickd_repair::heal::{
+    DirtyRecords, HealControl, HealError, HealLog, HealPort, Healer, Key, Progress, TargetLost,
+    Verdict, serve_query,
+};
+use brickd_store::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
 use bytes::Bytes;
 use mortar_common::{BrickId, Gfid, VolumeId};
 use mortar_proto::data::change::Step;
@@ -13,12 +21,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::changes::Random;
 use super::generators::StepWithPayload;
 use super::rig::{EPOCH, PARTNER, writer};
-use brickd::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
-use brickd::heal::query::{file_type, if_exists};
-use brickd::heal::{
-    DirtyRecords, HealControl, HealError, HealLog, HealPort, Healer, Key, Progress, TargetLost,
-    Verdict, serve_query,
-};
 
 const BLOCK: usize = 4096;
 /// Limit on the healer's port calls; no heal of a few objects needs this many.
@@ -115,7 +117,7 @@ impl DiskRig {
         let (control, progress) = (HealControl::default(), Progress::new());
         let ended = Healer::new(&port, &control, &progress).run();
         assert!(matches!(ended, HealError::Stopped), "{ended}");
-        self.number = port.line.into_inner().unwrap().number;
+        self.number = port.line.into_inner().number;
     }
 
     /// Asserts that the objects `gfids` and the orphan lists are identical on both bricks.
@@ -207,7 +209,7 @@ impl<'a> Port<'a> {
     /// Simulates activity between two healer steps: injects client changes and applies a random
     /// number of queued changes on the target.
     fn event(&self) -> MutexGuard<'_, Stream<'a>> {
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         line.calls += 1;
         assert!(line.calls < CALLS_MAX, "the heal does not terminate");
         let calls = line.calls;
@@ -257,7 +259,7 @@ impl HealPort for Port<'_> {
         Ok(())
     }
     fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, TargetLost> {
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         line.number += 1;
         let change = Change {
             number: line.number,
@@ -293,7 +295,7 @@ impl HealPort for Port<'_> {
         Ok(())
     }
     fn stopped(&self) -> bool {
-        self.line.lock().unwrap().stopped
+        self.line.lock().stopped
     }
     fn report_caught_up(&self) {
         let mut line = self.drained();

@@ -4,7 +4,8 @@
 //! `MORTAR_HEAL_SEED=N` repeats one round.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+
+use mortar_sys::Mutex;
 
 use super::changes::Random;
 use super::disk_rig::DiskRig;
@@ -35,15 +36,14 @@ impl Round {
     }
 
     fn note(&self, when: &str, (step, _): &StepWithPayload) {
-        self.steps.lock().unwrap().push(format!("{when}: {step:?}"));
+        self.steps.lock().push(format!("{when}: {step:?}"));
     }
 }
 
 impl Drop for Round {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let steps = self.steps.lock().map(|steps| steps.join("\n"));
-            println!("{}", steps.unwrap_or_default());
+            println!("{}", self.steps.lock().join("\n"));
             println!(
                 "to repeat: MORTAR_HEAL_SEED={} cargo test --workspace --lib -- {}",
                 self.seed, self.test

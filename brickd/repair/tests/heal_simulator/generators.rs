@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use brickd_repair::heal::query::file_type;
+use brickd_store::brick::{Brick, HealSource, Store};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -12,8 +14,6 @@ use mortar_proto::data::{
 };
 
 use super::changes::Random;
-use brickd::brick::{Brick, HealSource, Store};
-use brickd::heal::query::file_type;
 
 /// A step and its payload.
 pub type StepWithPayload = (Step, Vec<u8>);
@@ -254,7 +254,7 @@ impl Scene {
     fn existing_entry(&self, directory: bool) -> Option<(EntryRef, Gfid)> {
         self.places.iter().find_map(|place| {
             let held = self.held(place)?;
-            (is_dir(&held) == directory).then_some((place.clone(), held.gfid?))
+            (held.is_dir() == directory).then_some((place.clone(), held.gfid?))
         })
     }
 
@@ -365,11 +365,11 @@ impl Scene {
         }
         let can_replace = replaced.is_none_or(|there| {
             let is_empty = || other.is_some_and(|it| self.brick.is_empty_dir(it).unwrap_or(false));
-            is_dir(&there) == is_dir(&moved) && (!is_dir(&there) || is_empty())
+            there.is_dir() == moved.is_dir() && (!there.is_dir() || is_empty())
         });
         let is_valid = match how {
             RenameMode::RenameReplace => can_replace,
-            RenameMode::RenameWhiteout => can_replace && !is_dir(&moved),
+            RenameMode::RenameWhiteout => can_replace && !moved.is_dir(),
             RenameMode::RenameNoreplace => other.is_none(),
             RenameMode::RenameExchange => other.is_some_and(|it| !self.is_below(from.0, it)),
             // Occurs only in requests, never in a step.
@@ -379,7 +379,7 @@ impl Scene {
             return None;
         }
         let step = RenameStep {
-            moves_directory: is_dir(&moved) && from.0 != to.0,
+            moves_directory: moved.is_dir() && from.0 != to.0,
             from_parent: Some(from.0),
             from_name: from.1,
             gfid: Some(gfid),
@@ -573,10 +573,6 @@ impl Scene {
         let gfid = self.files.iter().copied().find(unnamed)?;
         Some((Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new()))
     }
-}
-
-fn is_dir(object: &Object) -> bool {
-    file_type(object) == libc::S_IFDIR
 }
 
 fn time(value: u64) -> Time {

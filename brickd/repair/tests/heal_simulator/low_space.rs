@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use brickd_repair::heal::{CompareScope, DirtyRecords, HealLog};
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, SetAttrStep};
 
-use super::mem_brick::MemBrick;
 use super::rig::{EPOCH, PARTNER, Rig, WAITS, writer};
-use super::tree::Tree;
-use brickd::heal::{CompareScope, DirtyRecords, HealLog};
 
 /// Returns the extra bytes and objects that a target needs during a heal, because a new file is
 /// written before the old one is freed.
@@ -24,7 +24,7 @@ fn slack(tree: &Tree) -> (u64, u64) {
 fn rig_after_outage(seed: u64) -> Rig {
     let rig = Rig::new(Tree::new(), seed);
     rig.random_changes(150);
-    let tree = rig.source.tree.lock().unwrap().clone();
+    let tree = rig.source.tree.lock().clone();
     rig.set_target_tree(tree);
     rig.random_changes(300);
     rig
@@ -37,18 +37,18 @@ fn full_target_is_healed_with_minimal_extra_space() {
     for seed in 0..20 {
         let rig = rig_after_outage(seed);
         let (source, target) = (
-            rig.source.tree.lock().unwrap().clone(),
-            rig.target.tree.lock().unwrap().clone(),
+            rig.source.tree.lock().clone(),
+            rig.target.tree.lock().clone(),
         );
         let (taken, before) = (source.space_used(), target.space_used());
         let slack = slack(&source);
-        rig.line.lock().unwrap().capacity = Some((
+        rig.line.lock().capacity = Some((
             taken.0.max(before.0) + slack.0,
             taken.1.max(before.1) + slack.1,
         ));
         rig.heal();
         rig.assert_equal();
-        let waited = rig.line.lock().unwrap().waited;
+        let waited = rig.line.lock().waited;
         assert!(
             waited < WAITS,
             "seed {seed}: the heal waited although the target had enough space"
@@ -60,12 +60,12 @@ fn full_target_is_healed_with_minimal_extra_space() {
 fn heal_waits_for_space_and_resumes_automatically() {
     for seed in 100..110 {
         let rig = rig_after_outage(seed);
-        let taken = rig.source.tree.lock().unwrap().space_used();
-        let before = rig.target.tree.lock().unwrap().space_used();
-        rig.line.lock().unwrap().capacity = Some((taken.0 / 2, taken.1.max(before.1) + 2));
+        let taken = rig.source.tree.lock().space_used();
+        let before = rig.target.tree.lock().space_used();
+        rig.line.lock().capacity = Some((taken.0 / 2, taken.1.max(before.1) + 2));
         rig.heal();
         rig.assert_equal();
-        let line = rig.line.lock().unwrap();
+        let line = rig.line.lock();
         assert!(line.waited >= WAITS || taken.0 == 0, "seed {seed}");
     }
 }

@@ -3,21 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use brickd_repair::heal::dirty::{DIRTY_RECORDS_MAX, DirtyRecords, DirtyState};
+use brickd_repair::heal::footprint::{Footprint, StaleMetadata, for_each_footprint};
+use brickd_repair::heal::links::EntryBinding;
+use brickd_repair::heal::record::DirtyBatch;
+use brickd_repair::heal::{CompareScope, DirtySpans, HealLog, LogTrust, PageCacheId};
+use brickd_store::brick::Store;
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, FreeStep};
 
 use super::changes::{Random, random_step};
-use super::mem_brick::MemBrick;
 use super::rig::{EPOCH, PARTNER, Rig, writer};
-use super::tree::Tree;
-use brickd::brick::Store;
-use brickd::heal::CompareScope;
-use brickd::heal::dirty::{DIRTY_RECORDS_MAX, DirtyRecords, DirtyState};
-use brickd::heal::footprint::{Footprint, StaleMetadata, for_each_footprint};
-use brickd::heal::links::EntryBinding;
-use brickd::heal::record::DirtyBatch;
-use brickd::heal::{DirtySpans, HealLog, LogTrust, PageCacheId};
 
 /// The change number in which the entry was sent (`None`: pending), and its object before the first
 /// change and after the last.
@@ -344,11 +343,11 @@ fn run_outage(seed: u64, absent: usize, live: usize, lossy: bool) -> Rig {
     let rig = Rig::new(Tree::new(), seed);
     rig.random_changes(100);
     // Both replicas start from this state.
-    let tree = rig.source.tree.lock().unwrap().clone();
+    let tree = rig.source.tree.lock().clone();
     rig.set_target_tree(tree);
     rig.random_changes(absent);
     {
-        let mut line = rig.line.lock().unwrap();
+        let mut line = rig.line.lock();
         line.live_left = live;
         line.lost_in = lossy.then(|| line.random.below(200) as usize);
     }
@@ -368,7 +367,7 @@ fn changes_made_while_the_replica_was_offline_are_healed() {
 fn heal_completes_under_live_changes() {
     for seed in 100..140 {
         let rig = run_outage(seed, 300, 600, false);
-        assert!(rig.line.lock().unwrap().number > 300);
+        assert!(rig.line.lock().number > 300);
     }
 }
 
@@ -385,7 +384,7 @@ fn replica_with_unknown_history_is_healed_by_comparison() {
     for seed in 300..360 {
         let rig = Rig::new(Tree::new(), seed);
         rig.random_changes(150);
-        let mut theirs = rig.source.tree.lock().unwrap().clone();
+        let mut theirs = rig.source.tree.lock().clone();
         let mut random = Random(seed * 7);
         for number in 0..seed % 3 * 150 {
             let (step, payload) = random_step(&mut random, &theirs);
@@ -402,7 +401,7 @@ fn replica_with_unknown_history_is_healed_by_comparison() {
         rig.set_target_tree(if seed % 4 == 0 { Tree::new() } else { theirs });
         rig.heal_log.require_comparison(CompareScope::All).unwrap();
         {
-            let mut line = rig.line.lock().unwrap();
+            let mut line = rig.line.lock();
             line.live_left = 200;
             line.lost_in = (seed % 2 == 0).then(|| line.random.below(200) as usize);
         }
@@ -417,7 +416,7 @@ fn after_both_lose_power_only_dirty_spans_need_comparing() {
     for seed in 0..60 {
         let rig = Rig::new(Tree::new(), seed);
         rig.random_changes(300);
-        let mut theirs = rig.source.tree.lock().unwrap().clone();
+        let mut theirs = rig.source.tree.lock().clone();
         let mut random = Random(seed * 7 + 1);
         let (ours, noted) = (
             DirtySpans::new(rig.source.clone()),
@@ -436,7 +435,7 @@ fn after_both_lose_power_only_dirty_spans_need_comparing() {
             };
             touched.mark_before_apply(&change, now_ms).unwrap();
             let _refused = theirs.apply(&change, &payload);
-            let (step, payload) = random_step(&mut random, &rig.source.tree.lock().unwrap());
+            let (step, payload) = random_step(&mut random, &rig.source.tree.lock());
             let change = Change {
                 number,
                 step: Some(step.clone()),
@@ -452,8 +451,8 @@ fn after_both_lose_power_only_dirty_spans_need_comparing() {
         rig.heal_log
             .require_comparison(CompareScope::DirtySpans)
             .unwrap();
-        rig.line.lock().unwrap().live_left = (seed % 3 * 50) as usize;
-        objects += rig.source.tree.lock().unwrap().nodes.len() as u64;
+        rig.line.lock().live_left = (seed % 3 * 50) as usize;
+        objects += rig.source.tree.lock().nodes.len() as u64;
         compared += rig.heal().compared();
         rig.assert_equal();
     }

@@ -3,21 +3,23 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use mortar_sys::Mutex;
+
+use brickd_repair::heal::{
+    HealControl, HealError, HealLog, HealPort, Healer, Key, PageCacheId, Progress, TargetLost,
+    UnsyncedChanges, Verdict, serve_query,
+};
+use brickd_store::brick::Store;
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use bytes::Bytes;
 use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Change, CreateStep, EpochRef, Op, Time, UnlinkStep};
 
 use super::changes::{Random, random_step};
-use super::mem_brick::MemBrick;
-use super::tree::Tree;
-use brickd::brick::Store;
-use brickd::heal::{
-    HealControl, HealError, HealLog, HealPort, Healer, Key, PageCacheId, Progress, TargetLost,
-    UnsyncedChanges, Verdict, serve_query,
-};
 
 /// Limit on the healer's port calls; no test needs this many.
 const CALLS_MAX: usize = 1_000_000;
@@ -88,7 +90,7 @@ impl Rig {
             PARTNER,
             EPOCH,
             &writer(),
-            brickd::heal::DirtyRecords::new(),
+            brickd_repair::heal::DirtyRecords::new(),
         )
         .unwrap();
         let line = Stream {
@@ -121,16 +123,16 @@ impl Rig {
 
     /// Sets the target's current and durable state to `tree` and clears its dirty records.
     pub fn set_target_tree(&self, tree: Tree) {
-        self.line.lock().unwrap().synced = tree.clone();
-        *self.target.tree.lock().unwrap() = tree;
+        self.line.lock().synced = tree.clone();
+        *self.target.tree.lock() = tree;
         self.heal_log
-            .edit_in_memory(|dirty| *dirty = brickd::heal::DirtyRecords::new());
+            .edit_in_memory(|dirty| *dirty = brickd_repair::heal::DirtyRecords::new());
     }
 
     /// Applies a change to the source while the target is offline, and logs it as dirty. Fails if
     /// the change is invalid.
     pub fn change(&self, step: Step, payload: &[u8]) -> Result<(), FsError> {
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         let change = self.order(&mut line, step, payload)?;
         self.heal_log.mark(&change).unwrap();
         Ok(())
@@ -141,8 +143,8 @@ impl Rig {
     pub fn random_changes(&self, count: usize) {
         for _ in 0..count {
             let (step, payload) = {
-                let mut line = self.line.lock().unwrap();
-                random_step(&mut line.random, &self.source.tree.lock().unwrap())
+                let mut line = self.line.lock();
+                random_step(&mut line.random, &self.source.tree.lock())
             };
             let _invalid = self.change(step, &payload);
         }
@@ -160,7 +162,7 @@ impl Rig {
             step: Some(step),
             ..Default::default()
         };
-        self.source.tree.lock().unwrap().apply(&change, payload)?;
+        self.source.tree.lock().apply(&change, payload)?;
         line.number = number;
         Ok(change)
     }
@@ -170,7 +172,7 @@ impl Rig {
     fn inject_live_changes(&self, line: &mut Stream) {
         while line.live_left > 0 && line.random.below(3) > 0 {
             line.live_left -= 1;
-            let (step, payload) = random_step(&mut line.random, &self.source.tree.lock().unwrap());
+            let (step, payload) = random_step(&mut line.random, &self.source.tree.lock());
             self.change_live(line, step, payload);
         }
         match line.later.take() {
@@ -190,7 +192,7 @@ impl Rig {
         let Some(directory) = line.busy else { return };
         let name = Bytes::from(format!("new{}", turn % BUSY_NAMES));
         let parent = Some(directory);
-        let held = self.source.tree.lock().unwrap().nodes[&directory]
+        let held = self.source.tree.lock().nodes[&directory]
             .names
             .get(&name)
             .copied();
@@ -243,8 +245,8 @@ impl Rig {
         }
     }
 
-    fn event(&self) -> Result<std::sync::MutexGuard<'_, Stream>, TargetLost> {
-        let mut line = self.line.lock().unwrap();
+    fn event(&self) -> Result<mortar_sys::MutexGuard<'_, Stream>, TargetLost> {
+        let mut line = self.line.lock();
         if let Some(left) = line.lost_in {
             if left == 0 {
                 return Err(TargetLost);
@@ -263,7 +265,7 @@ impl Rig {
         let (control, progress) = (HealControl::default(), Arc::new(Progress::new()));
         for _ in 0..1_000 {
             {
-                let mut line = self.line.lock().unwrap();
+                let mut line = self.line.lock();
                 let confirmed = line.number;
                 line.recent.track_partner(PARTNER, confirmed);
             }
@@ -279,10 +281,10 @@ impl Rig {
     /// Simulates a crash of the target, at random either a process kill (applied changes survive)
     /// or a power failure (only synced changes survive).
     fn crash_target(&self) {
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         line.queue.clear();
         if line.random.below(2) == 0 {
-            *self.target.tree.lock().unwrap() = line.synced.clone();
+            *self.target.tree.lock() = line.synced.clone();
         }
         self.evict_target(&mut line);
         line.is_evicted = false;
@@ -299,10 +301,7 @@ impl Rig {
     }
 
     pub fn assert_equal(&self) {
-        let (source, target) = (
-            self.source.tree.lock().unwrap(),
-            self.target.tree.lock().unwrap(),
-        );
+        let (source, target) = (self.source.tree.lock(), self.target.tree.lock());
         for (gfid, node) in &source.nodes {
             assert_eq!(Some(node), target.nodes.get(gfid), "{gfid} differs");
         }
@@ -314,7 +313,7 @@ impl Rig {
     }
 
     pub fn sent(&self) -> (u64, u64) {
-        let line = self.line.lock().unwrap();
+        let line = self.line.lock();
         (line.sent_changes, line.sent_bytes)
     }
 }
@@ -325,7 +324,7 @@ thread_local! {
 }
 
 impl HealPort for Rig {
-    fn source(&self) -> &dyn brickd::brick::HealSource {
+    fn source(&self) -> &dyn brickd_store::brick::HealSource {
         &*self.source
     }
     fn heal_log(&self) -> &HealLog {
@@ -350,7 +349,7 @@ impl HealPort for Rig {
                 "sent without holding conflict keys"
             )
         });
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         line.number += 1;
         line.sent_changes += 1;
         line.sent_bytes += payload.len() as u64;
@@ -376,11 +375,11 @@ impl HealPort for Rig {
         self.event().map(drop)
     }
     fn try_reserve_space(&self, bytes: u64, objects: u64) -> bool {
-        let line = self.line.lock().unwrap();
+        let line = self.line.lock();
         let Some((most_bytes, most_objects)) = line.capacity else {
             return true;
         };
-        let (mut has_bytes, mut has_objects) = self.target.tree.lock().unwrap().space_used();
+        let (mut has_bytes, mut has_objects) = self.target.tree.lock().space_used();
         for (change, payload) in &line.queue {
             has_bytes += payload.len() as u64;
             has_objects += u64::from(matches!(
@@ -391,7 +390,7 @@ impl HealPort for Rig {
         has_bytes + bytes <= most_bytes && has_objects + objects <= most_objects
     }
     fn report_waiting_for_space(&self) {
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         line.waited += 1;
         if line.waited == WAITS {
             line.capacity = None;
@@ -419,17 +418,17 @@ impl HealPort for Rig {
         let all = line.queue.len();
         self.drain(&mut line, all);
         assert!(up_to <= line.number);
-        line.synced = self.target.tree.lock().unwrap().clone();
+        line.synced = self.target.tree.lock().clone();
         line.synced_number = line.number;
         let number = line.number;
         line.recent.confirm_sync(PARTNER, number);
         Ok(())
     }
     fn stopped(&self) -> bool {
-        self.line.lock().unwrap().stopped
+        self.line.lock().stopped
     }
     fn report_caught_up(&self) {
-        let mut line = self.line.lock().unwrap();
+        let mut line = self.line.lock();
         let all = line.queue.len();
         self.drain(&mut line, all);
         if self.heal_log.is_empty() && line.live_left == 0 {

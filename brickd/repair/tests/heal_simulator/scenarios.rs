@@ -1,7 +1,10 @@
 //! Tests of specific heal scenarios.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_repair::heal::progress::report;
+use brickd_repair::heal::{CompareScope, HealControl, HealError, Healer, Progress};
+use brickd_store::memory::tree::Tree;
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
@@ -11,10 +14,6 @@ use mortar_proto::data::{
 };
 
 use super::rig::{Rig, gfid};
-use super::tree::Tree;
-use brickd::heal::CompareScope;
-use brickd::heal::progress::report;
-use brickd::heal::{HealControl, HealError, Healer, Progress};
 
 const FILE: u32 = libc::S_IFREG | 0o644;
 const DIR: u32 = libc::S_IFDIR | 0o755;
@@ -44,7 +43,7 @@ fn write(rig: &Rig, file: Gfid, offset: u64, bytes: &[u8]) {
 fn unlink(rig: &Rig, parent: Gfid, name: &str) {
     let name = Bytes::copy_from_slice(name.as_bytes());
     let (held, directory) = {
-        let tree = rig.source.tree.lock().unwrap();
+        let tree = rig.source.tree.lock();
         let held = tree.nodes[&parent].names[&name];
         (held, tree.nodes[&held].is_dir())
     };
@@ -65,7 +64,7 @@ fn unlink(rig: &Rig, parent: Gfid, name: &str) {
 
 fn rename(rig: &Rig, from: (Gfid, &str), to: (Gfid, &str), how: RenameMode) {
     let held = |(parent, name): (Gfid, &str)| {
-        let tree = rig.source.tree.lock().unwrap();
+        let tree = rig.source.tree.lock();
         tree.nodes[&parent].names.get(name.as_bytes()).copied()
     };
     let step = RenameStep {
@@ -87,7 +86,7 @@ fn mv(rig: &Rig, from: (Gfid, &str), to: (Gfid, &str)) {
 
 /// Brings the target up to date and takes it offline, so that it misses all later changes.
 fn take_target_offline(rig: &Rig) {
-    let tree = rig.source.tree.lock().unwrap().clone();
+    let tree = rig.source.tree.lock().clone();
     rig.set_target_tree(tree);
 }
 
@@ -122,9 +121,9 @@ fn file_freed_during_its_heal_does_not_stall_the_heal() {
         take_target_offline(&rig);
         write(&rig, file, 0, &noise(1 << 20, 3));
         let free = FreeStep { gfid: Some(file) };
-        rig.line.lock().unwrap().later = Some((calls, Step::Free(free)));
+        rig.line.lock().later = Some((calls, Step::Free(free)));
         rig.heal();
-        if rig.line.lock().unwrap().later.is_some() {
+        if rig.line.lock().later.is_some() {
             break; // The heal finished first.
         }
         rig.assert_equal();
@@ -263,7 +262,7 @@ fn a_child_that_became_the_parent_is_healed() {
             (chain[at + 1], &format!("n{}", at - 1)),
         );
     }
-    assert!(rig.source.tree.lock().unwrap().is_below(chain[1], chain[6]));
+    assert!(rig.source.tree.lock().is_below(chain[1], chain[6]));
     heal(&rig);
 }
 
@@ -304,7 +303,7 @@ fn hard_links_are_healed_as_links() {
     unlink(&rig, Gfid::ROOT, "first");
     let (_, bytes) = heal(&rig);
     assert_eq!(bytes, 0);
-    assert_eq!(rig.target.tree.lock().unwrap().nodes[&file].object.nlink, 2);
+    assert_eq!(rig.target.tree.lock().nodes[&file].object.nlink, 2);
 }
 
 #[test]
@@ -322,7 +321,7 @@ fn a_removed_tree_is_freed() {
     unlink(&rig, top, "below");
     unlink(&rig, Gfid::ROOT, "top");
     heal(&rig);
-    assert_eq!(rig.target.tree.lock().unwrap().nodes.len(), 1);
+    assert_eq!(rig.target.tree.lock().nodes.len(), 1);
 }
 
 #[test]
@@ -357,12 +356,12 @@ fn comparison_skips_holes_common_to_both_replicas() {
     take_target_offline(&rig);
     {
         // Bypass the heal log: put data on only one replica, once on each.
-        let mut tree = rig.target.tree.lock().unwrap();
+        let mut tree = rig.target.tree.lock();
         tree.nodes.get_mut(&file).unwrap().data[30 * MIB] = 7;
-        let mut tree = rig.source.tree.lock().unwrap();
+        let mut tree = rig.source.tree.lock();
         tree.nodes.get_mut(&file).unwrap().data[40 * MIB] = 7;
     }
-    let theirs = rig.target.tree.lock().unwrap().clone();
+    let theirs = rig.target.tree.lock().clone();
     rig.set_target_tree(theirs);
     rig.heal_log.require_comparison(CompareScope::All).unwrap();
     let (_, bytes) = heal(&rig);
@@ -386,12 +385,12 @@ fn rolled_back_replica_receives_only_the_differences() {
     take_target_offline(&rig);
     {
         // Modify the target directly, bypassing the heal log.
-        let mut tree = rig.target.tree.lock().unwrap();
+        let mut tree = rig.target.tree.lock();
         tree.nodes.get_mut(&big).unwrap().data[3_000_000] ^= 0xff;
         tree.nodes.get_mut(&gfid(123)).unwrap().data[10] ^= 0xff;
         tree.nodes.get_mut(&gfid(124)).unwrap().object.uid = 77;
     }
-    let theirs = rig.target.tree.lock().unwrap().clone();
+    let theirs = rig.target.tree.lock().clone();
     rig.set_target_tree(theirs);
     rig.heal_log.require_comparison(CompareScope::All).unwrap();
     let (changes, bytes) = heal(&rig);
@@ -411,11 +410,11 @@ fn replica_of_an_older_release_keeps_its_labels() {
         let rig = Rig::new(Tree::new(), 15);
         let file = create(&rig, Gfid::ROOT, "file", 50, FILE);
         take_target_offline(&rig);
-        *rig.source.labels.lock().unwrap() = vec![Xattr {
+        *rig.source.labels.lock() = vec![Xattr {
             name: SELINUX,
             value: label.clone(),
         }];
-        let mut theirs = rig.target.tree.lock().unwrap().clone();
+        let mut theirs = rig.target.tree.lock().clone();
         for node in theirs.nodes.values_mut() {
             node.xattrs.insert(SELINUX, label.clone());
         }
@@ -427,7 +426,7 @@ fn replica_of_an_older_release_keeps_its_labels() {
         rig.heal();
         let (changes, _) = rig.sent();
         assert_eq!(changes > 0, is_written, "{changes} changes");
-        let target = rig.target.tree.lock().unwrap();
+        let target = rig.target.tree.lock();
         let healed = &target.nodes[&file];
         assert_eq!(healed.data.is_empty(), !is_written);
         assert_eq!(healed.xattrs.get(&SELINUX), Some(&label));
@@ -442,7 +441,7 @@ fn an_object_of_another_type_is_replaced() {
         let dir = create(&rig, Gfid::ROOT, "dir", 1 << 20, DIR);
         take_target_offline(&rig);
         create(&rig, dir, "x", order, DIR);
-        let theirs = rig.source.tree.lock().unwrap().clone();
+        let theirs = rig.source.tree.lock().clone();
         unlink(&rig, dir, "x");
         let file = create(&rig, dir, "x", order, FILE);
         write(&rig, file, 0, b"content");
@@ -463,7 +462,7 @@ fn interrupted_comparison_resumes_from_its_checkpoint() {
     take_target_offline(&rig);
     rig.heal_log.require_comparison(CompareScope::All).unwrap();
     // At 64 objects per query, the target is lost after the first checkpoint (8,192 objects).
-    rig.line.lock().unwrap().lost_in = Some(2 * 150);
+    rig.line.lock().lost_in = Some(2 * 150);
     let progress = rig.heal();
     rig.assert_equal();
     let compared = progress.compared();
@@ -512,12 +511,12 @@ fn a_disabled_healer_does_nothing_until_it_is_enabled() {
     control.disable();
     std::thread::scope(|scope| {
         let healer = scope.spawn(|| Healer::new(&rig, &control, &progress).run());
-        std::thread::sleep(Duration::from_millis(150));
+        mortar_sys::sleep(Duration::from_millis(150));
         assert_eq!(rig.sent().0, 0);
         control.enable();
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while !healer.is_finished() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(5));
+        let deadline = mortar_sys::now() + Duration::from_secs(20);
+        while !healer.is_finished() && mortar_sys::now() < deadline {
+            mortar_sys::sleep(Duration::from_millis(5));
         }
         assert!(matches!(healer.join().unwrap(), HealError::Stopped));
     });
@@ -535,7 +534,7 @@ fn busy_directory_does_not_starve_other_objects() {
         create(&rig, busy, &format!("file{number}"), 10 + number, FILE);
     }
     rig.heal_log.require_comparison(CompareScope::All).unwrap();
-    rig.line.lock().unwrap().busy = Some(busy);
+    rig.line.lock().busy = Some(busy);
     rig.heal();
     rig.assert_equal();
 }

@@ -1,10 +1,9 @@
 //! Applies a backup's slow changes on shared threads, so that the stream's reader does not block.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use crate::replica::lock;
-use crate::workers;
+use mortar_sys::{Mutex, workers};
 
 /// Number of slow changes applied concurrently. Concurrent fsyncs of different files can share one
 /// journal commit of the underlying file system.
@@ -26,7 +25,7 @@ struct State {
 impl ApplyPool {
     /// Queues `job` and returns immediately.
     pub fn submit(&self, job: Job) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.jobs.push_back(job);
         if state.workers < CONCURRENCY_MAX {
             state.workers += 1;
@@ -39,7 +38,7 @@ impl ApplyPool {
 
 /// Takes the oldest job, or counts the calling worker as ended.
 fn next_job(state: &Mutex<State>) -> Option<Job> {
-    let mut state = lock(state);
+    let mut state = state.lock();
     let job = state.jobs.pop_front();
     state.workers -= usize::from(job.is_none());
     job

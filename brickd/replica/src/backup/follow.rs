@@ -10,21 +10,23 @@
 use std::collections::BTreeSet;
 use std::io::{BufReader, Write};
 use std::net::Shutdown;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mortar_common::{BrickId, Incarnation, Signal, cpu_latency};
+use brickd_namespace::keys::{KeyQueue, keys_of_step};
+use brickd_store::brick::BrickError;
+use brickd_store::steps::{BLOCK_BYTES, StepKind, is_batched, kind_of};
+use mortar_common::{BrickId, Incarnation, cpu_latency};
 use mortar_net::Socket;
-use mortar_proto::data::{Ack, AckKind, Hello, Ordered, Role as HelloRole, change::Step};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Ack, AckKind, Hello, Ordered, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError, Kind};
+use mortar_sys::{Mutex, MutexGuard, Signal, now_ms};
 use tracing::{debug, info};
 
-use crate::brick::BrickError;
-use crate::replica::keys::{KeyQueue, keys_of_step};
-use crate::replica::primary::streams::{FlushMode, OrderedChange};
-use crate::replica::{Replica, now_ms};
-use crate::steps::{BLOCK_BYTES, StepKind, is_batched, kind_of};
+use crate::Replica;
+use crate::primary::streams::{FlushMode, OrderedChange};
 
 /// Writes larger than this are applied by the apply pool.
 const INLINE_BYTES_MAX: usize = 128 << 10;
@@ -59,7 +61,7 @@ struct State {
 
 impl Follower {
     /// Shuts down the socket of the current replication stream, if any.
-    pub(in crate::replica) fn disconnect(&self) {
+    pub(crate) fn disconnect(&self) {
         if let Some(socket) = &self.lock().ack_socket {
             let _ = socket.shutdown(Shutdown::Both);
         }
@@ -67,7 +69,7 @@ impl Follower {
 
     /// Blocks until all received changes are applied or `time` elapses. Returns whether all are
     /// applied.
-    pub(in crate::replica) fn wait_until_applied(&self, time: Duration) -> bool {
+    pub(crate) fn wait_until_applied(&self, time: Duration) -> bool {
         let state = self.lock();
         let state = self
             .applied
@@ -77,13 +79,13 @@ impl Follower {
 
     /// Returns the highest number of any change received, from the primary or from another backup
     /// during failover. The change may not be applied yet.
-    pub(in crate::replica) fn received_max(&self) -> u64 {
+    pub(crate) fn received_max(&self) -> u64 {
         self.lock().received_max
     }
 
     /// Records that change `number` was fetched from another backup during failover. Returns `true`
     /// if it is newer than every change received so far.
-    pub(in crate::replica) fn note_fetched(&self, number: u64) -> bool {
+    pub(crate) fn note_fetched(&self, number: u64) -> bool {
         let mut state = self.lock();
         let new = number > state.received_max;
         state.received_max = state.received_max.max(number);
@@ -91,7 +93,7 @@ impl Follower {
     }
 
     /// Returns the change number up to which every received change has been applied locally.
-    pub(in crate::replica) fn applied_up_to(&self) -> u64 {
+    pub(crate) fn applied_up_to(&self) -> u64 {
         let state = self.lock();
         state
             .unapplied
@@ -100,7 +102,7 @@ impl Follower {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -371,7 +373,7 @@ impl Replica {
 
     /// Sends `ack` and any buffered acks on the current replication stream. Without a stream the
     /// ack is dropped, and the primary will retransmit the change.
-    pub(in crate::replica) fn send_ack(&self, ack: Ack) {
+    pub(crate) fn send_ack(&self, ack: Ack) {
         let mut state = self.follower.lock();
         state.push(&ack);
         state.flush();

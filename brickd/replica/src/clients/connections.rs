@@ -4,13 +4,12 @@
 use std::collections::HashMap;
 use std::net::Shutdown;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mortar_common::Signal;
 use mortar_net::Socket;
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
-use crate::replica::Replica;
+use crate::Replica;
 
 impl Replica {
     /// Closes the client connections for which the predicate `should_close` returns `true`.
@@ -96,7 +95,7 @@ impl Connections {
     }
 
     fn lock(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

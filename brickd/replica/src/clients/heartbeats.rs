@@ -3,14 +3,14 @@
 
 use std::sync::{Arc, Weak};
 
+use brickd_namespace::session_state::SessionStatus;
 use mortar_common::SessionId;
 use mortar_net::Fingerprint;
 use mortar_proto::control::{SessionHeartbeat, SessionReport, Standing};
 use mortar_proto::data::{EpochRef, Hello};
 
-use super::session_state::SessionStatus;
-use crate::replica::core::{Role, VotingMode};
-use crate::replica::{Replica, Summons};
+use crate::core::{Role, VotingMode};
+use crate::{Replica, Summons};
 
 /// What applies to all sessions in one heartbeat.
 pub struct HeartbeatContext<'a> {
@@ -121,7 +121,7 @@ impl Replica {
     }
 
     fn renew_session(&self, beat: &SessionHeartbeat, context: &HeartbeatContext<'_>) -> Standing {
-        let (session, mut state) = (SessionId(beat.session), self.lock_leases());
+        let (session, mut state) = (SessionId(beat.session), self.lock_session_state());
         if state.session_status(session) != SessionStatus::Known {
             return Standing::Lost;
         }

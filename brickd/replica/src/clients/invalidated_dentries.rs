@@ -5,25 +5,19 @@
 //! ESTALE, which makes the kernel repeat the lookup.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
-use foldhash::HashMap;
-use mortar_client::cached_dentry_target;
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::{Gfid, SessionId};
+use mortar_proto::cached_dentry_target;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Op};
-
-use crate::replica::lock;
-use crate::steps::{Effect, step_info};
+use mortar_sys::{HashMap, Mutex};
 
 /// How long a removed dentry may still be in use. Clients rely on a dentry for 1 s; with a longer
 /// entry timeout they revalidate an older dentry first.
 pub const DENTRY_TTL_MS: u64 = 1_500;
 /// Maximum number of files tracked; the oldest are dropped first.
 const FILES_MAX: usize = 1 << 16;
-/// Placeholder for removals by several sessions. It matches no client, so every client may hold a
-/// stale dentry.
-const SEVERAL: SessionId = SessionId(0);
 
 /// The files that lost a directory entry within the dentry TTL.
 #[derive(Default)]
@@ -41,8 +35,8 @@ struct Invalidations {
 #[derive(Clone, Copy)]
 struct Invalidation {
     at_ms: u64,
-    /// The session that removed the entry, whose own kernel therefore has no stale dentry.
-    by: SessionId,
+    /// The session that alone has removed entries. Its own kernel has no stale dentry.
+    by: Option<SessionId>,
 }
 
 impl InvalidatedDentries {
@@ -70,7 +64,7 @@ impl InvalidatedDentries {
                 // the removal and its session.
                 && !parent.is_link_dir()
             {
-                self.invalidated(*file, SessionId(change.session), now_ms);
+                self.invalidated(*file, SessionId::from_wire(change.session), now_ms);
             }
         }
     }
@@ -78,11 +72,11 @@ impl InvalidatedDentries {
     /// Marks clients' cached dentries for `file` as stale, because session `by` removed one of its
     /// directory entries. The cache of `by` itself stays valid, unless another session also removed
     /// an entry of `file` recently. Also drops expired marks.
-    pub fn invalidated(&self, file: Gfid, by: SessionId, now_ms: u64) {
-        let mut lost = lock(&self.invalidated);
+    pub fn invalidated(&self, file: Gfid, by: Option<SessionId>, now_ms: u64) {
+        let mut lost = self.invalidated.lock();
         lost.expire(now_ms);
         let others = lost.files.get(&file).is_some_and(|loss| loss.by != by);
-        let by = if others { SEVERAL } else { by };
+        let by = by.filter(|_| !others);
         let loss = Invalidation { at_ms: now_ms, by };
         lost.files.insert(file, loss);
         lost.order.push_back((now_ms, file));
@@ -91,10 +85,12 @@ impl InvalidatedDentries {
     /// Returns whether `op` from `session` may have reached its file through a stale dentry. True
     /// if `op` relies on a cached dentry, and another session removed an entry of that file within
     /// the dentry TTL.
-    pub fn may_be_stale(&self, op: &Op, session: SessionId, now_ms: u64) -> bool {
+    pub fn may_be_stale(&self, op: &Op, session: Option<SessionId>, now_ms: u64) -> bool {
         let file = op.op.as_ref().and_then(cached_dentry_target);
-        let Some(file) = file else { return false };
-        let lost = lock(&self.invalidated);
+        let Some(file) = file.filter(|_| session.is_some()) else {
+            return false;
+        };
+        let lost = self.invalidated.lock();
         let loss = lost.files.get(&file);
         loss.is_some_and(|loss| loss.by != session && now_ms < loss.at_ms + DENTRY_TTL_MS)
     }
@@ -141,7 +137,7 @@ mod tests {
     #[test]
     fn dentry_is_stale_only_for_other_sessions_and_within_the_ttl() {
         let names = InvalidatedDentries::default();
-        let (one, two) = (SessionId(1), SessionId(2));
+        let (one, two) = (Some(SessionId(1)), Some(SessionId(2)));
         let unlink = UnlinkStep {
             parent: Some(Gfid::ROOT),
             name: "name".into(),
@@ -150,7 +146,7 @@ mod tests {
             ..Default::default()
         };
         let change = Change {
-            session: one.0,
+            session: 1,
             step: Some(Step::Unlink(unlink)),
             ..Change::default()
         };
@@ -193,10 +189,10 @@ mod tests {
     fn number_of_tracked_files_is_bounded() {
         let names = InvalidatedDentries::default();
         for lo in 0..2 * FILES_MAX as u64 {
-            names.invalidated(Gfid { hi: 9, lo }, SessionId(1), lo / 1_000);
+            names.invalidated(Gfid { hi: 9, lo }, Some(SessionId(1)), lo / 1_000);
         }
-        assert!(lock(&names.invalidated).files.len() <= FILES_MAX);
-        names.invalidated(FILE, SessionId(1), 1_000_000);
-        assert_eq!(lock(&names.invalidated).files.len(), 1);
+        assert!(names.invalidated.lock().files.len() <= FILES_MAX);
+        names.invalidated(FILE, Some(SessionId(1)), 1_000_000);
+        assert_eq!(names.invalidated.lock().files.len(), 1);
     }
 }

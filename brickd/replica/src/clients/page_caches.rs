@@ -2,8 +2,8 @@
 
 use mortar_proto::data::PageCache;
 
-use crate::replica::Replica;
-use crate::replica::primary::streams::OutgoingStream;
+use crate::Replica;
+use crate::primary::streams::OutgoingStream;
 
 impl Replica {
     /// Returns the brick id and host boot id of this replica, and of each in-sync backup whose boot
@@ -28,7 +28,7 @@ impl Replica {
         caches
     }
 
-    pub(in crate::replica) fn own_page_cache(&self) -> PageCache {
+    pub(crate) fn own_page_cache(&self) -> PageCache {
         PageCache {
             brick: self.setting.me.0,
             name: self.heal_tracker.page_cache_id().boot.clone().into(),

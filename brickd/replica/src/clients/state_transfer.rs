@@ -16,7 +16,7 @@ const CHUNK_ITEMS_MAX: usize = 4_096;
 const ELEMENT_BYTES: usize = 8;
 
 /// Splits exported `sessions` and cached `results` into one or more frame-sized messages for a
-/// joining replica. Sessions come first, as [`super::session_state::SessionTable::import`]
+/// joining replica. Sessions come first, as [`brickd_namespace::session_state::SessionTable::import`]
 /// requires. The first and last messages are flagged as the start and end of the transfer.
 pub fn split_into_parts(results: Vec<Recorded>, sessions: Vec<SessionState>) -> Vec<Ordered> {
     let mut parts = Parts::default();
@@ -102,7 +102,7 @@ mod tests {
     use mortar_proto::frame::HEADER_BYTES_MAX;
 
     use super::*;
-    use crate::replica::clients::session_state::SessionTable;
+    use brickd_namespace::session_state::SessionTable;
 
     fn gfid(number: u64) -> Gfid {
         Gfid { hi: 7, lo: number }

@@ -1,20 +1,20 @@
 //! I/O statistics of this replica and those reported by its clients, for `volume status`, `volume
 //! profile` and monitoring.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use foldhash::HashMap;
+use brickd_options::ClientActivity;
 use mortar_common::SessionId;
 use mortar_common::latency::{Latencies, OperationKind};
 use mortar_proto::control::ClientState;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Op, OperationTimes};
 use mortar_proto::wire::VersionSupport;
+use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
-use crate::options::ClientActivity;
-use crate::replica::{Replica, now_ms};
+use crate::Replica;
 
 /// Maximum number of sessions tracked. At the limit all are dropped, and each is added again by its
 /// next connection.
@@ -142,13 +142,13 @@ impl Usage {
     }
 
     fn clients(&self) -> MutexGuard<'_, HashMap<SessionId, Arc<ClientStats>>> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock()
     }
 }
 
 impl ClientStats {
     fn times(&self) -> MutexGuard<'_, Vec<OperationTimes>> {
-        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+        self.times.lock()
     }
 }
 

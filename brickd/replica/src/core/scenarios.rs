@@ -13,6 +13,7 @@ mod survivor_choice;
 mod timeouts;
 mod two_voters;
 
+use brickd_store::brick::store::StoredState;
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
@@ -22,7 +23,6 @@ use super::{
     Awaited, ChangeAck, Command, DeathCause, NotServing, ProposalOutcome, Role, TAKEOVER_GAP,
     Timing, VotingMode, WaitFor,
 };
-use crate::brick::store::StoredState;
 
 const A: BrickId = BrickId(1);
 const B: BrickId = BrickId(2);

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use brickd_store::brick::store::StoredState;
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Copy;
@@ -18,7 +19,6 @@ use super::{
     Awaited, Command, Core, Death, DeathCause, Pairing, PartnerState, ReportedState, Role,
     Siblings, Timing, VotingMode,
 };
-use crate::brick::store::StoredState;
 
 /// Stagger between the takeover attempts of restarted epoch members.
 const TAKEOVER_TURN_MS: u64 = 500;
@@ -88,7 +88,7 @@ impl Core {
             survivor_choice: None,
             last_heartbeat_ms: now_ms,
             longest_lease_ms: timing.lease_ms,
-            tenure: Default::default(),
+            succession: Default::default(),
             primary_death: None,
             primary_heard_ms: now_ms,
             client_heard_ms: None,

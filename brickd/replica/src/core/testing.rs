@@ -1,11 +1,11 @@
 //! A test harness for one replica. The test plays the driver, the registry and the other replicas.
 
+use brickd_store::brick::store::StoredState;
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::data::{CopyState, EpochRef};
 use mortar_proto::registry::{Copy, Epoch};
 
 use super::{Command, Core, ProposalOutcome, RegistryView, Role, Timing, VotingMode};
-use crate::brick::store::StoredState;
 
 /// Returns the default incarnation of `brick` in tests.
 pub fn incarnation_of(brick: u64) -> Incarnation {

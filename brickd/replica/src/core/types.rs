@@ -28,6 +28,11 @@ pub struct Timing {
     /// How long client activity counts as recent. With two voters, a backup also waits this much
     /// longer than the primary before it goes standalone.
     pub client_activity_ms: u64,
+    /// A session that sends nothing for this long is expired and fenced. Including the check interval,
+    /// the locks of a killed client are released within 10 s by default.
+    pub session_timeout_ms: u64,
+    /// Grace period in which a new primary frees no orphans, so that sessions can reclaim their opens.
+    pub reclaim_ms: u64,
 }
 
 impl Default for Timing {
@@ -40,21 +45,22 @@ impl Default for Timing {
             first_start_ms: 3_000,
             propose_retry_ms: 500,
             client_activity_ms: 2_000,
+            session_timeout_ms: 8_000,
+            reclaim_ms: 5_000,
         }
     }
 }
 
 impl Timing {
-    /// Returns the default timing with the given timeouts. Shortens the read lease if needed, so
+    /// Returns this timing with the given timeouts. Shortens the read lease if needed, so
     /// that it expires well before a primary can be replaced; otherwise the old and the new primary
     /// could both serve reads.
-    pub fn with_timeouts(ping_timeout_ms: u64, stall_timeout_ms: u64) -> Self {
-        let defaults = Timing::default();
+    pub fn with_timeouts(self, ping_timeout_ms: u64, stall_timeout_ms: u64) -> Self {
         Timing {
-            lease_ms: defaults.lease_ms.min(ping_timeout_ms * 3 / 5),
+            lease_ms: self.lease_ms.min(ping_timeout_ms * 3 / 5),
             ping_timeout_ms,
             stall_timeout_ms,
-            ..defaults
+            ..self
         }
     }
 }
@@ -302,10 +308,10 @@ pub enum DeathCause {
     },
 }
 
-/// One uninterrupted period in which a replica is the primary.
+/// How a replica has become primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Tenure {
-    /// Counts these periods since the replica started.
+pub struct Succession {
+    /// Counts its tenures as primary since it started.
     pub number: u64,
     /// The primary before it.
     pub predecessor: Predecessor,
@@ -333,10 +339,13 @@ mod tests {
     #[test]
     fn lease_expires_before_the_ping_timeout() {
         for ping_timeout_ms in [1_000, 2_000, 5_000, 60_000] {
-            let timing = Timing::with_timeouts(ping_timeout_ms, 20_000);
+            let timing = Timing::default().with_timeouts(ping_timeout_ms, 20_000);
             assert!(timing.lease_ms < ping_timeout_ms, "{timing:?}");
             assert!(timing.lease_ms > 2 * timing.heartbeat_ms, "{timing:?}");
         }
-        assert_eq!(Timing::with_timeouts(5_000, 20_000).lease_ms, 3_000);
+        assert_eq!(
+            Timing::default().with_timeouts(5_000, 20_000).lease_ms,
+            3_000
+        );
     }
 }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use brickd_repair::heal::HealLog;
 use mortar_common::BrickId;
 use tracing::{info, warn};
 
 use super::{HealTracker, standalone};
-use crate::heal::HealLog;
 
 impl HealTracker {
     /// Deletes the two logs of changes that replica `brick_id` has missed: its heal log, and the

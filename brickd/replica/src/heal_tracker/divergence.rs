@@ -4,12 +4,12 @@
 //! here, so its heal must include a comparison. The comparison becomes unnecessary once that
 //! primary has continued in a later epoch and sent a change here.
 
+use brickd_repair::heal::{CompareScope, DirtyRecords};
+use brickd_store::brick::BrickError;
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 
 use super::HealTracker;
-use crate::brick::BrickError;
-use crate::heal::{CompareScope, DirtyRecords};
 
 /// A suspected divergence that requires a comparison, and the condition that clears it.
 pub(super) struct SuspectedDivergence {

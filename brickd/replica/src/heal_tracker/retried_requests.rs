@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use brickd_repair::heal::footprint::{Footprint, for_each_footprint};
 use mortar_common::Gfid;
 use mortar_proto::data::Change;
 use xxhash_rust::xxh3::Xxh3;
-
-use crate::heal::footprint::{Footprint, for_each_footprint};
 
 /// Maximum number of unacknowledged changes tracked; any more count as standalone changes.
 const UNACKED_MAX: usize = 4_096;

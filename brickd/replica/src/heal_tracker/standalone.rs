@@ -12,16 +12,17 @@
 
 use std::sync::Arc;
 
+use brickd_repair::heal::dirty::Link;
+use brickd_repair::heal::heal_log::PartnerApplied;
+use brickd_repair::heal::journal::EvictionInfo;
+use brickd_repair::heal::{CompareScope, DirtyRecords, HealLog, LogTrust};
+use brickd_store::brick::{BrickError, Store};
+use brickd_store::steps::is_heal;
 use mortar_common::{BrickId, Incarnation};
-use mortar_proto::data::{Change, Hello, change::Step};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, Hello};
 
 use super::{HealTracker, Ordered, Partner};
-use crate::brick::{BrickError, Store};
-use crate::heal::dirty::Link;
-use crate::heal::heal_log::PartnerApplied;
-use crate::heal::journal::EvictionInfo;
-use crate::heal::{CompareScope, DirtyRecords, HealLog, LogTrust};
-use crate::steps::is_heal;
 
 /// Returns the pseudo brick id that names the log file of the changes made here while partitioned
 /// from `partner`. No real brick has that id, so the file can be stored among the heal logs.
@@ -300,7 +301,7 @@ impl HealTracker {
                     let mut all = DirtyRecords::new();
                     all.require_comparison(
                         CompareScope::All,
-                        &mut crate::heal::record::DirtyBatch::default(),
+                        &mut brickd_repair::heal::record::DirtyBatch::default(),
                     );
                     all.would_lose(step, link)
                 }

@@ -1,12 +1,12 @@
 //! Tracks each replica's sync point: the change number up to which its applied changes are durable.
 
+use brickd_repair::heal::CompareScope;
+use brickd_store::brick::BrickError;
 use mortar_common::BrickId;
 use mortar_proto::data::CopySynced;
 use tracing::warn;
 
 use super::HealTracker;
-use crate::brick::BrickError;
-use crate::heal::CompareScope;
 
 impl HealTracker {
     /// Schedules a comparison of the whole brick if the heal target `brick` was rolled back, as by
@@ -116,6 +116,6 @@ impl HealTracker {
 
     /// Returns whether the list of unsynced changes is long enough that all replicas should sync.
     pub fn wants_sync(&self) -> bool {
-        self.lock().unsynced.len() >= crate::heal::unsynced::SYNC_THRESHOLD
+        self.lock().unsynced.len() >= brickd_repair::heal::unsynced::SYNC_THRESHOLD
     }
 }

@@ -5,13 +5,13 @@ mod power_loss;
 mod standalone;
 mod tracking;
 
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use mortar_common::Gfid;
 use mortar_proto::data::WriteStep;
 use mortar_proto::data::change::Step;
 
 use super::*;
-use crate::heal::fixture::mem_brick::MemBrick;
-use crate::heal::fixture::tree::Tree;
 
 const ME: BrickId = BrickId(1);
 const OTHER: BrickId = BrickId(2);
@@ -136,7 +136,7 @@ fn incarnation_that_is_not_in_the_epoch_tracks_nothing() {
     let (absent, _) = new_tracker();
     let members = [(ME, Incarnation(10)), (OTHER, Incarnation(22))];
     let first = epoch(1, &members, OTHER);
-    let waiting = Role::Waiting(crate::replica::core::Awaited::PerhapsNewer(OTHER));
+    let waiting = Role::Waiting(crate::core::Awaited::PerhapsNewer(OTHER));
     absent
         .on_role_change(&waiting, &first, INCARNATION, 0, &[OTHER, THIRD])
         .unwrap();

@@ -1,9 +1,8 @@
 //! Opens a data connection to another peer: name resolution, TCP connect and Hello exchange.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
 
 use mortar_common::{Incarnation, PeerId};
 use mortar_net::tls::Protocol;
@@ -11,6 +10,8 @@ use mortar_net::{Dialer, Socket};
 use mortar_proto::data::{Hello, Role};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::wire;
+use mortar_sys::net::TcpStream;
+use mortar_sys::{Mutex, Signal};
 
 /// Timeout of the TCP connect and of each step of the Hello exchange.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -88,8 +89,7 @@ pub fn connect(target: &ConnectTarget) -> io::Result<Socket> {
 }
 
 fn connect_to(address: SocketAddr) -> io::Result<Socket> {
-    let connection = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-    connection.set_nodelay(true).map(|()| connection.into())
+    TcpStream::connect(address, CONNECT_TIMEOUT).map(Socket::from)
 }
 
 fn open_at(
@@ -100,7 +100,7 @@ fn open_at(
     let connection = connect_to(address)?;
     connection.set_read_timeout(Some(CONNECT_TIMEOUT))?;
     connection.set_write_timeout(Some(CONNECT_TIMEOUT))?;
-    let began = Instant::now();
+    let began = mortar_sys::now();
     let mut connection = dialer.start(connection, Protocol::Data, &|| {
         began.elapsed() >= CONNECT_TIMEOUT
     })?;
@@ -122,28 +122,27 @@ fn resolve(host: &str, port: u32) -> io::Result<Vec<SocketAddr>> {
 #[derive(Default)]
 pub struct StopFlag {
     stopped: Mutex<bool>,
-    woken: Condvar,
+    woken: Signal,
 }
 
 impl StopFlag {
     /// Sets the stop flag and wakes all sleeping threads.
     pub fn stop(&self) {
-        *self.stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.stopped.lock() = true;
         self.woken.notify_all();
     }
 
     /// Returns whether the stop flag is set.
     pub fn is_stopped(&self) -> bool {
-        *self.stopped.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.stopped.lock()
     }
 
     /// Sleeps for `time` or until the stop flag is set. Returns whether the flag is set.
     pub fn sleep(&self, time: Duration) -> bool {
-        let stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
-        let (stopped, _) = self
+        let stopped = self.stopped.lock();
+        let stopped = self
             .woken
-            .wait_timeout_while(stopped, time, |stopped| !*stopped)
-            .unwrap_or_else(PoisonError::into_inner);
+            .wait_timeout_while(stopped, time, |stopped| !*stopped);
         *stopped
     }
 }

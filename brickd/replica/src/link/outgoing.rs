@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mortar_net::Socket;
 use mortar_proto::data::{LinkMessage, Role};
 use mortar_proto::frame::{self, Kind};
-use socket2::SockRef;
+use mortar_sys::net::SocketOption;
 use tracing::debug;
 
 use super::UNREACHABLE_AFTER_MS;
@@ -24,10 +24,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(UNREACHABLE_AFTER_MS)
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn start(target: ConnectTarget, messages: Receiver<LinkMessage>, stop: Arc<StopFlag>) {
-    std::thread::Builder::new()
-        .name(format!("link-{}", target.host.escape_debug()))
-        .stack_size(256 << 10)
-        .spawn(move || run(&target, &messages, &stop))
+    mortar_sys::spawn_with_stack(&format!("link-{}", target.host.escape_debug()), 256 << 10, move || run(&target, &messages, &stop))
         .map(drop)
         .unwrap_or_else(
             |error| tracing::error!(%error, "cannot spawn the sender thread of a peer link; no heartbeats or messages will \
@@ -46,7 +43,7 @@ fn run(target: &ConnectTarget, messages: &Receiver<LinkMessage>, stop: &StopFlag
         };
         if connection.is_none() && failed_at.is_none_or(|at| at.elapsed() >= RETRY) {
             connection = connect(target);
-            failed_at = connection.is_none().then(Instant::now);
+            failed_at = connection.is_none().then(mortar_sys::now);
         }
         if let Some(open) = &mut connection
             && let Err(error) = frame::send(open, Kind::Link, &message, &[])
@@ -61,8 +58,10 @@ fn connect(target: &ConnectTarget) -> Option<Socket> {
     match open(target, &target.hello(Role::Link)) {
         Ok((connection, answer)) if answer.refusal.is_empty() => {
             connection.set_write_timeout(Some(CONNECT_TIMEOUT)).ok()?;
-            let socket = SockRef::from(connection.tcp());
-            socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX)).ok()?;
+            connection
+                .tcp()
+                .set(SocketOption::UserTimeout(UNACKNOWLEDGED_MAX))
+                .ok()?;
             Some(connection)
         }
         Ok((_, answer)) => {

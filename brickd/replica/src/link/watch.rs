@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_common::{Incarnation, PeerId};
 use mortar_net::Socket;
@@ -23,7 +23,7 @@ const PROOF_TRIES: u32 = 3;
 pub(super) fn serve(mut connection: Socket) -> Result<(), FrameError> {
     loop {
         connection.write_all(&[0])?;
-        std::thread::sleep(Duration::from_millis(HEARTBEAT_MS));
+        mortar_sys::sleep(Duration::from_millis(HEARTBEAT_MS));
     }
 }
 
@@ -40,10 +40,7 @@ pub(super) fn start(
         events,
         stop,
     };
-    std::thread::Builder::new()
-        .name(name)
-        .stack_size(256 << 10)
-        .spawn(move || watcher.run())
+    mortar_sys::spawn_with_stack(&name, 256 << 10, move || watcher.run())
         .map(drop)
         .unwrap_or_else(
             |error| tracing::error!(%error, "cannot spawn the failure detector thread for a peer"),
@@ -114,7 +111,7 @@ impl Watcher {
 
     fn receive_heartbeats(&self, mut connection: Socket) -> WatchEnd {
         let mut beats = [0; 64];
-        let mut last_heartbeat = Instant::now();
+        let mut last_heartbeat = mortar_sys::now();
         let poll = Duration::from_millis(HEARTBEAT_MS);
         if connection.set_read_timeout(Some(poll)).is_err() {
             return WatchEnd::Broken;
@@ -122,7 +119,7 @@ impl Watcher {
         while !self.stop.is_stopped() {
             match connection.read(&mut beats) {
                 Ok(0) => return WatchEnd::Fin,
-                Ok(_) => last_heartbeat = Instant::now(),
+                Ok(_) => last_heartbeat = mortar_sys::now(),
                 Err(error) if is_timeout(&error) => {
                     if last_heartbeat.elapsed() > Duration::from_millis(UNREACHABLE_AFTER_MS) {
                         return WatchEnd::Silent;

@@ -8,14 +8,14 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use mortar_common::BrickId;
 use mortar_common::busy_poll::BusyPoll;
-use mortar_common::{BrickId, Signal};
 use mortar_net::Socket;
 use mortar_proto::frame::FrameError;
-use rustix::event::{PollFd, PollFlags};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::pending::{Stage, Waiter};
 use super::streams::UnackedChanges;
@@ -70,13 +70,7 @@ impl Read for AckSocket {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while !self.wait_readable()? {
             // An idle stream must not wake its thread at every tick.
-            match rustix::event::poll(
-                &mut [PollFd::new(self.input.get_ref().tcp(), PollFlags::IN)],
-                None,
-            ) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
+            self.input.get_ref().tcp().poll(None)?;
         }
         self.input.read(into)
     }
@@ -211,7 +205,7 @@ impl AckReader {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -231,7 +225,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::primary::pending::{Pending, WaitOutcome};
+    use crate::primary::pending::{Pending, WaitOutcome};
 
     fn answers() -> (AckReader, Socket) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

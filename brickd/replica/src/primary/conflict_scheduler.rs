@@ -7,18 +7,20 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::marker::PhantomData;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 
-use crate::replica::core::Tenure;
-use crate::replica::keys::{KeyQueue, Keys};
+use brickd_namespace::keys::{KeyQueue, Keys};
+use mortar_sys::{Mutex, Signal};
+
+use crate::core::Succession;
 
 thread_local! {
     /// The number of this thread's guards, and the tenure in which it acquired the first.
     static HELD: Cell<(usize, u64)> = const { Cell::new((0, 0)) };
 }
 
-/// Returns whether the calling thread holds conflict keys from before the tenure `current`.
-pub fn holds_outdated_keys(current: Tenure) -> bool {
+/// Returns whether the calling thread holds conflict keys from before the `current` tenure.
+pub fn holds_outdated_keys(current: Succession) -> bool {
     let (guards, tenure) = HELD.get();
     guards > 0 && tenure != current.number
 }
@@ -39,7 +41,7 @@ struct Inner {
 #[derive(Default)]
 struct Grant {
     granted: Mutex<bool>,
-    woken: Condvar,
+    woken: Signal,
 }
 
 /// Holds a set of conflict keys and releases them when dropped.
@@ -61,7 +63,7 @@ impl Drop for TenureBinding {
 
 impl KeyGuard<'_> {
     /// Binds the keys to `tenure`, the replica's current one. See [`holds_outdated_keys`].
-    pub fn in_tenure(mut self, tenure: Tenure) -> Self {
+    pub fn in_tenure(mut self, tenure: Succession) -> Self {
         HELD.set(match HELD.get() {
             (0, _) => (1, tenure.number),
             (guards, first) => (guards + 1, first),
@@ -76,7 +78,7 @@ impl ConflictScheduler {
     /// guard that releases them on drop.
     pub fn acquire(&self, keys: Keys) -> KeyGuard<'_> {
         let (ticket, grant) = {
-            let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut inner = self.inner.lock();
             inner.next_ticket += 1;
             let ticket = inner.next_ticket;
             let grant = if inner.queue.admit(ticket, keys) {
@@ -89,12 +91,9 @@ impl ConflictScheduler {
             (ticket, grant)
         };
         if let Some(grant) = grant {
-            let mut granted = grant.granted.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut granted = grant.granted.lock();
             while !*granted {
-                granted = grant
-                    .woken
-                    .wait(granted)
-                    .unwrap_or_else(PoisonError::into_inner);
+                granted = grant.woken.wait(granted);
             }
         }
         KeyGuard {
@@ -107,21 +106,17 @@ impl ConflictScheduler {
     /// Returns the number of requests that are blocked by an earlier conflicting request.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
-        let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.inner.lock();
         inner.waiting.len()
     }
 }
 
 impl Drop for KeyGuard<'_> {
     fn drop(&mut self) {
-        let mut inner = self
-            .scheduler
-            .inner
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.scheduler.inner.lock();
         for ticket in inner.queue.done(&self.ticket) {
             if let Some(grant) = inner.waiting.remove(&ticket) {
-                *grant.granted.lock().unwrap_or_else(PoisonError::into_inner) = true;
+                *grant.granted.lock() = true;
                 grant.woken.notify_one();
             }
         }

@@ -8,20 +8,21 @@
 mod port;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mortar_common::{BrickId, Signal};
+use brickd_options::{RebalanceThrottle, SelfHeal};
+use brickd_repair::heal::{CompareScope, HealControl, HealError, HealLog, Healer, Progress};
+use brickd_store::brick::DeletionCheck;
+use mortar_common::BrickId;
 use mortar_proto::control::{BrickHeal, HealEntry};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 use tracing::{info, warn};
 
 use self::port::DriverPort;
-use crate::brick::DeletionCheck;
-use crate::heal::{CompareScope, HealControl, HealError, HealLog, Healer, Progress};
-use crate::options::{RebalanceThrottle, SelfHeal};
-use crate::replica::core::Role;
-use crate::replica::{Replica, lock};
+use crate::Replica;
+use crate::core::Role;
 
 /// Tracks the heals that this primary is running, one per out-of-sync replica.
 #[derive(Default)]
@@ -72,10 +73,7 @@ impl HealDriver {
     /// including sequence number `number`. Wakes the heal threads, which may be waiting for that
     /// flush. A number lower than the recorded one has no effect.
     pub fn record_sync(&self, target: BrickId, number: u64) {
-        let mut synced = self
-            .record_sync
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.record_sync.lock();
         let newest = synced.entry(target).or_default();
         *newest = number.max(*newest);
         self.progressed.notify_all();
@@ -88,7 +86,7 @@ impl HealDriver {
     }
 
     fn runs(&self) -> MutexGuard<'_, HashMap<BrickId, Arc<HealRun>>> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.runs.lock()
     }
 }
 
@@ -105,10 +103,10 @@ impl Replica {
     /// Records that this replica set is being moved to new bricks, so that the heals that fill
     /// those bricks are throttled. `None` means that no move is in progress.
     pub fn set_brick_move(&self, brick_move: Option<BrickMove>) {
-        *lock(&self.heal_driver.brick_move) = brick_move;
+        *self.heal_driver.brick_move.lock() = brick_move;
     }
 
-    pub(in crate::replica) fn start_heal(self: &Arc<Self>, target: BrickId) {
+    pub(crate) fn start_heal(self: &Arc<Self>, target: BrickId) {
         if self.heal_driver.runs().contains_key(&target) {
             return; // The running heal picks up new dirty records by itself.
         }
@@ -182,7 +180,7 @@ impl Replica {
     /// Stops the heal of brick `target` and cleans up. If the brick is now in sync, deletes its
     /// heal log and flushes the local disk in the background. Otherwise puts the changes that the
     /// brick has not flushed to disk back into its heal log, for the next attempt.
-    pub(in crate::replica) fn stop_heal(self: &Arc<Self>, target: BrickId) {
+    pub(crate) fn stop_heal(self: &Arc<Self>, target: BrickId) {
         self.heal_driver.stop(target);
         if self.is_in_sync(target) {
             self.heal_tracker.on_partner_in_sync(target);
@@ -233,7 +231,7 @@ impl Replica {
             let run = runs.get(&target);
             let name = self.ports.name_of(target);
             let progress = run.map(|run| &run.progress);
-            let one = crate::heal::progress::report(&marks, &*self.store, progress, &name);
+            let one = brickd_repair::heal::progress::report(&marks, &*self.store, progress, &name);
             if one.total > 0 {
                 reported.push(target);
             }

@@ -1,33 +1,31 @@
-//! Drives the [`LeaseTable`](crate::replica::clients::lease_table::LeaseTable): grants keys with
+//! Drives the [`LeaseTable`](brickd_namespace::lease_table::LeaseTable): grants keys with
 //! replies, and makes changes wait for their recalls.
 //!
 //! A change waits under its conflict keys, so a recalled name is really about to change.
 
 mod writes;
 
-use std::sync::MutexGuard;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mortar_client::lease::facts::{Fact, facts_of};
-use mortar_common::ids::random_id;
-use mortar_common::{Gfid, SessionId, Signal};
-use mortar_proto::data::{self, LeaseReply, LeaseStatus, Request};
-use mortar_proto::wire::LEVEL_LEASES;
-
-use crate::replica::clients::lease_table::{
+use brickd_namespace::lease_table::{
     Author, BrokenKey, LEASE_WAIT_MS, RecallStage, Served, Stamp, Takeover, WRITER_GRACE_MS,
     broken_by_migration,
 };
-use crate::replica::clients::session_state::{SessionStatus, SessionTable};
-use crate::replica::core::Predecessor;
-use crate::replica::{Replica, RequestHandler, now_ms};
+use brickd_namespace::session_state::{SessionStatus, SessionTable};
+use mortar_common::ids::random_id;
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::{self, LeaseReply, LeaseStatus, Request};
+use mortar_proto::lease::facts::{Fact, facts_of};
+use mortar_proto::wire::LEVEL_LEASES;
+use mortar_sys::{MutexGuard, Signal, now_ms};
+
+use crate::core::Predecessor;
+use crate::{Replica, RequestHandler};
 
 /// The state of the driver. The table itself is part of the session state.
 pub struct LeaseDriver {
     started_ms: u64,
-    /// The tenure to which the table belongs.
-    tenure: AtomicU64,
     is_supported: AtomicBool,
     writes: writes::WriteLeases,
     acknowledged: Signal,
@@ -37,7 +35,6 @@ impl Default for LeaseDriver {
     fn default() -> Self {
         LeaseDriver {
             started_ms: now_ms(),
-            tenure: AtomicU64::new(0),
             is_supported: AtomicBool::new(false),
             writes: Default::default(),
             acknowledged: Signal::default(),
@@ -68,51 +65,38 @@ impl Drop for Recalled<'_> {
 
 /// Returns the identity of `request` in the lease table.
 pub fn author_of(request: &Request) -> Author {
-    match request.for_set {
-        true => Author::default(),
-        false => Author {
-            session: SessionId(request.session),
-            request: (request.seq != 0).then_some((request.slot, request.seq)),
-        },
+    match SessionId::from_wire(request.session).filter(|_| !request.for_set) {
+        None => Author::Server,
+        Some(session) if request.seq == 0 => Author::Session(session),
+        Some(session) => Author::Request(session, request.slot, request.seq),
     }
 }
 
 impl Replica {
-    /// Locks the session state, after starting the lease table over if this replica has just become
-    /// primary.
-    pub(in crate::replica) fn lock_leases(&self) -> MutexGuard<'_, SessionTable> {
-        let tenure = self.lock_core().tenure();
-        let mut state = self.lock_session_state();
-        if self
-            .leases
-            .tenure
-            .fetch_max(tenure.number, Ordering::Relaxed)
-            < tenure.number
-        {
-            let (known_ms, unknown_ms) = match tenure.predecessor {
-                Predecessor::None => (0, 0),
-                Predecessor::DeadSince(died_ms) => (died_ms, self.leases.started_ms),
-                Predecessor::Unknown => (now_ms(), now_ms()),
-            };
+    /// Starts the lease table over, with all that `predecessor` may have granted.
+    pub(super) fn take_over_leases(
+        &self,
+        state: &mut SessionTable,
+        predecessor: Predecessor,
+        now_ms: u64,
+    ) {
+        let (known_ms, unknown_ms, writers_until_ms) = match predecessor {
+            Predecessor::None => (0, 0, 0),
             // A dead process resets its connections, so clients with buffers retry at once.
-            let writers_until_ms = match tenure.predecessor {
-                Predecessor::None | Predecessor::DeadSince(_) => 0,
-                Predecessor::Unknown => now_ms() + WRITER_GRACE_MS,
-            };
-            self.leases.writes.start_tenure(now_ms());
-            let mut sessions = state.sessions();
-            sessions.retain(|it| !state.is_inter_set_session(*it));
-            let writers = self.leases.writes.may_exist().then(|| state.last_writers());
-            state.leases.take_over(&Takeover {
-                writers: writers.unwrap_or_default(),
-                seed: random_id(),
-                sessions,
-                known_until_ms: known_ms + LEASE_WAIT_MS,
-                unknown_until_ms: unknown_ms + LEASE_WAIT_MS,
-                writers_until_ms,
-            });
-        }
-        state
+            Predecessor::DeadSince(died_ms) => (died_ms, self.leases.started_ms, 0),
+            Predecessor::Unknown => (now_ms, now_ms, now_ms + WRITER_GRACE_MS),
+        };
+        let mut sessions = state.sessions();
+        sessions.retain(|it| !state.is_inter_set_session(*it));
+        let writers = self.leases.writes.may_exist().then(|| state.last_writers());
+        state.leases.take_over(&Takeover {
+            writers: writers.unwrap_or_default(),
+            seed: random_id(),
+            sessions,
+            known_until_ms: known_ms + LEASE_WAIT_MS,
+            unknown_until_ms: unknown_ms + LEASE_WAIT_MS,
+            writers_until_ms,
+        });
     }
 
     fn notify_holders(&self, mut state: MutexGuard<'_, SessionTable>) {
@@ -122,7 +106,7 @@ impl Replica {
     }
 
     /// Does the periodic work of a primary.
-    pub(in crate::replica) fn maintain_leases(&self) {
+    pub(crate) fn maintain_leases(&self) {
         let is_supported = self.min_peer_level() >= LEVEL_LEASES;
         self.leases
             .is_supported
@@ -134,7 +118,7 @@ impl Replica {
 
     /// Records the acknowledgements in `request`, which is about to be executed.
     pub(super) fn receive_lease(&self, request: &Request) -> Stamp {
-        let (session, mut state) = (SessionId(request.session), self.lock_leases());
+        let (session, mut state) = (SessionId(request.session), self.lock_session_state());
         state.leases.record_contact(session, now_ms());
         let began = state.leases.receive(session, request.lease.as_ref());
         drop(state);
@@ -166,24 +150,28 @@ impl Replica {
             false => LeaseStatus::LeaseUnsupported,
         };
         let (author, changed) = (author_of(request), self.bufferable_file(request, results));
-        let mut state = self.lock_leases();
+        let mut state = self.lock_session_state();
+        let session = author.session();
         let writable = changed.and_then(|(file, is_bufferable)| {
-            let is_writable = is_bufferable && state.is_sole_writer(author.session, file);
+            let is_writable =
+                is_bufferable && session.is_some_and(|it| state.is_sole_writer(it, file));
             if !is_writable {
                 state.leases.suspend_write(file);
             }
             is_writable.then_some(file)
         });
+        let Some(session) = session.filter(|it| state.session_status(*it) == SessionStatus::Known)
+        else {
+            return Some(LeaseReply::default());
+        };
         let served = Served {
+            session,
             author,
             began,
             facts: &facts,
             writable,
             status,
         };
-        if state.session_status(served.author.session) != SessionStatus::Known {
-            return Some(LeaseReply::default());
-        }
         let reply = state.leases.reply(&served, now_ms());
         self.notify_holders(state);
         Some(reply)
@@ -198,7 +186,7 @@ impl Replica {
     }
 
     /// Recalls `keys` from all sessions but that of `author`. Blocks for at most one lease term.
-    pub(in crate::replica) fn recall(&self, keys: Vec<BrokenKey>, author: Author) -> Recalled<'_> {
+    pub(crate) fn recall(&self, keys: Vec<BrokenKey>, author: Author) -> Recalled<'_> {
         let mut recalled = Recalled {
             replica: self,
             keys,
@@ -206,11 +194,11 @@ impl Replica {
             had_holders: false,
         };
         if !recalled.keys.is_empty() {
-            let (mut state, now_ms) = (self.lock_leases(), now_ms());
+            let (mut state, now_ms) = (self.lock_session_state(), now_ms());
             state.leases.begin_change(&recalled.keys, author, now_ms);
             let awaited = state.leases.wait_until(
                 &recalled.keys,
-                author.session,
+                author.session(),
                 RecallStage::Settled,
                 now_ms,
             );
@@ -223,18 +211,18 @@ impl Replica {
 
     /// Recalls all keys of `objects`, and gives even idle holders one term to register their opens.
     pub fn recall_for_migration(&self, objects: &[Gfid]) -> Recalled<'_> {
-        self.recall_writes(objects, SessionId::default());
+        self.recall_writes(objects, None);
         let deadline_ms = now_ms() + LEASE_WAIT_MS;
-        let recalled = self.recall(broken_by_migration(objects), Author::default());
+        let recalled = self.recall(broken_by_migration(objects), Author::Server);
         // A write lease may have been granted in between.
-        self.recall_writes(objects, SessionId::default());
+        self.recall_writes(objects, None);
         self.wait_for_holders(&recalled, RecallStage::Settled, deadline_ms);
         recalled
     }
 
     /// Recalls every key without waiting, because replies would now differ although nothing changed.
     pub fn revoke_leases(&self) {
-        let mut state = self.lock_leases();
+        let mut state = self.lock_session_state();
         state.leases.revoke_all();
         self.notify_holders(state);
     }
@@ -250,7 +238,7 @@ impl Replica {
         while let Some(lease_ms) =
             state
                 .leases
-                .wait_until(&recalled.keys, recalled.author.session, stage, now_ms())
+                .wait_until(&recalled.keys, recalled.author.session(), stage, now_ms())
             && let left_ms @ 1.. = lease_ms
                 .max(deadline_ms)
                 .min(limit_ms)

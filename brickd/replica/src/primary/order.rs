@@ -4,49 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_namespace::Origin;
+use brickd_store::brick::BrickError;
+use brickd_store::steps::{is_batched, is_memory_only};
 use bytes::Bytes;
-use foldhash::HashMap;
-use mortar_common::placement::name_hash;
-use mortar_common::{BrickId, Gfid, SessionId};
-use mortar_proto::data::{Change, CopySynced, LostName, SettledStep, Time, change::Step};
+use mortar_common::{BrickId, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{Change, CopySynced, LostName, SettledStep, Time};
+use mortar_sys::{HashMap, now_ms};
 use tracing::{debug, error};
 
 use super::conflict_scheduler::KeyGuard;
 use super::pending::{Stage, Waiter};
 use super::streams::{FlushMode, OrderedChange, OutgoingStream};
-use crate::brick::BrickError;
-use crate::replica::core::{ChangeAck, Command, NotServing, Role, WaitFor};
-use crate::replica::{Replica, now_ms};
-use crate::steps::{is_batched, is_memory_only};
-
-/// Identifies the client operation that caused a change. All zero for an internal change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Origin {
-    /// ID of the client's session.
-    pub session: u64,
-    /// The session slot that the request uses.
-    pub slot: u32,
-    /// Sequence number of the request within its slot.
-    pub seq: u64,
-    /// Index of the operation within the request.
-    pub index: u32,
-}
-
-impl Origin {
-    /// Returns a hash that identifies the client operation and is the same for every
-    /// retransmission.
-    pub fn stable_hash(&self) -> u64 {
-        let Origin {
-            session,
-            slot,
-            seq,
-            index,
-        } = *self;
-        let parts = [session, u64::from(slot) << 32 | u64::from(index), seq];
-        let bytes: Vec<u8> = parts.iter().flat_map(|part| part.to_le_bytes()).collect();
-        name_hash(Gfid::POINTERS, &bytes)
-    }
-}
+use crate::Replica;
+use crate::core::{ChangeAck, Command, NotServing, Role, WaitFor};
 
 /// Why a change did not complete on this primary.
 #[derive(Debug)]
@@ -80,7 +52,7 @@ impl Replica {
     ///
     /// `step_at` builds the operation for the assigned timestamp, or returns `None` for a no-op.
     /// `wait` selects the recipients and the acks needed.
-    pub(in crate::replica) fn order(
+    pub(crate) fn order(
         self: &Arc<Self>,
         step_at: &mut dyn FnMut(Time) -> Option<Step>,
         payload: Bytes,
@@ -110,7 +82,7 @@ impl Replica {
         let mut streams = self.streams.lock();
         let (ordered, waiter) = {
             let mut core = self.lock_core();
-            if super::conflict_scheduler::holds_outdated_keys(core.tenure()) {
+            if super::conflict_scheduler::holds_outdated_keys(core.succession()) {
                 return Err(NotServing::NotPrimary(core.primary()));
             }
             let ordered = core.order(wait, now_ms())?;
@@ -219,7 +191,7 @@ impl Replica {
     ///
     /// Fails if the local apply fails or this replica stops being primary. A change already applied
     /// here still succeeds if a split-brain merge will preserve it.
-    pub(in crate::replica) fn complete_change(
+    pub(crate) fn complete_change(
         self: &Arc<Self>,
         numbered: &Arc<OrderedChange>,
         waiter: &Arc<Waiter>,
@@ -252,10 +224,7 @@ impl Replica {
     /// Applies a replicated change to this replica: to the brick and to the in-memory table of
     /// sessions and locks. A disk change is first logged, so that replicas that miss it can be
     /// healed. On an error, the session table is unchanged.
-    pub(in crate::replica) fn apply_locally(
-        &self,
-        numbered: &OrderedChange,
-    ) -> Result<(), BrickError> {
+    pub(crate) fn apply_locally(&self, numbered: &OrderedChange) -> Result<(), BrickError> {
         let change = &numbered.change;
         self.observe_change_time(change);
         let memory_only = change.step.as_ref().is_some_and(is_memory_only);
@@ -274,8 +243,8 @@ impl Replica {
         let bytes = numbered.payload.len() as u64;
         self.usage.add_applied(bytes);
         let mut session_state = self.lock_session_state();
-        let session = SessionId(change.session);
-        if session != SessionId(0) && !session_state.is_inter_set_session(session) {
+        let session = SessionId::from_wire(change.session);
+        if session.is_some_and(|it| !session_state.is_inter_set_session(it)) {
             self.usage.add_written(bytes);
         }
         session_state.apply(change);
@@ -302,7 +271,7 @@ impl Replica {
         }
         if let Some(by) = lost.by {
             self.invalidated_dentries
-                .invalidated(gfid, SessionId(by), now_ms());
+                .invalidated(gfid, SessionId::from_wire(by), now_ms());
         }
     }
 
@@ -325,7 +294,7 @@ impl Replica {
     }
 
     /// Returns the total payload bytes of the changes applied since this replica started.
-    pub(in crate::replica) fn written_bytes(&self) -> u64 {
+    pub(crate) fn written_bytes(&self) -> u64 {
         self.usage.bytes_applied()
     }
 }

@@ -1,10 +1,9 @@
 //! Wait queue for ordered changes. The thread that ordered a change sleeps here until the core lets
 //! it apply the change, and again until it may reply.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
-use foldhash::HashMap;
-use mortar_common::Signal;
+use mortar_sys::{HashMap, Mutex, MutexGuard, Signal};
 
 use super::ack_reader::AckReader;
 
@@ -88,8 +87,8 @@ impl Pending {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, Arc<Waiter>>> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> mortar_sys::MutexGuard<'_, HashMap<u64, Arc<Waiter>>> {
+        self.waiters.lock()
     }
 }
 
@@ -157,7 +156,7 @@ impl Waiter {
     }
 
     fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 }
 

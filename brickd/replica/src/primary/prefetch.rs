@@ -31,9 +31,7 @@ impl PrefetchPredictor {
             OpKind::Lookup(_) => {
                 let object = results.first()?.objects.first()?;
                 let small = (1..=SMALL_BYTES_MAX).contains(&object.size);
-                self.looked_up = object
-                    .gfid
-                    .filter(|_| small && object.mode & libc::S_IFMT == libc::S_IFREG);
+                self.looked_up = object.gfid.filter(|_| small && object.is_file());
                 let gfid = self.looked_up?;
                 let confident = self.confidence > 0;
                 self.confidence = self.confidence.saturating_sub(1);

@@ -4,16 +4,17 @@
 //! replica sets have last reported.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use brickd_store::brick::Store;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, ProjectId};
 use mortar_proto::data::{QuotaSpace, Usage, UsageTable};
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::{Quota, Quotas};
+use mortar_sys::Mutex;
 
-use crate::brick::Store;
-use crate::replica::{Replica, lock};
+use crate::Replica;
 
 /// The quotas of the volume, as one replica knows them.
 #[derive(Default)]
@@ -31,7 +32,7 @@ pub struct Reservation<'a>(&'a QuotaEnforcer, ProjectId, Usage);
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0).in_flight.subtract(self.1, self.2);
+        self.0.0.lock().in_flight.subtract(self.1, self.2);
     }
 }
 
@@ -45,23 +46,23 @@ impl State {
 impl QuotaEnforcer {
     /// Returns the quotas, if there are any.
     pub fn quotas(&self) -> Option<Arc<Quotas>> {
-        let quotas = &lock(&self.0).quotas;
+        let quotas = &self.0.lock().quotas;
         (!quotas.projects.is_empty()).then(|| Arc::clone(quotas))
     }
 
     /// Returns the version of the settings in force.
     pub fn version(&self) -> u64 {
-        lock(&self.0).quotas.version
+        self.0.lock().quotas.version
     }
 
     /// Replaces the usage of another replica set.
     pub fn record_usage(&self, set: SetIndex, usage: UsageTable) {
-        lock(&self.0).other_sets.insert(set, usage);
+        self.0.lock().other_sets.insert(set, usage);
     }
 
     /// Forgets the sets that have left the volume.
     pub fn retain_sets(&self, sets: &[SetIndex]) {
-        lock(&self.0).other_sets.retain(|it, _| sets.contains(it));
+        self.0.lock().other_sets.retain(|it, _| sets.contains(it));
     }
 
     /// Fails with EDQUOT if `growth` does not fit in `project`.
@@ -71,7 +72,7 @@ impl QuotaEnforcer {
         growth: Usage,
         store: &dyn Store,
     ) -> Result<Reservation<'_>, FsError> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state
             .quotas
             .projects
@@ -103,9 +104,9 @@ impl Replica {
 
     /// Adopts the registry's settings.
     pub fn set_quotas(&self, quotas: Option<&Quotas>) {
-        let old = Arc::clone(&lock(&self.quota_enforcer.0).quotas);
+        let old = Arc::clone(&self.quota_enforcer.0.lock().quotas);
         if *quotas.unwrap_or(&Quotas::default()) != *old {
-            lock(&self.quota_enforcer.0).quotas = Arc::new(quotas.cloned().unwrap_or_default());
+            self.quota_enforcer.0.lock().quotas = Arc::new(quotas.cloned().unwrap_or_default());
         }
     }
 
@@ -123,7 +124,7 @@ impl Replica {
 
     /// Returns the limits of `project`, and its usage in all replica sets.
     pub(super) fn quota_space(&self, project: ProjectId) -> Option<QuotaSpace> {
-        let state = lock(&self.quota_enforcer.0);
+        let state = self.quota_enforcer.0.lock();
         let quota = state.quotas.projects.get(&project.0)?;
         Some(QuotaSpace {
             bytes: quota.bytes.map(|it| it.hard),

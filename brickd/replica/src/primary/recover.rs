@@ -4,20 +4,21 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_store::brick::BrickError;
 use mortar_common::BrickId;
 use mortar_net::Socket;
 use mortar_proto::data::{EpochRef, Hello, Ordered, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_proto::registry::Epoch;
+use mortar_sys::Mutex;
 use tracing::{debug, info};
 
 use super::streams::OrderedChange;
-use crate::brick::BrickError;
-use crate::replica::Replica;
-use crate::replica::core::Role;
+use crate::Replica;
+use crate::core::Role;
 
 /// Delay before a failed tail request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -38,7 +39,7 @@ impl Tail {
     /// number `complete`, which all in-sync replicas have applied, and the oldest ones beyond
     /// `KEPT_MAX`.
     pub fn push(&self, numbered: &Arc<OrderedChange>, complete: u64) {
-        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changes = self.changes.lock();
         changes.insert(numbered.change.number, Arc::clone(numbered));
         while changes
             .first_key_value()
@@ -51,7 +52,7 @@ impl Tail {
 
     /// Returns those of the changes with the given `numbers` that are still retained in memory.
     pub fn get(&self, numbers: &[u64]) -> Vec<Arc<OrderedChange>> {
-        let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let changes = self.changes.lock();
         numbers
             .iter()
             .filter_map(|number| changes.get(number).cloned())
@@ -60,7 +61,7 @@ impl Tail {
 
     /// Returns the retained changes numbered above `number`, in order.
     pub fn above(&self, number: u64) -> Vec<Arc<OrderedChange>> {
-        let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let changes = self.changes.lock();
         changes
             .range((Bound::Excluded(number), Bound::Unbounded))
             .map(|(_, numbered)| Arc::clone(numbered))
@@ -93,9 +94,9 @@ impl Replica {
     /// replica received from the old primary, creates missing heal logs, and notifies the state
     /// machine.
     ///
-    /// Executes [`crate::replica::core::Command::Recover`] on a dedicated thread. Returns early if
+    /// Executes [`crate::core::Command::Recover`] on a dedicated thread. Returns early if
     /// the replica stops, its disk fails, or a new epoch supersedes the recovery.
-    pub(in crate::replica) fn recover(self: &Arc<Self>) {
+    pub(crate) fn recover(self: &Arc<Self>) {
         self.follower.disconnect();
         let (_, epoch) = self.role();
         while !self.follower.wait_until_applied(Duration::from_millis(100)) {

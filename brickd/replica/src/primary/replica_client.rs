@@ -1,16 +1,17 @@
 //! The client with which a primary queries another replica of its set during heals and scrubs.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use brickd_repair::heal::TargetLost;
 use bytes::Bytes;
 use mortar_common::BrickId;
 use mortar_net::Socket;
 use mortar_proto::data::{self, Hello, Op, Reply, Request, Role as HelloRole};
 use mortar_proto::frame::{self, Kind};
+use mortar_sys::Mutex;
 
-use crate::heal::TargetLost;
-use crate::replica::{Replica, lock};
+use crate::Replica;
 
 /// Read and write timeout, after which a replica is considered unreachable.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,13 +62,13 @@ impl ReplicaClient {
         if replica.is_stopped() {
             return Err(TargetLost);
         }
-        let cached = lock(&self.connection).take();
+        let cached = self.connection.lock().take();
         let mut connection = match cached {
             Some(connection) => connection,
             None => connect_to(&replica, self.brick)?,
         };
         let (reply, payload) = exchange(&mut connection, ops, meanwhile)?;
-        *lock(&self.connection) = Some(connection);
+        *self.connection.lock() = Some(connection);
         Ok((reply.results, payload))
     }
 }

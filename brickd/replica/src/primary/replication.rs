@@ -4,22 +4,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_repair::heal::journal::EvictionInfo;
+use brickd_store::brick::DeletionCheck;
+use brickd_store::steps::is_heal;
 use mortar_common::{BrickId, Incarnation};
 use mortar_net::Socket;
 use mortar_proto::data::{Ack, AckKind, EpochRef, Hello, Role as HelloRole};
 use mortar_proto::frame::{self, FrameError};
+use mortar_sys::now_ms;
 use tracing::{debug, error, info, warn};
 
 use super::ack_reader::{AckReader, AckSocket, ReadTurn};
 use super::pending::{Stage, WaitOutcome, Waiter};
 use super::streams::{OrderedChange, OutgoingStream, StreamSerial, UnackedChanges, lock_unacked};
-use crate::brick::DeletionCheck;
-use crate::heal::journal::EvictionInfo;
-use crate::replica::clients::state_transfer;
-use crate::replica::core::{ChangeAck, Role, VotingMode};
-use crate::replica::heal_tracker::Ordered;
-use crate::replica::{Replica, now_ms};
-use crate::steps::is_heal;
+use crate::Replica;
+use crate::clients::state_transfer;
+use crate::core::{ChangeAck, Role, VotingMode};
+use crate::heal_tracker::Ordered;
 
 /// First delay before a stream reconnects. A replica refuses it while it stores a new epoch.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(5);
@@ -29,7 +30,7 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Replica {
-    pub(in crate::replica) fn open_stream(
+    pub(crate) fn open_stream(
         self: &Arc<Self>,
         to: BrickId,
         incarnation: Incarnation,
@@ -45,7 +46,7 @@ impl Replica {
         }
     }
 
-    pub(in crate::replica) fn close_stream(&self, to: BrickId) {
+    pub(crate) fn close_stream(&self, to: BrickId) {
         self.heal_driver.stop(to);
         self.streams.close(to);
     }
@@ -116,7 +117,7 @@ impl Replica {
         }
         if answer.from_incarnation != incarnation.0 {
             // Another incarnation replied, so the expected one is dead.
-            let state = crate::replica::core::PartnerState {
+            let state = crate::core::PartnerState {
                 brick: to.0,
                 incarnation: answer.from_incarnation,
                 ..Default::default()
@@ -129,7 +130,7 @@ impl Replica {
             self.on_replica_gone(
                 to,
                 incarnation,
-                crate::replica::core::DeathCause::Goodbye { process: false },
+                crate::core::DeathCause::Goodbye { process: false },
             );
             self.streams.close_if_current(to, serial);
             return Ok(());
@@ -152,11 +153,7 @@ impl Replica {
     /// the replication state machine's resulting commands. If the brick is being healed, its
     /// unacknowledged changes go to its heal log. Does nothing if `serial`, the stream's id, shows
     /// that a newer stream has replaced it.
-    fn detach_stream(
-        &self,
-        to: BrickId,
-        serial: StreamSerial,
-    ) -> Vec<crate::replica::core::Command> {
+    fn detach_stream(&self, to: BrickId, serial: StreamSerial) -> Vec<crate::core::Command> {
         self.streams.disconnect_if_current(to, serial);
         let mut streams = self.streams.lock();
         let ours = streams
@@ -176,7 +173,7 @@ impl Replica {
         serial: StreamSerial,
         (connection, reading_end): (Socket, AckSocket),
         answer: &Hello,
-    ) -> Option<(Arc<AckReader>, Vec<crate::replica::core::Command>)> {
+    ) -> Option<(Arc<AckReader>, Vec<crate::core::Command>)> {
         let mut streams = self.streams.lock();
         let stream = streams
             .get_mut(&to)
@@ -215,11 +212,7 @@ impl Replica {
     /// Blocks until the replication of the change that `waiter` tracks has reached at least
     /// `stage`, and returns the stage reached. If there is only one backup, the calling thread
     /// reads the backup's acks itself, unless another thread is already reading them.
-    pub(in crate::replica) fn wait_for_stage(
-        self: &Arc<Self>,
-        waiter: &Arc<Waiter>,
-        stage: Stage,
-    ) -> Stage {
+    pub(crate) fn wait_for_stage(self: &Arc<Self>, waiter: &Arc<Waiter>, stage: Stage) -> Stage {
         let Some(acks) = waiter.ack_reader() else {
             return waiter.wait(stage);
         };
@@ -362,7 +355,7 @@ impl Replica {
         }
     }
 
-    pub(in crate::replica) fn is_in_sync(&self, brick: BrickId) -> bool {
+    pub(crate) fn is_in_sync(&self, brick: BrickId) -> bool {
         self.lock_core()
             .in_sync()
             .iter()
@@ -375,7 +368,7 @@ impl Replica {
     /// The record holds the brick's last in-sync `epoch`, the id of its run (`incarnation`) and the
     /// id of its host's page cache (0 if unknown). A host gets a new page cache id whenever it
     /// loses its page cache.
-    pub(in crate::replica) fn eviction_record(
+    pub(crate) fn eviction_record(
         &self,
         brick: BrickId,
         incarnation: Incarnation,
@@ -399,7 +392,7 @@ impl Replica {
     ///
     /// In a pool with two voters, also starts logging local changes for a possible split-brain
     /// merge. Takes the local brick offline if a log cannot be written.
-    pub(in crate::replica) fn log_missed_changes(
+    pub(crate) fn log_missed_changes(
         self: &Arc<Self>,
         brick: BrickId,
         eviction: EvictionInfo,
@@ -450,9 +443,9 @@ impl Replica {
     /// Ensures that a heal log exists for every brick of the replica set that is not in sync. In a
     /// two-voter pool, also resumes the log of local changes that a split-brain merge would need.
     /// Called before this replica serves as primary.
-    pub(in crate::replica) fn ensure_heal_logs(
+    pub(crate) fn ensure_heal_logs(
         self: &Arc<Self>,
-    ) -> Result<(), crate::brick::BrickError> {
+    ) -> Result<(), brickd_store::brick::BrickError> {
         let (_, epoch) = self.role();
         let votes = self.lock_core().votes();
         for brick in self.ports.bricks() {
@@ -473,37 +466,32 @@ impl Replica {
     ///
     /// A backup or heal target takes the number from the replication stream, because its own change
     /// counter jumps far ahead after a crash.
-    pub(in crate::replica) fn newest_change_number(&self) -> u64 {
+    pub(crate) fn newest_change_number(&self) -> u64 {
         let (role, last) = {
             let core = self.lock_core();
             (core.role().clone(), core.last_number())
         };
         match role {
-            crate::replica::core::Role::Backup | crate::replica::core::Role::Syncing => {
-                self.follower.received_max()
-            }
+            crate::core::Role::Backup | crate::core::Role::Syncing => self.follower.received_max(),
             _ => last,
         }
     }
 
     /// Drops the heal logs and other state kept for bricks that are no longer in the replica set.
-    pub(in crate::replica) fn forget_replaced(&self) {
+    pub(crate) fn forget_replaced(&self) {
         self.heal_tracker.retain_partners(|| self.ports.bricks());
     }
 
     /// Discards the on-disk records of recently modified objects once those changes are durable on
     /// every replica. A heal needs these records only after a crash. Does nothing unless all
     /// replicas are in sync. Takes the brick offline on a disk error.
-    pub(in crate::replica) fn trim_dirty_spans(self: &Arc<Self>) {
+    pub(crate) fn trim_dirty_spans(self: &Arc<Self>) {
         let (role, epoch) = self.role();
         let me = self.setting().me;
         let mut others = self.ports.bricks();
         others.retain(|brick| *brick != me);
         let in_sync = |brick: &BrickId| epoch.in_sync.iter().any(|copy| copy.brick == brick.0);
-        let serves = matches!(
-            role,
-            crate::replica::core::Role::Primary | crate::replica::core::Role::Backup
-        );
+        let serves = matches!(role, crate::core::Role::Primary | crate::core::Role::Backup);
         if serves
             && others.iter().all(in_sync)
             && let Err(failure) = self.heal_tracker.trim_dirty_spans(&others)
@@ -515,7 +503,7 @@ impl Replica {
     /// Sends the session state (sessions, locks and reply cache) to the fully healed brick `to`, so
     /// that it can join the epoch. Restarts the heal instead if the brick's heal log has new
     /// records. Does nothing if the replication stream has broken meanwhile.
-    pub(in crate::replica) fn transfer_session_state(self: &Arc<Self>, to: BrickId) {
+    pub(crate) fn transfer_session_state(self: &Arc<Self>, to: BrickId) {
         if !self.heal_tracker.is_heal_log_empty(to) {
             return self.event(|core, now| core.heal_failed(to, now));
         }
@@ -533,8 +521,8 @@ impl Replica {
     /// Flushes the local brick to disk and records the change number up to which it is now durable.
     /// A non-primary also reports that number to the primary. Confirms nothing if the disk is full,
     /// and takes the brick offline on other errors.
-    pub(in crate::replica) fn sync_and_confirm(self: &Arc<Self>) {
-        let is_primary = matches!(self.role().0, crate::replica::core::Role::Primary);
+    pub(crate) fn sync_and_confirm(self: &Arc<Self>) {
+        let is_primary = matches!(self.role().0, crate::core::Role::Primary);
         let up_to = if is_primary {
             self.lock_core().complete()
         } else {
@@ -562,7 +550,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::primary::scrub::test_fixture::{OTHER, TestReplica};
+    use crate::primary::scrub::test_fixture::{OTHER, TestReplica};
 
     #[test_macros::needs_root]
     #[test]

@@ -17,6 +17,7 @@ pub(crate) mod test_fixture;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod versions;
 mod walk;
 
 use std::cell::Cell;
@@ -25,28 +26,35 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_repair::heal::checksums::{Checksums, Version};
+use brickd_repair::heal::query::{
+    NO_DATA, disk_sum_query, file_type, if_exists, next_data_on_any_replica, parse_seek_reply,
+    scrub_stat_query, scrub_sum, with_labels,
+};
+use brickd_repair::heal::scrub::{
+    Finding, Mismatch, Scrub, ScrubScope, VoteOutcome, majority_vote,
+};
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::placement::name_hash;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, Lookup, Op};
 use mortar_proto::wire::LEVEL_LOSE;
+use mortar_sys::now_ms;
 use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::conflict_scheduler::KeyGuard;
 use super::replica_client::ReplicaClient;
-use crate::heal::checksums::{Checksums, Version};
-use crate::heal::query::{
-    NO_DATA, disk_sum_query, file_type, if_exists, next_data_on_any_replica, parse_seek_reply,
-    scrub_stat_query, scrub_sum, with_labels,
-};
-use crate::heal::scrub::{Finding, Mismatch, Scrub, ScrubScope, VoteOutcome, majority_vote};
-use crate::replica::core::Role;
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::{Replica, now_ms};
-pub use bad_blocks::BadBlocks;
+use crate::Replica;
+use crate::core::Role;
 use damaged::Damage;
+
+pub use self::versions::save_backup_version;
+pub use bad_blocks::BadBlocks;
 pub use damaged::DamagedFiles;
 pub use error::ScrubError;
 pub use verify::Verifier;
@@ -131,8 +139,8 @@ pub struct Scrubber<'a> {
 
 impl Replica {
     /// Returns the state of the running or most recent scrub, if any.
-    pub(in crate::replica) fn scrub(&self) -> Option<Arc<Scrub>> {
-        crate::replica::lock(&self.scrub).clone()
+    pub(crate) fn scrub(&self) -> Option<Arc<Scrub>> {
+        self.scrub.lock().clone()
     }
 
     /// Sets up a scrub (a comparison of the replicas) for the caller to run. Returns `None` unless
@@ -149,7 +157,7 @@ impl Replica {
         if role != Role::Primary || !whole {
             return None;
         }
-        let mut last = crate::replica::lock(&self.scrub);
+        let mut last = self.scrub.lock();
         if let Some(running) = last.as_ref().filter(|last| !last.has_ended()) {
             match (running.scope(), extent) {
                 (_, ScrubScope::Due(_)) => return None,
@@ -174,7 +182,7 @@ impl<'a> Scrubber<'a> {
             scrub,
             epoch,
             clients: copies.collect(),
-            paused_at: Cell::new(Instant::now()),
+            paused_at: Cell::new(mortar_sys::now()),
         }
     }
 
@@ -287,15 +295,23 @@ impl<'a> Scrubber<'a> {
                         );
                     }
                 }
-                Mismatch::Bytes(range) => match majority_vote(&self.data_sums(gfid, &range)?) {
-                    VoteOutcome::Equal => {}
-                    VoteOutcome::Majority(copy) => {
-                        let bytes = self.read(copy, gfid, &range)?;
-                        self.repair(gfid, &range, bytes)?;
-                        findings.repaired = true;
+                Mismatch::Bytes(range) => {
+                    let sums = self.data_sums(gfid, &range)?;
+                    match majority_vote(&sums) {
+                        VoteOutcome::Equal => {}
+                        VoteOutcome::Majority(copy) => {
+                            let bytes = self.read(copy, gfid, &range)?;
+                            // A failing disk may return other data than it did for the vote.
+                            if sums[copy] != Some(xxh3_64(&bytes)) {
+                                return Err(ScrubError::Changed);
+                            }
+                            Site::DifferingRange.record(gfid);
+                            self.repair(gfid, &range, bytes)?;
+                            findings.repaired = true;
+                        }
+                        VoteOutcome::NoMajority => add_range(&mut ranges, range),
                     }
-                    VoteOutcome::NoMajority => add_range(&mut ranges, range),
-                },
+                }
             }
             drop(guard);
         }

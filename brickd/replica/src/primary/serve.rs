@@ -15,11 +15,13 @@ mod reply_size;
 use std::io::BufReader;
 use std::net::Shutdown;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{self, Context, OtherSets};
+use brickd_namespace::session_state::{SessionAccess, SessionStatus};
 use bytes::Bytes;
-use mortar_common::ProjectId;
-use mortar_common::{Gfid, SessionId, cpu_latency};
+use mortar_common::{Gfid, ProjectId, SessionId, cpu_latency};
 use mortar_net::Socket;
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::op::Op as OpKind;
@@ -27,23 +29,22 @@ use mortar_proto::data::{
     self, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole,
 };
 use mortar_proto::frame::{self, FrameError, Kind};
+use mortar_sys::now_ms;
 use tracing::debug;
 
-use super::plan::{self, Context, OtherSets};
 use super::prefetch::PrefetchPredictor;
-use crate::replica::clients::privilege::Privilege;
-use crate::replica::clients::session_state::{SessionAccess, SessionStatus};
-use crate::replica::core::NotServing;
-use crate::replica::keys::Keys;
-use crate::replica::{Replica, now_ms};
+use crate::Replica;
+use crate::clients::privilege::Privilege;
+use crate::core::NotServing;
+use not_served::RequestEffect;
+use operation::Progress;
+use reply_size::ReplySize;
+
 pub use callbacks::{CallbackChannels, Summons};
 pub use change::Attempt;
 pub use keyed_mutex::KeyedMutex;
 pub use not_served::NotServed;
-use not_served::RequestEffect;
-use operation::Progress;
 pub use operation::{Executed, Lease, Operation, error_result};
-use reply_size::ReplySize;
 
 /// How long a request waits while the replica set is not ready. The client is then told to retry,
 /// which it does at once, possibly on another brick.
@@ -174,7 +175,7 @@ impl Replica {
             if handler.refusal(hello).is_some() {
                 return Ok(());
             }
-            let began = Instant::now();
+            let began = mortar_sys::now();
             let mut request: Request = frame.decode()?;
             request.confined_to = confined_to.0;
             let sent_bytes = frame.payload.len() as u64;
@@ -267,18 +268,20 @@ impl Replica {
         request
             .ops
             .iter()
-            .map(|op| match crate::heal::serve_query(&*self.store, op) {
-                Some(result) => result,
-                None if let Some(OpKind::AloneMarks(query)) = &op.op => {
-                    self.serve_standalone_log(query)
-                }
-                None => plan::read(
-                    op,
-                    &self.plan_context(&Operation::internal(op, request), &Keys::none(), None),
-                    output,
-                )
-                .unwrap_or_else(|error| plan::error_reply(error.fs_error())),
-            })
+            .map(
+                |op| match brickd_repair::heal::serve_query(&*self.store, op) {
+                    Some(result) => result,
+                    None if let Some(OpKind::AloneMarks(query)) = &op.op => {
+                        self.serve_standalone_log(query)
+                    }
+                    None => plan::read(
+                        op,
+                        &self.plan_context(&Operation::internal(op, request), &Keys::none(), None),
+                        output,
+                    )
+                    .unwrap_or_else(|error| plan::error_reply(error.fs_error())),
+                },
+            )
             .map(|result| size.add(&result).map(|()| result))
             .collect()
     }
@@ -405,7 +408,7 @@ impl Replica {
     /// Helps a backup to tell a dead primary from a network partition, by recording when a client
     /// last reached the primary. The client reports that time in its keepalive `alive`. Does
     /// nothing if the client names this replica as its primary.
-    pub(in crate::replica) fn record_primary_contact(&self, alive: &KeepAlive) {
+    pub(crate) fn record_primary_contact(&self, alive: &KeepAlive) {
         if alive.primary != 0 && alive.primary != self.setting().me.0 {
             self.lock_core().note_client_reached_primary(
                 now_ms().saturating_sub(u64::from(alive.heard_ms_ago)),
@@ -458,7 +461,7 @@ impl Replica {
     /// session has just unlinked or renamed that file.
     fn may_use_stale_dentry(&self, operation: &Operation<'_>) -> bool {
         self.invalidated_dentries
-            .may_be_stale(operation.op, operation.session(), now_ms())
+            .may_be_stale(operation.op, operation.requester(), now_ms())
     }
 
     /// Calls `plan` with the planner's inputs for an operation that has no client and holds the
@@ -482,11 +485,11 @@ impl Replica {
     ) -> Context<'a> {
         Context {
             caller: &operation.caller,
-            session: operation.session(),
+            requester: operation.requester(),
             previous: operation.previous,
             store: &*self.store,
             session_state: &self.session_state as &dyn SessionAccess,
-            limits: *crate::replica::lock(&self.limits),
+            limits: *self.limits.lock(),
             space: self.space_left(),
             held_keys: held,
             quotas: self.quota_enforcer.quotas(),
@@ -515,74 +518,10 @@ fn take_payload(op: &Op, input: &mut Bytes) -> Result<Bytes, NotServed> {
     Ok(input.split_to(len))
 }
 
-fn brick_failed(failure: &crate::brick::BrickError) -> NotServed {
+fn brick_failed(failure: &brickd_store::brick::BrickError) -> NotServed {
     tracing::error!(%failure, "brick I/O failed while serving a request; the client is told to retry");
     NotServed::new(ReplyStatus::ReplyNotReady, failure.to_string())
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::TcpListener;
-
-    use super::super::scrub::test_fixture::{ME, NoClients, TestReplica};
-    use super::*;
-    use crate::brick::Reserve;
-
-    /// Connects a client that sends a request before it reads the handshake. Returns the handshake
-    /// and the reply, if any.
-    fn ask(node: &TestReplica) -> (Hello, Option<Reply>) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (there, _) = listener.accept().unwrap();
-        let request = Request::default();
-        frame::send(&mut client, Kind::Request, &request, &[]).unwrap();
-        let replica = Arc::clone(&node.replica);
-        let server = std::thread::spawn(move || {
-            replica.serve(
-                there.into(),
-                &Hello::new(HelloRole::Client),
-                (Privilege::Peer, Default::default()),
-                &NoClients,
-            )
-        });
-        let greeting = frame::receive(&mut client).unwrap().decode().unwrap();
-        let reply = frame::receive(&mut client).map(|frame| frame.decode().unwrap());
-        drop(client);
-        drop(server.join().unwrap());
-        (greeting, reply.ok())
-    }
-
-    #[test]
-    fn shutdown_notice_reaches_a_client_that_is_still_sending() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        for _ in 0..2000 {
-            let mut client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-            let (there, _) = listener.accept().unwrap();
-            there.shutdown(Shutdown::Read).unwrap();
-            let server = std::thread::spawn(move || send_shutdown_notice(&there.into()).unwrap());
-            // The send fails if the connection has already been reset.
-            let _ = frame::send(
-                &mut client,
-                Kind::Request,
-                &Request::default(),
-                &[7; 100].map(|_| &[1u8; 1000][..]),
-            );
-            server.join().unwrap();
-            let reply: Reply = frame::receive(&mut client).unwrap().decode().unwrap();
-            assert!(reply.farewell && reply.untouched);
-        }
-    }
-
-    #[test_macros::needs_root]
-    #[test]
-    fn connection_is_either_served_or_refused_at_shutdown() {
-        let node = TestReplica::new(ME, Reserve::default());
-        let (greeting, reply) = ask(&node);
-        assert_eq!(greeting.refusal, "");
-        assert!(reply.is_some());
-        node.replica.halt();
-        let (greeting, reply) = ask(&node);
-        assert_eq!(greeting.refusal, SHUTTING_DOWN);
-        assert!(reply.is_none());
-    }
-}
+mod tests;

@@ -4,42 +4,31 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use brickd_namespace::Origin;
+use brickd_namespace::keys::keys_of;
+use brickd_namespace::lease_table::LEASE_WAIT_MS;
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::{Gfid, SessionId};
 use mortar_net::Fingerprint;
-use mortar_proto::data::{FreeStep, SessionEndStep, change::Step};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{FreeStep, SessionEndStep};
+use mortar_sys::now_ms;
 use tracing::{debug, info};
 
-use super::order::{ChangeError, Origin};
-use crate::brick::BrickError;
-use crate::replica::clients::lease_table::LEASE_WAIT_MS;
-use crate::replica::clients::session_state::Reclaim;
-use crate::replica::core::{Role, WaitFor};
-use crate::replica::keys::keys_of;
-use crate::replica::{Replica, now_ms};
+use super::order::ChangeError;
+use crate::Replica;
+use crate::core::{Role, WaitFor};
 
-/// A session that sends nothing for this long is expired and fenced. Including the check interval,
-/// the locks of a killed client are released within 10 s.
-pub const SESSION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A gap this long between two session checks means that this process was stalled.
 const STALL_THRESHOLD: Duration = Duration::from_secs(2);
-/// Grace period in which a new primary frees no orphans, so that sessions can reclaim their opens.
-const RECLAIM_TIME: Duration = Duration::from_secs(5);
 /// How long an internal change waits for the replica set to be ready.
 const READY_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Replica {
-    /// Takes over the client sessions when this replica becomes primary: resets their timeouts and
-    /// starts the grace period in which clients reclaim their opens.
-    ///
-    /// In the background, loads the list of unlinked files that are not yet freed.
-    pub(in crate::replica) fn begin_as_primary(self: &Arc<Self>) {
-        self.primary_since_ms.store(now_ms(), Ordering::Relaxed);
-        let mut session_state = self.lock_session_state();
-        session_state.start_expiry_timers(now_ms());
-        session_state.set_reclaim(Reclaim::Running);
-        drop(session_state);
-        self.maintain_leases();
+    /// Loads the list of unlinked files that are not yet freed, in the background.
+    pub(crate) fn load_orphans(self: &Arc<Self>) {
         self.in_background(|replica| match replica.store.orphans() {
             Ok(orphans) => replica.lock_session_state().add_orphans(orphans),
             Err(failure) => replica.disk_failed(&failure),
@@ -50,34 +39,27 @@ impl Replica {
     ///
     /// - Expires idle client sessions. Their timeouts restart if this primary was unable to serve.
     /// - Once the failover grace period is over, frees unlinked files that are no longer open.
-    pub(in crate::replica) fn maintain_sessions(self: &Arc<Self>) {
-        if self.role().0 != Role::Primary {
+    pub(crate) fn maintain_sessions(self: &Arc<Self>) {
+        let Some(tenure) = self.tenure() else {
             return;
-        }
+        };
         self.maintain_leases();
         let now = now_ms();
         // Clients cannot renew their sessions while the primary is stalled or has no lease.
-        let checked_ms = self.sessions_checked_ms.swap(now, Ordering::Relaxed);
+        let checked_ms = tenure.sessions_checked_ms.swap(now, Ordering::Relaxed);
         let was_stalled = now.saturating_sub(checked_ms) > STALL_THRESHOLD.as_millis() as u64;
         if was_stalled || self.lock_core().may_read(now).is_err() {
             self.lock_session_state().reset_idle_time(now);
         }
         let timed_out = self
             .lock_session_state()
-            .idle_sessions(now, SESSION_TIMEOUT.as_millis() as u64);
+            .idle_sessions(now, self.setting.timing.session_timeout_ms);
         for session in timed_out {
             info!(%session, "expiring a client session: no keepalive within the session timeout");
             self.end_session(session);
         }
-        let primary_for_ms = now.saturating_sub(self.primary_since_ms.load(Ordering::Relaxed));
-        if primary_for_ms < RECLAIM_TIME.as_millis() as u64 {
-            return;
-        }
-        let freeable = {
-            let mut session_state = self.lock_session_state();
-            session_state.set_reclaim(Reclaim::Over);
-            session_state.freeable()
-        };
+        self.end_grace_period_if_due();
+        let freeable = self.lock_session_state().freeable();
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });
             if let Err(reason) = self.run_internal_step(&step) {
@@ -99,10 +81,11 @@ impl Replica {
             return;
         }
         self.in_background(|replica| {
-            std::thread::sleep(Duration::from_millis(LEASE_WAIT_MS));
+            mortar_sys::sleep(Duration::from_millis(LEASE_WAIT_MS));
             for (session, key) in revoked {
                 info!(%session, %key, "ending a client session: its key has lost access to the volume");
-                replica.end_session(session); replica.callbacks.remove(session);
+                replica.end_session(session);
+                replica.callbacks.remove(session);
             }
             replica.streams.flush();
         });
@@ -119,14 +102,22 @@ impl Replica {
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
     /// replicas have applied it. Skips freeing an object that is linked or open again.
     fn run_internal_step(self: &Arc<Self>, step: &Step) -> Result<(), ChangeError> {
-        let guard = self.lock_keys(keys_of(step, SessionId(0)));
+        let guard = self.lock_keys(keys_of(step));
         if let Step::Free(FreeStep { gfid: Some(gfid) }) = step
             && !self.lock_session_state().may_free(*gfid)
         {
             return Ok(());
         }
+        // Under the order lock, this does not depend on the conflict keys.
+        let mut step_at = |_| {
+            if let Step::Free(FreeStep { gfid: Some(gfid) }) = step {
+                let is_closed = self.lock_session_state().openers(*gfid).is_empty();
+                Site::UnlinkedFile.confirm(is_closed, gfid).ok()?;
+            }
+            Some(step.clone())
+        };
         let (numbered, waiter) = self.order(
-            &mut |_| Some(step.clone()),
+            &mut step_at,
             Bytes::new(),
             Origin::default(),
             WaitFor::Everyone,
@@ -140,7 +131,7 @@ impl Replica {
     ///
     /// Call this with the object locked before replicating an fsync. An fsync of a deleted object
     /// would fail on every replica, and each would treat that as its own failure.
-    pub(in crate::replica) fn object_exists(&self, gfid: Gfid) -> bool {
+    pub(crate) fn object_exists(&self, gfid: Gfid) -> bool {
         !matches!(self.store.object(gfid), Err(BrickError::Refused { .. }))
     }
 }

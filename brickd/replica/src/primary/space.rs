@@ -17,17 +17,17 @@ mod heal_target;
 mod reservation;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use foldhash::HashMap;
+use brickd_namespace::plan::{Planned, Space, min_statfs, per_set_share, reserve_fits_pointer};
+use brickd_store::brick::free_space_of;
 use mortar_common::BrickId;
 use mortar_common::placement::policy::is_nearly_full;
 use mortar_proto::data::{BeaconAnswer, DiskSpace, StatFs};
+use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
-use super::plan::{Planned, Space, min_statfs, per_set_share, reserve_fits_pointer};
-use crate::brick::free_space_of;
-use crate::replica::{Replica, now_ms};
+use crate::Replica;
 
 /// Maximum age of the cached measurement of the local disk.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
@@ -76,7 +76,7 @@ struct Inner {
 }
 
 /// Counts the bytes of a change as in flight until it is dropped.
-pub(in crate::replica) struct Charge<'a> {
+pub(crate) struct Charge<'a> {
     tracker: &'a SpaceTracker,
     bytes: u64,
     /// The change has used up what the last measurements cover.
@@ -217,20 +217,20 @@ impl SpaceTracker {
         }
         let disk = measure();
         let free = inner.unclaimed(&disk);
-        let at = Instant::now();
+        let at = mortar_sys::now();
         inner.own = Some(Measured { at, free, disk });
         free
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
 impl Replica {
     /// Returns a fresh `statfs` of the local brick and updates the cached measurement. Bypasses the
     /// cache because the caller may be waiting for space to be freed.
-    pub(in crate::replica) fn refresh_local_disk(&self) -> StatFs {
+    pub(crate) fn refresh_local_disk(&self) -> StatFs {
         let disk = self.measure_disk();
         self.space.local_free(&|| disk, Duration::ZERO);
         disk
@@ -238,7 +238,7 @@ impl Replica {
 
     /// Subtracts the space of `planned`, which is being ordered, from the free space of every replica.
     /// The caller keeps the result until the change is complete.
-    pub(in crate::replica) fn charge_space(&self, planned: &Planned) -> Charge<'_> {
+    pub(crate) fn charge_space(&self, planned: &Planned) -> Charge<'_> {
         let charge = self
             .space
             .charge(planned.space_bytes, planned.space_objects);
@@ -251,7 +251,7 @@ impl Replica {
 
     /// Returns the minimum free space (bytes and inodes) across all in-sync replicas. Uses cached
     /// measurements, minus the changes ordered since.
-    pub(in crate::replica) fn space_left(&self) -> Space {
+    pub(crate) fn space_left(&self) -> Space {
         let measure = || self.measure_disk();
         self.space.min_free(&measure, &self.in_sync_bricks())
     }
@@ -266,8 +266,8 @@ impl Replica {
     /// every in-sync replica has applied all earlier changes, freed unused orphans and reported its
     /// space again. Gives up on timeout, on shutdown, or if a change is already blocked on the full
     /// local disk.
-    pub(in crate::replica) fn wait_for_fresh_space_reports(self: &Arc<Self>) {
-        let begin = Instant::now();
+    pub(crate) fn wait_for_fresh_space_reports(self: &Arc<Self>) {
+        let begin = mortar_sys::now();
         // Fixed only once no orphans remain to be freed, because those frees are ordered too.
         let mut ordered = None;
         let mut settled_ms = None;

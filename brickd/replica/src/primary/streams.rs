@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
 use std::net::Shutdown;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use bytes::Bytes;
-use foldhash::HashMap;
 use mortar_common::{BrickId, Incarnation};
 use mortar_net::Socket;
 use mortar_proto::data::{Change, CopySynced, Ordered, PageCache};
 use mortar_proto::frame::{self, Kind};
+use mortar_sys::{HashMap, Mutex, MutexGuard};
 use tracing::debug;
 
 use super::ack_reader::AckReader;
@@ -86,16 +86,12 @@ impl Streams {
     /// Takes the order lock, which serializes the numbering and sending of changes, and returns the
     /// stream table.
     pub fn lock(&self) -> MutexGuard<'_, HashMap<BrickId, OutgoingStream>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Like [`Streams::lock`], but returns `None` instead of waiting.
     pub fn try_lock(&self) -> Option<MutexGuard<'_, HashMap<BrickId, OutgoingStream>>> {
-        match self.table.try_lock() {
-            Ok(table) => Some(table),
-            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        }
+        self.table.try_lock()
     }
 
     /// Registers a replication stream to brick `to` and returns the stream's id. The caller must
@@ -196,7 +192,7 @@ impl Streams {
     }
 
     fn shutters(&self) -> MutexGuard<'_, HashMap<BrickId, (StreamSerial, Socket)>> {
-        self.shutters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shutters.lock()
     }
 
     /// Flushes the changes that were buffered with [`FlushMode::Deferred`] on all streams.
@@ -320,7 +316,7 @@ impl OutgoingStream {
 
 /// Locks a stream's list of unacknowledged changes, ignoring poisoning.
 pub fn lock_unacked(unacked: &UnackedChanges) -> MutexGuard<'_, BTreeMap<u64, Arc<OrderedChange>>> {
-    unacked.lock().unwrap_or_else(PoisonError::into_inner)
+    unacked.lock()
 }
 
 #[cfg(test)]
@@ -367,7 +363,8 @@ mod tests {
         streams.disconnect_if_current(BACKUP, first);
         streams.close_if_current(BACKUP, first);
         assert!(streams.lock().get(&BACKUP).unwrap().writer.is_some());
-        far.tcp().set_nonblocking(true).unwrap();
+        far.set_read_timeout(Some(std::time::Duration::from_millis(1)))
+            .unwrap();
         let open = far.tcp().peek(&mut [0]).unwrap_err();
         assert_eq!(open.kind(), std::io::ErrorKind::WouldBlock);
         streams.close_if_current(BACKUP, second);

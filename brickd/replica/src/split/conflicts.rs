@@ -2,16 +2,14 @@
 //! those that a merge has not finished copying.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
 
+use brickd_repair::split::version::{self, Version};
+use brickd_store::brick::{BrickError, Store};
+use brickd_store::steps::step_info;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, ReadDir, ReadDirPage};
-
-use crate::brick::{BrickError, Store};
-use crate::replica::lock;
-use crate::split::version::{self, Version};
-use crate::steps::step_info;
+use mortar_sys::Mutex;
 
 /// A cache of the `.split-brain` directory, which holds the fenced replica's version of each file in
 /// conflict. That directory is the only record of conflicts, and is replicated like any other.
@@ -30,7 +28,7 @@ struct Listing {
 impl Conflicts {
     /// Invalidates the cache, so that the next query reloads it.
     pub fn invalidate(&self) {
-        *lock(&self.known) = None;
+        *self.known.lock() = None;
     }
 
     /// Invalidates the cache if the applied `change` modifies entries of the `.split-brain`
@@ -66,7 +64,7 @@ impl Conflicts {
         store: &dyn Store,
         test: impl FnOnce(&Listing) -> bool,
     ) -> Result<bool, BrickError> {
-        Ok(test(match &mut *lock(&self.known) {
+        Ok(test(match &mut *self.known.lock() {
             Some(listing) => listing,
             unknown => unknown.insert(Listing::read(store)?),
         }))

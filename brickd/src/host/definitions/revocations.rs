@@ -1,11 +1,11 @@
 //! Uses the security settings in a brick's definition to keep out those whom the registry has
 //! forgotten to refuse.
 
+use brickd_pool::auth::{policy_of, security_of};
 use mortar_proto::registry::{self as reg, View};
 use tracing::debug;
 
 use super::{BrickHost, stored};
-use crate::auth::{policy_of, security_of};
 
 impl BrickHost {
     /// Commits the revocations that only `brick` knows of. After a failure they stay in its

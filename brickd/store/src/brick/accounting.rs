@@ -6,20 +6,19 @@
 mod ledger;
 
 use std::os::fd::AsFd;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mortar_common::{Gfid, ProjectId, Signal};
+use mortar_common::{Gfid, ProjectId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Usage, UsageTable};
+use mortar_sys::{Mutex, Signal};
 use rustix::fs::Stat;
 use rustix::io::Errno;
 
 use super::Brick;
 use super::ballast::BallastUse;
 use super::inner::Inner;
-use super::inode_cache::lock;
 use crate::steps::{PerObject, assigned_project, charged_objects};
 use ledger::{Charge, Ledger, RecountStep};
 
@@ -45,17 +44,17 @@ impl Accounting {
     }
 
     pub fn totals(&self) -> UsageTable {
-        lock(&self.ledger).totals.clone()
+        self.ledger.lock().totals.clone()
     }
 
     pub fn usage_of(&self, project: ProjectId) -> Usage {
-        lock(&self.ledger).totals.of(project)
+        self.ledger.lock().totals.of(project)
     }
 
     /// Records that the handle of `object` was removed.
     pub fn record_freed(&self, object: Gfid) {
         if self.has_projects() {
-            lock(&self.ledger).record_freed(object);
+            self.ledger.lock().record_freed(object);
         }
     }
 
@@ -72,7 +71,7 @@ impl Accounting {
             }
             // Other steps may create the object anew.
             (Step::Unlink(_) | Step::Rmdir(_) | Step::Free(_), _) => {
-                lock(&self.ledger).was_freed(object).then_some(None)
+                self.ledger.lock().was_freed(object).then_some(None)
             }
             _ => None,
         }
@@ -84,7 +83,7 @@ impl Accounting {
 
     /// Waits until `objects` have no other change in flight, and returns their cached charges.
     fn begin(&self, objects: &[Gfid]) -> PerObject<Charge> {
-        let mut ledger = lock(&self.ledger);
+        let mut ledger = self.ledger.lock();
         while !ledger.try_begin(objects) {
             ledger = self.change_ended.wait(ledger);
         }
@@ -112,14 +111,14 @@ impl Brick {
     /// Starts to compare the counted usage with the objects on disk.
     pub fn begin_audit(&self) {
         if self.inner.accounting.has_projects() {
-            *lock(&self.inner.accounting.audit) = None;
+            *self.inner.accounting.audit.lock() = None;
             self.inner.tasks.recount.schedule(Duration::ZERO);
         }
     }
 
     /// Returns the projects whose usage the audit has corrected, once it has ended.
     pub fn audit_result(&self) -> Option<Vec<ProjectId>> {
-        lock(&self.inner.accounting.audit).clone()
+        self.inner.accounting.audit.lock().clone()
     }
 }
 
@@ -135,7 +134,7 @@ impl Inner {
                 return apply();
             }
             self.retry_with_ballast(BallastUse::Metadata, || {
-                lock(&self.state).allow_projects(self.private.as_fd())
+                self.state.lock().allow_projects(self.private.as_fd())
             })?;
             self.accounting.has_projects.store(true, Ordering::Release);
         }
@@ -186,18 +185,18 @@ impl Inner {
     /// Orders a recount, after changes that were not counted.
     pub fn invalidate_usage(&self) {
         if self.accounting.has_projects() {
-            lock(&self.accounting.ledger).invalidate();
+            self.accounting.ledger.lock().invalidate();
             self.tasks.recount.schedule(RECOUNT_DELAY);
         }
     }
 
     pub fn recount_if_due(&self) {
-        let is_audit = lock(&self.accounting.audit).is_none();
-        if !is_audit && !lock(&self.accounting.ledger).totals.is_counting {
+        let is_audit = self.accounting.audit.lock().is_none();
+        if !is_audit && !self.accounting.ledger.lock().totals.is_counting {
             return;
         }
         match self.recount() {
-            Ok(corrected) if is_audit => *lock(&self.accounting.audit) = Some(corrected),
+            Ok(corrected) if is_audit => *self.accounting.audit.lock() = Some(corrected),
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(brick = %self.path.display(), %error, "the recount of quota usage was interrupted");
@@ -208,9 +207,9 @@ impl Inner {
 
     fn recount(&self) -> Result<Vec<ProjectId>, Errno> {
         let ledger = &self.accounting.ledger;
-        lock(ledger).begin_recount();
+        ledger.lock().begin_recount();
         let buckets = self.buckets()?;
-        lock(ledger).add_buckets(&buckets);
+        ledger.lock().add_buckets(&buckets);
         let visit = |object| {
             self.accounting.begin(&[object]);
             self.end_accounting(
@@ -219,7 +218,7 @@ impl Inner {
             );
         };
         while !self.is_stopped() {
-            let step = lock(ledger).advance_recount().ok_or(Errno::AGAIN)?;
+            let step = ledger.lock().advance_recount().ok_or(Errno::AGAIN)?;
             match step {
                 RecountStep::VisitBucket(bucket) => self
                     .handles_in(bucket, usize::MAX)?
@@ -237,7 +236,7 @@ impl Inner {
         let (before, after) = measured
             .inspect_err(|_| self.invalidate_usage())
             .unwrap_or_default();
-        lock(&self.accounting.ledger).end(object, before, after);
+        self.accounting.ledger.lock().end(object, before, after);
         self.accounting.change_ended.notify_all();
     }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mortar_sys::workers::Task;
+
 use super::inner::Inner;
-use crate::workers::Task;
 
 /// Interval between write-backs of idle inodes.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);

@@ -7,15 +7,14 @@
 //! see no free space. They are recreated as soon as space is available.
 
 use std::os::fd::BorrowedFd;
-use std::sync::Mutex;
 
 use mortar_proto::data::DiskSpace;
+use mortar_sys::Mutex;
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::durable::OPEN;
 use super::inner::is_full;
-use super::inode_cache::lock;
 
 /// Number of ballast files, and thus of inodes held.
 const FILES: u64 = 32;
@@ -52,7 +51,7 @@ impl Ballast {
     /// `.mortar` directory. Returns the space that they hold, or `None` if the disk is too full to
     /// create them all. After any other error, this and all later calls report zero space.
     pub fn restore(&self, private: BorrowedFd<'_>) -> Option<DiskSpace> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if *state == State::Incomplete {
             *state = match create_files(private) {
                 Ok(()) => State::Complete,
@@ -82,7 +81,7 @@ impl Ballast {
             BallastUse::UserData => FILES - FILES_FOR_METADATA,
             BallastUse::Metadata => FILES,
         };
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let released = (0..files).any(|number| release_file(private, number));
         if released && *state == State::Complete {
             tracing::info!(

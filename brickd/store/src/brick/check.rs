@@ -19,7 +19,7 @@ use super::apply::FREE_PREFIX;
 use super::durable::OPEN_DIR;
 use super::handle::each_entry;
 use super::inner::Inner;
-use super::inode_cache::{Dirty, lock};
+use super::inode_cache::Dirty;
 use super::read::gfid_of_name;
 use super::store::{BrickError, check_sort_key};
 
@@ -75,7 +75,7 @@ impl CachedHandles {
 impl Brick {
     /// Clears the cached handle listings, which may be stale when a new `volume check` starts.
     pub fn clear_check_cache(&self) {
-        *lock(&self.inner.check_cache) = CheckCache::default();
+        *self.inner.check_cache.lock() = CheckCache::default();
     }
 
     /// Finds the next bucket for `volume check` to scan; a bucket is a numbered subdirectory of the
@@ -150,14 +150,14 @@ impl Brick {
 
 impl Inner {
     fn bucket_from(&self, from: u32) -> Result<Option<u32>, Errno> {
-        let cached = lock(&self.check_cache).buckets.take();
+        let cached = self.check_cache.lock().buckets.take();
         let buckets = match cached {
             Some(buckets) => buckets,
             None => self.buckets()?,
         };
         let next = buckets.partition_point(|bucket| *bucket < from);
         let found = buckets.get(next).copied();
-        lock(&self.check_cache).buckets = found.is_some().then_some(buckets);
+        self.check_cache.lock().buckets = found.is_some().then_some(buckets);
         Ok(found)
     }
 
@@ -180,7 +180,7 @@ impl Inner {
         after: Gfid,
         max: usize,
     ) -> Result<Vec<Gfid>, Errno> {
-        let cached = lock(&self.check_cache).handles.take();
+        let cached = self.check_cache.lock().handles.take();
         let listed = match cached.filter(|listed| listed.covers(order, bucket, after)) {
             Some(listed) => listed,
             None => {
@@ -195,7 +195,7 @@ impl Inner {
             }
         };
         let next = listed.next(after, max);
-        lock(&self.check_cache).handles = (!next.is_empty()).then_some(listed);
+        self.check_cache.lock().handles = (!next.is_empty()).then_some(listed);
         Ok(next)
     }
 
@@ -291,10 +291,8 @@ impl Inner {
             return Ok(None);
         }
         let stat = self.stat(&self.target(&inode)?)?;
-        Ok(Some(Time {
-            secs: stat.st_mtime,
-            nanos: stat.st_mtime_nsec as u32,
-        }))
+        let (secs, nanos) = mortar_sys::FileTimes::of(&stat).modified;
+        Ok(Some(Time { secs, nanos }))
     }
 
     fn leftovers(&self) -> Result<Vec<String>, Errno> {

@@ -21,7 +21,6 @@ use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::DIR_BUFFER_BYTES;
 use super::inner::{Inner, is_disk_failure};
-use super::inode_cache::lock;
 use super::link_locks::InTransition;
 use super::read::gfid_of_name;
 use super::store::{BrickError, DeletionCheck};
@@ -82,9 +81,9 @@ impl Inner {
     /// time to retry an unlink that hit ENOSPC. Errors during sampling are ignored, except disk
     /// failures.
     pub fn check_external_deletion(&self, mode: DeletionCheck) -> Result<(), BrickError> {
-        let mut sample = std::mem::take(&mut *lock(&self.file_sample));
+        let mut sample = std::mem::take(&mut *self.file_sample.lock());
         let lost = self.detect_deletion(&mut sample, mode);
-        *lock(&self.file_sample) = sample;
+        *self.file_sample.lock() = sample;
         match lost {
             Ok(true) => {}
             Err(error) if is_disk_failure(error) => {
@@ -96,7 +95,9 @@ impl Inner {
             Ok(false) | Err(_) => return Ok(()),
         }
         let noted = self.retry_with_ballast(BallastUse::Metadata, || {
-            lock(&self.state).record_external_deletion(self.private.as_fd())
+            self.state
+                .lock()
+                .record_external_deletion(self.private.as_fd())
         });
         noted.map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
         Err(BrickError::Emptied(self.path.clone()))
@@ -112,7 +113,7 @@ impl Inner {
         if sample.needs_resampling()
             && !indicates_deletion(sample.nameless.len(), sample.files.len())
         {
-            let began = Instant::now();
+            let began = mortar_sys::now();
             sample.files = self.sample_linked_files()?;
             (sample.sampled_at, sample.took) = (Some(began), began.elapsed());
         }
@@ -129,7 +130,7 @@ impl Inner {
     /// orphans, for the heal to relink or free. Index entries of deleted directories are removed,
     /// because each access to one would trigger a scan of the whole tree.
     pub fn recover_external_deletion(&self) -> Result<(), Errno> {
-        if !lock(&self.state).is_emptied() && !self.was_emptied()? {
+        if !self.state.lock().is_emptied() && !self.was_emptied()? {
             return Ok(());
         }
         self.invalidate_usage();
@@ -154,7 +155,9 @@ impl Inner {
              full heal"
         );
         self.retry_with_ballast(BallastUse::Metadata, || {
-            lock(&self.state).record_external_deletion(self.private.as_fd())
+            self.state
+                .lock()
+                .record_external_deletion(self.private.as_fd())
         })
     }
 
@@ -191,7 +194,7 @@ impl Inner {
     fn sample_files(&self) -> Result<Vec<Gfid>, Errno> {
         let buckets = self.buckets()?;
         let step = buckets.len().div_ceil(SAMPLE_FILES_MAX).max(1);
-        let first = rand::random_range(0..step);
+        let first = mortar_sys::random_below(step as u64) as usize;
         let of_each = SAMPLE_FILES_MAX.div_ceil(buckets.len().max(1));
         let mut files = Vec::new();
         for bucket in buckets.into_iter().skip(first).step_by(step) {

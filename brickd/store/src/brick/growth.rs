@@ -3,7 +3,7 @@
 //! ext4 and tmpfs raise a file's size page by page. A reader could otherwise see half of an appended
 //! record, and its kernel would cache that size.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use mortar_sys::{Mutex, MutexGuard};
 
 /// Maximum number of attempts at a read that extending writes keep overtaking.
 const READ_ATTEMPTS_MAX: u32 = 16;
@@ -53,6 +53,6 @@ impl Growth {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mortar_common::Gfid;
 use mortar_proto::data::Time;
+use mortar_sys::FileTimes;
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
@@ -137,7 +138,7 @@ impl Inner {
     pub fn cached_inode(&self, gfid: Gfid) -> Result<Arc<CachedInode>, Errno> {
         for load in 0..LOADS_MAX {
             if load >= LOADS_WITHOUT_PAUSE {
-                std::thread::sleep(LOAD_PAUSE);
+                mortar_sys::sleep(LOAD_PAUSE);
             }
             let generation = match self.inode_cache.find(gfid) {
                 Ok(inode) => return Ok(inode),
@@ -326,15 +327,9 @@ impl Inner {
 
     fn inode_from_disk(&self, gfid: Gfid, on_disk: DiskInode) -> CachedInode {
         let stat = &on_disk.stat;
-        let disk_ctime = Time {
-            secs: stat.st_ctime,
-            nanos: stat.st_ctime_nsec as u32,
-        };
+        let FileTimes { modified, changed } = FileTimes::of(stat);
+        let [mtime, disk_ctime] = [modified, changed].map(|(secs, nanos)| Time { secs, nanos });
         let disk_ms = millis(disk_ctime);
-        let mtime = Time {
-            secs: stat.st_mtime,
-            nanos: stat.st_mtime_nsec as u32,
-        };
         let attr_counter = on_disk.stored.written.map_or(0, |it| it.attr_counter);
         let lost = self.crash_counter_floor(disk_ms, attr_counter);
         let mut state = match on_disk.stored.written {
@@ -381,7 +376,7 @@ impl Inner {
                 // ext4 returns ENOMEM while the inode number is being reused.
                 Err(error @ (Errno::STALE | Errno::NOMEM)) => {
                     last = error;
-                    std::thread::sleep(STALE_PAUSE);
+                    mortar_sys::sleep(STALE_PAUSE);
                 }
                 other => return other,
             }
@@ -486,8 +481,8 @@ impl Inner {
         dir: BorrowedFd<'_>,
         name: &EntryName,
     ) -> Result<(), Errno> {
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-        let place = format!("{parent}-{}-{:09}", now.tv_sec, now.tv_nsec);
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let place = format!("{parent}-{}-{:09}", now.as_secs(), now.subsec_nanos());
         rustix::fs::mkdirat(&self.stray, &*place, Mode::from_raw_mode(0o700))?;
         let place_fd = rustix::fs::openat(&self.stray, &*place, OPEN_DIR, Mode::empty())?;
         rustix::fs::renameat(dir, name.c_str(), place_fd, name.c_str())?;

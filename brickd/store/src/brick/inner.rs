@@ -6,11 +6,12 @@ use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::Time;
+use mortar_sys::{Mutex, MutexGuard, RwLock};
 use rustix::fs::{AtFlags, StatVfsMountFlags};
 use rustix::io::Errno;
 
@@ -19,7 +20,7 @@ use super::check::CheckCache;
 use super::dirty_spans::DirtySpanFile;
 use super::disk_format::HandleName;
 use super::external_deletion::FileSample;
-use super::inode_cache::{CachedInode, Dirty, InodeCache, InodeState, Touch, lock};
+use super::inode_cache::{CachedInode, Dirty, InodeCache, InodeState, Touch};
 use super::link_locks::LinkLocks;
 use super::negative_cache::MissingHandles;
 use super::readdir::ListingCache;
@@ -128,7 +129,7 @@ impl ObjectLocks {
     /// Takes the per-object lock of `gfid`. The locks are striped, so unrelated objects may share
     /// one.
     pub fn of(&self, gfid: Gfid) -> MutexGuard<'_, ()> {
-        lock(&self.0[gfid.lo as usize % OBJECT_LOCKS])
+        self.0[gfid.lo as usize % OBJECT_LOCKS].lock()
     }
 }
 
@@ -283,13 +284,13 @@ impl Inner {
         self.last_applied.fetch_max(number, Ordering::Relaxed);
         let now_ms = disk_clock_ms();
         let is_reserved = || {
-            lock(&self.change_times).note_change(now_ms)
+            self.change_times.lock().note_change(now_ms)
                 && number <= self.number_ceiling.load(Ordering::Acquire)
         };
         if is_reserved() {
             return Ok(());
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if is_reserved() {
             return Ok(());
         }
@@ -299,7 +300,9 @@ impl Inner {
             })
             .map_err(|error| self.error(error, || "writing .mortar/volume".to_owned()))?;
         self.number_ceiling.store(ceiling, Ordering::Release);
-        lock(&self.change_times).set_recorded(state.unsynced_times());
+        self.change_times
+            .lock()
+            .set_recorded(state.unsynced_times());
         Ok(())
     }
 
@@ -387,9 +390,5 @@ pub(super) fn is_disk_failure(error: Errno) -> bool {
 /// Returns the coarse real-time clock that file systems use for timestamps, in milliseconds since
 /// the Unix epoch.
 pub(super) fn disk_clock_ms() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
-    super::handle::millis(Time {
-        secs: now.tv_sec,
-        nanos: now.tv_nsec as u32,
-    })
+    mortar_sys::file_clock().as_millis() as u64
 }

@@ -4,13 +4,12 @@
 //! Lock order: inode state, then shard. A thread that holds a shard may only try-lock an inode.
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use foldhash::{HashMap, HashSet};
-use mortar_common::Gfid;
-use mortar_common::ProjectId;
+use mortar_common::{Gfid, ProjectId};
 use mortar_proto::data::Time;
+use mortar_sys::{HashMap, HashSet, Mutex, MutexGuard};
 
 use super::descriptor_budget::DescriptorBudget;
 use super::disk_format::{ObjectXattr, WriteBackFields, clamp_time};
@@ -211,12 +210,12 @@ impl CachedInode {
     }
 
     pub fn state(&self) -> MutexGuard<'_, InodeState> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Returns the cached descriptor, if any, and marks it as recently used.
     pub fn descriptor(&self) -> Option<Arc<OwnedFd>> {
-        let descriptor = lock(&self.descriptor).clone();
+        let descriptor = self.descriptor.lock().clone();
         if descriptor.is_some() {
             self.descriptor_recent.store(true, Ordering::Relaxed);
         }
@@ -248,11 +247,7 @@ impl Shard {
             if inode.descriptor_recent.swap(false, Ordering::Relaxed) {
                 return true;
             }
-            let taken = inode
-                .descriptor
-                .try_lock()
-                .ok()
-                .and_then(|mut it| it.take());
+            let taken = inode.descriptor.try_lock().and_then(|mut it| it.take());
             let is_open = taken.is_none();
             spare.extend(taken);
             is_open
@@ -363,7 +358,7 @@ impl InodeCache {
         let Some(inode) = removed else { return };
         // Close the descriptor, so that remaining references to the inode do not keep the file
         // allocated.
-        let descriptor = lock(&inode.descriptor).take();
+        let descriptor = inode.descriptor.lock().take();
         drop(descriptor);
         inode.state().freed = true;
     }
@@ -372,7 +367,7 @@ impl InodeCache {
     /// another thread cached first. Closes idle descriptors if the cache now holds too many.
     pub fn cache_descriptor(&self, inode: &CachedInode, opened: OwnedFd) -> Arc<OwnedFd> {
         let kept = {
-            let mut descriptor = lock(&inode.descriptor);
+            let mut descriptor = inode.descriptor.lock();
             if let Some(there) = &*descriptor {
                 return Arc::clone(there);
             }
@@ -404,7 +399,9 @@ impl InodeCache {
         let from = self.sweep_from.fetch_add(7, Ordering::Relaxed);
         for step in 0..2 * SHARDS {
             // The descriptors are closed after the shard lock is released.
-            let spare = lock(&self.shards[(from + step) % SHARDS]).take_idle_descriptors();
+            let spare = self.shards[(from + step) % SHARDS]
+                .lock()
+                .take_idle_descriptors();
             self.descriptors.release(spare.len());
             drop(spare);
             if self.descriptors.count() <= enough {
@@ -427,7 +424,7 @@ impl InodeCache {
     pub fn take_dirty(&self) -> Vec<Arc<CachedInode>> {
         let mut all = Vec::new();
         for shard in &self.shards {
-            let mut shard = lock(shard);
+            let mut shard = shard.lock();
             let listed = std::mem::take(&mut shard.dirty);
             all.extend(
                 listed
@@ -451,7 +448,7 @@ impl InodeCache {
             if inode.recent.swap(false, Ordering::Relaxed) || Arc::strong_count(inode) > 1 {
                 continue;
             }
-            let Ok(state) = inode.state.try_lock() else {
+            let Some(state) = inode.state.try_lock() else {
                 continue;
             };
             if state.dirty == Dirty::Clean && !state.on_dirty_list {
@@ -475,14 +472,8 @@ impl InodeCache {
     }
 
     fn shard(&self, gfid: Gfid) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[(gfid.lo ^ gfid.hi) as usize % SHARDS])
+        self.shards[(gfid.lo ^ gfid.hi) as usize % SHARDS].lock()
     }
-}
-
-/// Locks `mutex`, ignoring poisoning. This is safe because every update under these locks is a
-/// series of assignments that cannot fail midway.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -527,7 +518,7 @@ mod tests {
         let len: usize = table
             .shards
             .iter()
-            .map(|shard| lock(shard).objects.len())
+            .map(|shard| shard.lock().objects.len())
             .sum();
         assert!(len <= CACHED_INODES_MAX, "{len}");
         for lo in (0..4 * CACHED_INODES_MAX as u64).step_by(5000) {
@@ -551,7 +542,7 @@ mod tests {
         }
         assert!(rustix::fs::fstat(used.unwrap()).is_ok());
         let open = table.shards.iter().map(|shard| {
-            let shard = lock(shard);
+            let shard = shard.lock();
             shard
                 .objects
                 .values()

@@ -5,18 +5,16 @@
 //! A later search rereads only the buckets that have changed.
 
 use std::ffi::{CStr, CString};
-use std::sync::Mutex;
 
-use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_proto::data::Time;
+use mortar_sys::{HashMap, Mutex};
 use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno;
 
 use super::durable::OPEN_DIR;
 use super::handle::{each_entry, millis};
 use super::inner::{Inner, disk_clock_ms};
-use super::inode_cache::lock;
 use super::read::gfid_of_name;
 use super::recover::names_in;
 use super::store::Freshness;
@@ -45,20 +43,20 @@ struct State {
 impl InodeIndex {
     /// Frees the index if it has not been used for a long time.
     pub fn drop_if_idle(&self, now_ms: u64) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let idle = (now_ms > state.used_ms + IDLE_MS).then(|| std::mem::take(&mut *state));
         drop(state);
         drop(idle);
     }
 
     fn get(&self, ino: u64, now_ms: u64) -> Option<Gfid> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.used_ms = now_ms;
         state.objects.get(&ino).map(|&hi| Gfid { hi, lo: ino })
     }
 
     fn add(&self, bucket: &CStr, ctime: Option<Time>, gfids: &[Gfid]) {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         if state.objects.len() + gfids.len() <= OBJECTS_MAX {
             state.objects.extend(gfids.iter().map(|it| (it.lo, it.hi)));
             state
@@ -96,7 +94,7 @@ impl Inner {
             nanos: stat.st_ctime_nsec as u32,
         };
         let mut gfids = Vec::new();
-        if lock(&self.inode_index.0).buckets.get(bucket) == Some(&ctime) {
+        if self.inode_index.0.lock().buckets.get(bucket) == Some(&ctime) {
             return Ok(gfids);
         }
         let dir = rustix::fs::openat(&self.handle, bucket, OPEN_DIR, Mode::empty())?;

@@ -1,11 +1,9 @@
 //! Per-object locks that make changes to a file's link count atomic for other threads.
 
-use std::sync::{Mutex, MutexGuard};
-
 use mortar_common::Gfid;
+use mortar_sys::{Mutex, MutexGuard};
 
 use super::inner::OBJECT_LOCKS;
-use super::inode_cache::lock;
 
 /// Striped per-object locks, held while linking or unlinking a file. They make the last-link check,
 /// the orphan marker update and the operation atomic. Conflict keys serialize the changes to one
@@ -34,7 +32,7 @@ pub(super) struct Transition<'a> {
 impl LinkLocks {
     /// Takes the lock of `gfid`. Unrelated objects may share it.
     pub fn of(&self, gfid: Gfid) -> MutexGuard<'_, InTransition> {
-        lock(&self.0[gfid.lo as usize % OBJECT_LOCKS])
+        self.0[gfid.lo as usize % OBJECT_LOCKS].lock()
     }
 
     /// Marks the file `gfid` as being created or freed, until the guard is dropped. Meanwhile it may

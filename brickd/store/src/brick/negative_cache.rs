@@ -3,12 +3,9 @@
 //! In a volume with several replica sets, every name is also looked up in its parent's pointer
 //! directory, and most directories have none.
 
-use std::sync::Mutex;
-
-use foldhash::HashSet;
+use mortar_sys::{HashSet, Mutex};
 
 use super::disk_format::HandleName;
-use super::inode_cache::lock;
 
 /// Maximum number of entries. The cache is cleared when it is full.
 const ENTRIES_MAX: usize = 16_384;
@@ -32,14 +29,14 @@ impl MissingHandles {
     /// the handle is known to be missing. Otherwise returns a token to pass to `insert` if the disk
     /// lookup finds nothing.
     pub fn begin_lookup(&self, name: &HandleName) -> Option<LookupGeneration> {
-        let entries = lock(&self.0);
+        let entries = self.0.lock();
         (!entries.missing.contains(name)).then_some(LookupGeneration(entries.generation))
     }
 
     /// Caches the gfid handle `name` as missing. Does nothing if any handle was created since
     /// `begin_lookup` returned `generation`. A full cache is emptied first.
     pub fn insert(&self, name: &HandleName, generation: LookupGeneration) {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         if entries.generation != generation.0 {
             return;
         }
@@ -52,7 +49,7 @@ impl MissingHandles {
     /// Removes the newly created handle `name` from the negative cache, and prevents lookups in
     /// flight from caching a miss.
     pub fn invalidate(&self, name: &HandleName) {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         entries.generation += 1;
         entries.missing.remove(name);
     }
@@ -84,6 +81,6 @@ mod tests {
             let name = HandleName::of(Gfid::ROOT.pointer(number));
             missing.insert(&name, missing.begin_lookup(&name).unwrap());
         }
-        assert_eq!(lock(&missing.0).missing.len(), 1);
+        assert_eq!(missing.0.lock().missing.len(), 1);
     }
 }

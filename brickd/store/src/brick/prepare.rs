@@ -22,8 +22,9 @@ use super::volume_file::VolumeFile;
 use super::xattr::{self, XattrTarget};
 use super::{BrickIdentity, Reserve, dirty_spans, inheritance};
 use crate::xattr_size::EXT4_XATTR_BYTES_MAX;
-pub(super) use probe::supports_acls;
 use teardown::remove_metadata;
+
+pub(super) use probe::supports_acls;
 pub(super) use teardown::{deinitialize, identity_if_unused};
 
 /// Attempts to lock a brick that is in use.
@@ -449,7 +450,7 @@ fn lock_brick(path: &Path, private: &OwnedFd) -> Result<(), SetupError> {
     for _ in 0..LOCK_TRIES {
         match rustix::fs::flock(private, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
-            Err(Errno::WOULDBLOCK) => std::thread::sleep(LOCK_PAUSE),
+            Err(Errno::WOULDBLOCK) => mortar_sys::sleep(LOCK_PAUSE),
             Err(error) => return Err(setup_error(path, "cannot lock .mortar", error)),
         }
     }

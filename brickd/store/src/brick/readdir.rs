@@ -10,20 +10,19 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_common::name::PRIVATE_DIR;
 use mortar_common::placement::name_hash;
 use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
+use mortar_sys::{HashMap, Mutex};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
 use super::disk_format::EntryName;
 use super::handle::each_entry;
 use super::inner::Inner;
-use super::inode_cache::lock;
 
 /// Default memory limit for all snapshots of a brick (`brick.readdir-memory`).
 const SNAPSHOTS_BYTES_MAX: usize = 64 << 20;
@@ -164,7 +163,7 @@ impl ListingCache {
     /// Sets the total memory limit for the cached directory listings. Any excess is evicted when
     /// the cache next grows.
     pub fn set_bytes_max(&self, bytes_max: usize) {
-        lock(&self.state).bytes_max = bytes_max;
+        self.state.lock().bytes_max = bytes_max;
     }
 
     pub fn new() -> Self {
@@ -178,14 +177,14 @@ impl ListingCache {
     /// once more than 8192 entries have been added to it.
     pub fn add_entry(&self, dir: Gfid, name: &[u8], file_type: u32) {
         let snapshot = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let Some(snapshot) = state.snapshots.get(&dir).cloned() else {
                 return;
             };
             state.charge_added(dir, ADDED_OVERHEAD_BYTES + name.len());
             snapshot
         };
-        let mut added = lock(&snapshot.added);
+        let mut added = snapshot.added.lock();
         let hash = name_hash(snapshot.hash_gfid, name);
         added.insert((hash, name.to_vec()), file_type >> 12);
         if added.len() > ADDED_MAX {
@@ -196,12 +195,12 @@ impl ListingCache {
 
     /// Drops the cached listing of the directory `dir`, if there is one.
     pub fn invalidate(&self, dir: Gfid) {
-        lock(&self.state).drop_one(dir);
+        self.state.lock().drop_one(dir);
     }
 
     /// Drops the cached directory listings that have not been used since the previous call.
     pub fn drop_idle(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let clock = state.clock;
         let idle_before = std::mem::replace(&mut state.idle_before, clock);
         let idle: Vec<Gfid> = state
@@ -218,7 +217,7 @@ impl ListingCache {
     }
 
     fn get(&self, dir: Gfid, named_as: Gfid) -> Arc<Snapshot> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.clock += 1;
         let clock = state.clock;
         state.used.entry(dir).or_default().clock = clock;
@@ -241,7 +240,7 @@ impl ListingCache {
     /// Accounts `bytes` of memory to `snapshot`, the newly scanned listing of `dir`, if it is still
     /// cached. Evicts other listings if the memory limit is exceeded.
     fn charge_snapshot(&self, dir: Gfid, snapshot: &Arc<Snapshot>, bytes: usize) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state
             .snapshots
             .get(&dir)
@@ -412,7 +411,7 @@ impl Inner {
         let snapshot = self.listings.get(gfid, named_as);
         let base = {
             // One reader scans while the others wait on this lock.
-            let mut slot = lock(&snapshot.base);
+            let mut slot = snapshot.base.lock();
             match &*slot {
                 Some(base) if base.covers(after) => Arc::clone(base),
                 _ => {
@@ -424,7 +423,7 @@ impl Inner {
                 }
             }
         };
-        Ok(merge(&base, &lock(&snapshot.added), after, count))
+        Ok(merge(&base, &snapshot.added.lock(), after, count))
     }
 }
 

@@ -12,21 +12,20 @@ use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::{KernelHandle, each_entry};
 use super::inner::Inner;
-use super::inode_cache::lock;
 
 impl Inner {
     /// Returns how many times the brick's gfid index has been rebuilt since the brick was opened.
     /// Blocks while a rebuild is running. [`Inner::rewrite_handles`] takes this number to detect
     /// that another thread has rebuilt the index in the meantime.
     pub fn walks(&self) -> u64 {
-        *lock(&self.walks)
+        *self.walks.lock()
     }
 
     /// Rebuilds the gfid index `.mortar/handle` by walking the brick's tree and `.mortar/orphan`.
     /// Rewrites the handles of all directories, and the missing or stale handles of files. Does
     /// nothing if another rebuild has completed since [`Inner::walks`] returned `walks_before`.
     pub fn rewrite_handles(&self, walks_before: u64) -> Result<(), Errno> {
-        let mut walks = lock(&self.walks);
+        let mut walks = self.walks.lock();
         if *walks != walks_before {
             return Ok(());
         }

@@ -8,16 +8,16 @@
 //! Queued space counts as free. An operation that still hits ENOSPC waits for the queue to drain.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mortar_common::{Gfid, Signal};
+use mortar_common::Gfid;
 use mortar_proto::data::DiskSpace;
+use mortar_sys::{Mutex, Signal};
 use rustix::fs::{Mode, OFlags, Stat};
 
 use super::disk_format::HandleName;
 use super::inner::Inner;
-use super::inode_cache::lock;
 
 /// Maximum queue length. Beyond it, the unlinking thread frees the object itself.
 const QUEUE_MAX: usize = 256;
@@ -49,7 +49,7 @@ struct State {
 
 impl ReclaimQueue {
     fn enqueue(&self, removed: PinnedInode) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.waiting.len() >= QUEUE_MAX {
             drop(state);
             drop(removed);
@@ -62,14 +62,14 @@ impl ReclaimQueue {
 
     /// Returns the bytes and inodes of unlinked objects that are queued but not yet freed.
     pub fn pending_space(&self) -> DiskSpace {
-        lock(&self.state).pending
+        self.state.lock().pending
     }
 
     /// Frees all queued unlinked objects and waits for other threads that are freeing some. Returns
     /// true if this or another thread freed anything.
     pub fn drain(&self) -> bool {
         let freed_any = self.free_queued();
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let others_free = state.freeing > 0;
         drop(self.freed.wait_while(state, |state| state.freeing > 0));
         freed_any || others_free
@@ -77,7 +77,7 @@ impl ReclaimQueue {
 
     /// Frees the queued objects, and returns whether there were any.
     pub fn free_queued(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let waiting = std::mem::take(&mut state.waiting);
         if waiting.is_empty() {
             return false;
@@ -86,11 +86,11 @@ impl ReclaimQueue {
         drop(state);
         for removed in waiting {
             drop(removed.descriptor);
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.pending.bytes -= removed.bytes;
             state.pending.objects -= 1;
         }
-        lock(&self.state).freeing -= 1;
+        self.state.lock().freeing -= 1;
         self.freed.notify_all();
         true
     }

@@ -7,15 +7,14 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Mutex;
 
+use mortar_sys::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::durable::{self, OPEN};
 use super::handle::each_entry;
-use super::inode_cache::lock;
 
 /// Maximum number of record files kept open for appending.
 const OPEN_FILES_MAX: usize = 16;
@@ -45,7 +44,7 @@ impl Records {
         if record.len() > RECORD_BYTES_MAX {
             return Err(Errno::INVAL);
         }
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         if !open.contains_key(name) {
             if open.len() >= OPEN_FILES_MAX {
                 open.clear();
@@ -68,7 +67,7 @@ impl Records {
 
     pub fn read(&self, name: &str) -> Result<Vec<Vec<u8>>, Errno> {
         check_name(name)?;
-        let _open = lock(&self.open);
+        let _open = self.open.lock();
         match rustix::fs::openat(&self.dir, name, OPEN | OFlags::RDWR, Mode::empty()) {
             Ok(file) => Ok(read_and_truncate(&file)?.0),
             Err(Errno::NOENT) => Ok(Vec::new()),
@@ -78,7 +77,7 @@ impl Records {
 
     pub fn replace(&self, name: &str, records: &[Vec<u8>]) -> Result<(), Errno> {
         check_name(name)?;
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         open.remove(name);
         let c_name = std::ffi::CString::new(name).map_err(|_| Errno::INVAL)?;
         if records.is_empty() {

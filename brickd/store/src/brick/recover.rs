@@ -10,7 +10,6 @@ use super::apply::{FREE_PREFIX, PENDING_PREFIX};
 use super::ballast::BallastUse;
 use super::handle::each_entry;
 use super::inner::{Inner, is_full};
-use super::inode_cache::lock;
 use super::read::gfid_of_name;
 use super::{dirty_spans, durable};
 
@@ -52,7 +51,9 @@ impl Inner {
             self.sync_disk()?;
             let private = self.private.as_fd();
             self.retry_with_ballast(BallastUse::Metadata, || {
-                lock(&self.state).set_root_handle(private, root_handle.clone())
+                self.state
+                    .lock()
+                    .set_root_handle(private, root_handle.clone())
             })?;
         }
         Ok(())

@@ -7,6 +7,7 @@
 use std::os::fd::AsFd;
 
 use mortar_common::Gfid;
+use mortar_common::destruction::Site;
 use mortar_proto::data::Time;
 use rustix::fs::{AtFlags, Mode};
 use rustix::io::Errno;
@@ -15,7 +16,6 @@ use super::disk_format::HandleName;
 use super::durable::OPEN_DIR;
 use super::handle::{each_entry, millis};
 use super::inner::Inner;
-use super::inode_cache::lock;
 use super::read::gfid_of_name;
 use super::recover::names_in;
 
@@ -37,7 +37,7 @@ impl Inner {
             _ => FOREGROUND_HANDLES_MAX,
         };
         match self.find_leaks(synced_ms, handles_max) {
-            Err(Errno::TOOBIG) => *lock(&self.pending_sweep) = Some(synced_ms),
+            Err(Errno::TOOBIG) => *self.pending_sweep.lock() = Some(synced_ms),
             leaks => self.free_leaks(&leaks?)?,
         }
         let mut orphans = self.orphans()?.into_iter();
@@ -46,7 +46,7 @@ impl Inner {
 
     /// Completes a sweep that [`Inner::begin_sweep`] has deferred.
     pub(super) fn finish_sweep(&self) {
-        let Some(synced_ms) = *lock(&self.pending_sweep) else {
+        let Some(synced_ms) = *self.pending_sweep.lock() else {
             return;
         };
         let swept = self.find_leaks(synced_ms, usize::MAX).and_then(|leaks| {
@@ -60,12 +60,12 @@ impl Inner {
             let error = self.error(error, || "freeing files after a crash".to_owned());
             tracing::warn!(brick = %self.path.display(), %error, "brick recovery is incomplete; 'mortar volume check' lists leaked files");
         }
-        *lock(&self.pending_sweep) = None;
+        *self.pending_sweep.lock() = None;
     }
 
     /// Returns whether files that a crash has leaked may still exist.
     pub(super) fn is_sweep_pending(&self) -> bool {
-        lock(&self.pending_sweep).is_some()
+        self.pending_sweep.lock().is_some()
     }
 
     /// Turns `gfid` into an orphan if the pending sweep would free it, so that a heal can reuse it.
@@ -114,6 +114,7 @@ impl Inner {
                 // A retried create or a heal may have given it an entry meanwhile.
                 let in_transition = self.link_locks.of(gfid);
                 if self.lacks_entry_locked(gfid, &in_transition)? {
+                    Site::LeakedFile.record(gfid);
                     rustix::fs::unlinkat(self.handle.as_fd(), name.c_str(), AtFlags::empty())?;
                     self.inode_cache.remove(gfid);
                 }

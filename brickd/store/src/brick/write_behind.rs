@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use mortar_sys::Mutex;
 
 use super::durable;
 use super::inner::Inner;
-use super::inode_cache::lock;
 
 /// Sequential bytes written before writeback is started.
 const CHUNK_BYTES: u64 = 8 << 20;
@@ -63,7 +64,7 @@ impl Inner {
         len: u64,
     ) {
         if stream.record_write(offset, len) {
-            let mut waiting = lock(&self.write_behind.waiting);
+            let mut waiting = self.write_behind.waiting.lock();
             if waiting.len() < QUEUE_MAX {
                 waiting.push_back(Arc::clone(fd));
                 self.tasks.write_behind.schedule(Duration::ZERO);
@@ -73,7 +74,7 @@ impl Inner {
 
     /// Starts writeback of the queued files. A slow disk can block the call.
     pub(super) fn start_due_writebacks(&self) {
-        let next = || lock(&self.write_behind.waiting).pop_front();
+        let next = || self.write_behind.waiting.lock().pop_front();
         while let Some(fd) = next().filter(|_| !self.is_stopped()) {
             durable::start_writeback(&fd);
         }

@@ -227,7 +227,7 @@ fn is_hidden(name: &[u8]) -> bool {
     is_brick_xattr(name) || is_host_label(name)
 }
 
-fn presence_of(list: &[u8]) -> u32 {
+pub(crate) fn presence_of(list: &[u8]) -> u32 {
     let mut bits = 0;
     for name in names(list).filter(|name| !is_hidden(name)) {
         let bit = if name.starts_with(b"user.") {

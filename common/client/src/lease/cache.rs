@@ -5,15 +5,16 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use foldhash::{HashMap, HashSet};
 use mortar_common::Gfid;
 use mortar_proto::data::{
     LeaseReply, LeaseRequest, LeaseStatus, Object, ReadDir, ReadDirPage, Recall, RecallCause,
 };
+use mortar_proto::lease::facts::{Binding, Fact, Target};
+use mortar_proto::lease::{KeyKind, LeaseKey, TERM_MS};
+use mortar_sys::{HashMap, HashSet};
 
 use super::directory::Directory;
-use super::facts::{Binding, Fact, Target, is_directory};
-use super::{KernelDentry, KernelView, KeyKind, LeaseKey, LocalOpenId, LocalOpens, TERM_MS};
+use super::{KernelDentry, KernelView, LocalOpenId, LocalOpens};
 
 /// Number of recalls remembered. A reply that more have overtaken grants nothing.
 const RECALLS_KEPT: usize = 256;
@@ -223,7 +224,7 @@ impl LeaseCache {
                 let scope = LeaseKey::object(gfid).scope;
                 self.writable
                     .extend(is_granted(LeaseKey::write(gfid)).then_some(scope));
-                let is_exact = !is_directory(object) || is_granted(LeaseKey::entries(gfid));
+                let is_exact = !object.is_dir() || is_granted(LeaseKey::entries(gfid));
                 let is_older = |known: &Attributes| object.attr_counter < known.object.attr_counter;
                 if is_exact || !self.objects.get(&scope).is_some_and(|it| is_older(it)) {
                     let expires_ms = (!is_exact).then_some(sent_ms + TERM_MS);
@@ -334,7 +335,7 @@ impl LeaseCache {
 
     /// Opens the regular file `gfid` for reading without a request, if that is possible.
     pub fn open(&mut self, gfid: Gfid, now_ms: u64) -> Option<(LocalOpenId, Object)> {
-        let is_linked_file = |it: &&Object| it.mode & libc::S_IFMT == libc::S_IFREG && it.nlink > 0;
+        let is_linked_file = |it: &&Object| it.is_file() && it.nlink > 0;
         let object = *self
             .attributes(gfid, DirTimes::Exact, now_ms)
             .filter(is_linked_file)?;

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use foldhash::{HashMap, HashSet};
 use mortar_common::Gfid;
 use mortar_common::placement::name_hash;
 use mortar_proto::data::{DirEntry, ReadDir, ReadDirPage};
-
-use super::LeaseKey;
-use super::facts::Target;
+use mortar_proto::lease::LeaseKey;
+use mortar_proto::lease::facts::Target;
+use mortar_sys::{HashMap, HashSet};
 
 /// Maximum number of names in an unknown state. With more, the listing is given up.
 const UNKNOWN_MAX: usize = 1024;

@@ -8,12 +8,11 @@
 //!   Only the timeout ends that deadlock. So the kernel caches no dentries in a *shared* directory:
 //!   one that another mount has changed recently.
 
-use foldhash::HashMap;
 use mortar_common::Gfid;
 use mortar_proto::data::{Recall, RecallCause};
-
-use super::facts::Target;
-use super::{KeyKind, LeaseKey};
+use mortar_proto::lease::facts::Target;
+use mortar_proto::lease::{KeyKind, LeaseKey};
+use mortar_sys::HashMap;
 
 /// Allows for the delay of a FUSE reply, and for the kernel's rounding of timeouts to its tick.
 const TIMEOUT_SLACK_MS: u64 = 25;

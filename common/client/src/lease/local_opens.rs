@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 
 use mortar_common::Gfid;
-
-use super::LeaseKey;
+use mortar_proto::lease::LeaseKey;
 
 /// Maximum number of unregistered opens. Further opens are sent to the primary.
 const OPENS_MAX: usize = 256;

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
+use mortar_proto::Requester;
 use mortar_proto::data::{Caller, Op, Reply, ReplyStatus, Request, Result as OpResult, SplitWork};
+use mortar_sys::now_ms;
 
 use super::incarnation::{IncarnationNumber, SessionIncarnation, SlotGuard};
 use super::route::BrickSearch;
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
 use crate::connection::ConnectionError;
-use crate::lease::now_ms;
 use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client retries after access is denied, before it returns EACCES.
@@ -35,16 +36,6 @@ pub enum Idempotency {
     Overwrites,
     /// Not idempotent: it creates, removes, renames or appends. Never retried in a new session.
     NonIdempotent,
-}
-
-/// The kind of sender of a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Requester {
-    /// An ordinary client.
-    #[default]
-    Client,
-    /// Another replica set of the volume, which may access objects that are hidden from clients.
-    ReplicaSet,
 }
 
 /// A condition that is checked before a call is first sent, and again before it is retried in a new
@@ -117,7 +108,7 @@ impl CallReply {
         CallReply {
             results,
             payload: Bytes::new(),
-            sent_at: Instant::now(),
+            sent_at: mortar_sys::now(),
             set: SetIndex::default(),
             incarnation: IncarnationNumber::default(),
             sole_client: false,
@@ -323,7 +314,7 @@ impl Session {
             request.epoch = self.route.served_epoch();
             request.changed_in = self.caches.changed_in();
             let ticket = self.stamp_lease(request);
-            let sent_at = Instant::now();
+            let sent_at = mortar_sys::now();
             let keep_waiting = || {
                 !self.route.should_abandon(brick.brick, version, sent_at)
                     && self.check_wait(waiting).is_ok()
@@ -473,7 +464,7 @@ impl Session {
             connection,
             brick: brick.clone(),
             session: incarnation.id(),
-            used_at: Instant::now(),
+            used_at: mortar_sys::now(),
         });
         Ok(answer)
     }
@@ -547,7 +538,7 @@ impl Attempts {
     /// Records that a brick denied access, and returns whether denials have lasted long enough to
     /// be final. A host that has just started may not yet know the source addresses of its peers.
     fn is_denial_final(&mut self) -> bool {
-        let since = *self.denied_since.get_or_insert_with(Instant::now);
+        let since = *self.denied_since.get_or_insert_with(mortar_sys::now);
         since.elapsed() >= ACCESS_DENIED_GRACE
     }
 }

@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::{Caller, KeepAlive, Op, ReplyStatus, Request, op, result};
+use mortar_sys::now_ms;
 
 use super::{Session, WaitPolicy};
 use crate::connection::Connection;
-use crate::lease::{KernelTask, OpenFilter, now_ms};
+use crate::lease::{KernelTask, OpenFilter};
 use crate::view::BrickAddress;
 
 /// How long the primary may hold the long poll. Must be shorter than the relay timeout.
@@ -64,8 +65,9 @@ impl Poller {
             return;
         }
         let (session, handler) = (session.clone(), handler.clone());
-        let thread = std::thread::Builder::new().name("callbacks".to_owned());
-        if let Err(error) = thread.spawn(move || run_callback_channel(&session, &*handler)) {
+        if let Err(error) = mortar_sys::spawn("callbacks", move || {
+            run_callback_channel(&session, &*handler)
+        }) {
             tracing::warn!("cannot spawn the thread that receives callbacks; will retry: {error}");
             self.is_running.store(false, Ordering::SeqCst);
         }
@@ -156,7 +158,7 @@ impl Session {
 
 fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
     let (mut channel, mut answered) = (None, CallbackResponse::default());
-    let (started, mut backoff) = (Instant::now(), OPENING_POLL_INTERVAL);
+    let (started, mut backoff) = (mortar_sys::now(), OPENING_POLL_INTERVAL);
     while let Some(session) = weak.upgrade().filter(|session| !session.is_closing()) {
         if session.view.is_retired(session.set) || session.callbacks.stops() {
             return;
@@ -171,13 +173,13 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
             session.route.sleep(delay);
             continue;
         }
-        let (began, route_version) = (Instant::now(), session.route.version());
+        let (began, route_version) = (mortar_sys::now(), session.route.version());
         let sent = session.lease_cache().ticket(now_ms()).request;
         let polled = poll_callback(&session, &mut channel, answered);
         session.complete_recalls(handler);
         // Registering waits for the change, which waits for `dropped`. So that is acknowledged first.
         if polled.is_some() && sent.settled < sent.dropped {
-            let waiting = WaitPolicy::until(Instant::now() + REPLY_TIMEOUT);
+            let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT);
             // After a failure, the next poll returns at once.
             let _ = session.register_local_opens(OpenFilter::Due, &waiting);
         }
@@ -224,12 +226,12 @@ fn poll_callback(
         .iter()
         .find(|brick| Some(brick.brick) == primary)?;
     let session_id = session.incarnation().id();
-    let deadline = Instant::now() + REPLY_TIMEOUT;
+    let deadline = mortar_sys::now() + REPLY_TIMEOUT;
     let is_current = |channel: &CallbackConnection| {
         channel.session_id == session_id && channel.to.brick == to.brick
     };
     if !channel.as_ref().is_some_and(is_current) {
-        let should_cancel = || Instant::now() >= deadline || session.is_closing();
+        let should_cancel = || mortar_sys::now() >= deadline || session.is_closing();
         *channel = Some(CallbackConnection {
             to: to.clone(),
             session_id,
@@ -254,7 +256,7 @@ fn poll_callback(
     };
     // Also stop waiting when the client learns of a new primary.
     let should_cancel = || {
-        Instant::now() >= deadline
+        mortar_sys::now() >= deadline
             || session.is_closing()
             || session.route.primary_and_silence().0 != Some(to.brick)
     };
@@ -278,12 +280,12 @@ fn poll_callback(
 
 /// Ends early if the primary changes.
 fn pause(session: &Session, until: Instant, route_version: u64) {
-    while Instant::now() < until
+    while mortar_sys::now() < until
         && !session.is_closing()
         && session.route.version() == route_version
     {
         session
             .route
-            .sleep(until.saturating_duration_since(Instant::now()));
+            .sleep(until.saturating_duration_since(mortar_sys::now()));
     }
 }

@@ -1,7 +1,6 @@
 //! Opens a session's connections to bricks and pools the idle ones.
 
-use std::sync::PoisonError;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{IdleConnection, Session};
 use crate::connection::{Connection, ConnectionError};
@@ -78,7 +77,7 @@ impl Session {
     /// has closed are discarded, because a request sent on one would wrongly count as possibly
     /// executed.
     pub(super) fn take_idle(&self, brick: &BrickAddress, session: u64) -> Option<IdleConnection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         loop {
             let at = idle
                 .iter()
@@ -91,8 +90,8 @@ impl Session {
     }
 
     pub(super) fn keep_idle(&self, mut one: IdleConnection) {
-        one.used_at = Instant::now();
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        one.used_at = mortar_sys::now();
+        let mut idle = self.idle.lock();
         if idle.len() >= IDLE_CONNECTIONS_MAX {
             idle.remove(0);
         }
@@ -100,7 +99,7 @@ impl Session {
     }
 
     pub(super) fn close_unused_connections(&self) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let unused = idle.extract_if(.., |one| one.used_at.elapsed() >= IDLE_TIMEOUT);
         let unused: Vec<IdleConnection> = unused.collect();
         drop(idle);
@@ -108,7 +107,7 @@ impl Session {
     }
 
     pub(super) fn drop_idle(&self, brick: &BrickAddress) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         idle.retain(|one| one.brick != *brick);
     }
 }

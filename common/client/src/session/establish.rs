@@ -2,8 +2,8 @@
 //! re-registers the files that the old one had open.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, TryLockError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use mortar_common::FsError;
 use mortar_proto::INTER_SET_MOUNT_POINT;
@@ -123,10 +123,8 @@ impl Session {
     ) -> Result<(), FsError> {
         // Poll instead of blocking on the mutex, so that a killed caller can return.
         let _one = loop {
-            match self.renewal.try_lock() {
-                Ok(one) => break one,
-                Err(TryLockError::Poisoned(poisoned)) => break poisoned.into_inner(),
-                Err(TryLockError::WouldBlock) => {}
+            if let Some(one) = self.renewal.try_lock() {
+                break one;
             }
             self.check_wait(waiting)?;
             self.route.sleep(RENEWAL_POLL_INTERVAL);
@@ -139,7 +137,7 @@ impl Session {
         if self.close_started.load(Ordering::Acquire) {
             return Err(FsError::NotConnected);
         }
-        self.lease_cache().reset(crate::lease::now_ms());
+        self.lease_cache().reset(mortar_sys::now_ms());
         let lost = self.open_state.lose_locks(old.number());
         if let Some(callback) = self.on_lost_locks.get() {
             (callback.0)(&lost.files);
@@ -162,10 +160,7 @@ impl Session {
         }
         self.log_renewal(old, &incarnation, lost.locks);
         self.set_incarnation(incarnation);
-        self.idle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
+        self.idle.lock().clear();
         Ok(())
     }
 
@@ -211,7 +206,7 @@ pub(super) fn open_when_serving(weak: &Weak<Session>) {
         else {
             return;
         };
-        let waiting = WaitPolicy::until(Instant::now() + OPEN_ATTEMPT_TIMEOUT);
+        let waiting = WaitPolicy::until(mortar_sys::now() + OPEN_ATTEMPT_TIMEOUT);
         match session.establish(&waiting) {
             Ok(incarnation) => {
                 session.set_incarnation(incarnation);

@@ -6,13 +6,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::channel::mpsc;
 use mortar_common::BrickId;
 use mortar_proto::control::clients_client::ClientsClient;
 use mortar_proto::control::{Heartbeat, HeartbeatReply, SessionHeartbeat, SessionReport, Standing};
+use mortar_sys::{Mutex, now_ms};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -23,7 +24,6 @@ use super::Session;
 use super::keepalive::LatencyReports;
 use super::liveness::{Activity, Beat};
 use crate::connection::client_hello;
-use crate::lease::now_ms;
 use crate::view::{BrickAddress, Channels, Host, SetView};
 
 /// Interval between the heartbeats of a mount that is busy or misses a renewal.
@@ -54,7 +54,7 @@ impl Heartbeats {
             is_first = true;
             Arc::default()
         });
-        lock(&this.sessions).push(Arc::downgrade(session));
+        this.sessions.lock().push(Arc::downgrade(session));
         if is_first {
             session
                 .view
@@ -64,13 +64,13 @@ impl Heartbeats {
 
     /// Returns whether any brick of `set` is on a host that knows no heartbeats.
     pub(super) fn has_old_host(&self, set: &SetView) -> bool {
-        let old = lock(&self.old_hosts);
+        let old = self.old_hosts.lock();
         !old.is_empty() && set.bricks.iter().any(|it| old.contains(&host_of(it)))
     }
 
     /// The result must not be held over an await, because it keeps the mount's threads alive.
     fn sessions(&self) -> Vec<Arc<Session>> {
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = self.sessions.lock();
         sessions.retain(|it| it.strong_count() > 0);
         let sessions = sessions.iter().filter_map(Weak::upgrade);
         sessions.filter(|it| !it.is_closing()).collect()
@@ -139,7 +139,7 @@ impl Heartbeats {
             // An older release that restricts administration denies unknown methods.
             let delay = match ended.code() {
                 Code::Unimplemented | Code::PermissionDenied => {
-                    lock(&self.old_hosts).insert(host.clone());
+                    self.old_hosts.lock().insert(host.clone());
                     OLD_RELEASE_RETRY_DELAY
                 }
                 _ => INTERVAL,
@@ -162,7 +162,7 @@ impl Heartbeats {
             .keep_alive(outgoing)
             .await?
             .into_inner();
-        lock(&self.old_hosts).remove(host);
+        self.old_hosts.lock().remove(host);
         loop {
             let reply = self.next_reply(&mut replies).await?;
             for (sent, report) in sessions.iter().zip(&reply.sessions) {
@@ -286,10 +286,6 @@ impl SentSession {
             session.start_keepalives_if_needed();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn closed() -> Status {

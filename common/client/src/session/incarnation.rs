@@ -2,12 +2,13 @@
 //! incarnation has a new id.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mortar_common::{FsError, SessionId, Signal};
+use mortar_common::{FsError, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::SlotSeq;
+use mortar_sys::{Mutex, Signal};
 
 /// Delay before reusing a slot whose request was abandoned without a reply. That request may still
 /// arrive.
@@ -81,7 +82,7 @@ impl SessionIncarnation {
     /// Returns the requests that this client abandoned without a reply. The next modifying request
     /// asks the primary to cancel them, so that they cannot arrive late and overwrite its change.
     pub fn to_cancel(&self) -> Vec<SlotSeq> {
-        let slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.slots.lock();
         slots.to_cancel.clone()
     }
 
@@ -89,7 +90,7 @@ impl SessionIncarnation {
     /// primary has cancelled them.
     pub fn confirm_cancelled(&self, requests: &[SlotSeq]) {
         if !requests.is_empty() {
-            let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slots = self.slots.lock();
             slots.to_cancel.retain(|it| !requests.contains(it));
         }
     }
@@ -100,7 +101,7 @@ impl SessionIncarnation {
         self: &Arc<Self>,
         may_wait: impl Fn() -> Result<(), FsError>,
     ) -> Result<SlotGuard, FsError> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         loop {
             if let Some((slot, seq)) = slots.take() {
                 return Ok(SlotGuard {
@@ -154,16 +155,12 @@ impl SlotGuard {
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        let mut slots = self
-            .incarnation
-            .slots
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.incarnation.slots.lock();
         if self.answered {
             slots.free.push(self.slot);
         } else {
             let (slot, seq) = self.number();
-            slots.abandoned.push_back((Instant::now(), slot));
+            slots.abandoned.push_back((mortar_sys::now(), slot));
             slots.to_cancel.retain(|it| it.slot != slot);
             slots.to_cancel.push(SlotSeq { slot, seq });
         }

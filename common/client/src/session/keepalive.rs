@@ -2,18 +2,18 @@
 //! this client is alive and which brick it considers primary. The replies let the client find the
 //! successor of a hung primary. Unlike heartbeats, keepalives can be relayed.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::BrickId;
 use mortar_proto::data::{Caller, KeepAlive, Op, OperationTimes, ReplyStatus, Request, op};
+use mortar_sys::{Mutex, MutexGuard, now_ms};
 
 use super::call::EndReason;
 use super::liveness::Activity;
 use super::route::PRIMARY_SUSPECT_MS;
 use super::{Session, WaitPolicy};
 use crate::connection::Connection;
-use crate::lease::now_ms;
 use crate::view::{BrickAddress, SetView};
 
 /// Keepalive interval. A session expires after about 8 s of silence, so seven keepalives may be
@@ -32,7 +32,7 @@ pub struct Threads(Mutex<Vec<BrickId>>);
 
 impl Threads {
     fn lock(&self) -> MutexGuard<'_, Vec<BrickId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -82,14 +82,12 @@ impl Session {
                 continue;
             }
             let weak = Arc::downgrade(self);
-            let spawned = std::thread::Builder::new()
-                .name("keepalive".to_owned())
-                .spawn(move || {
-                    keepalive_loop(&weak, brick);
-                    if let Some(session) = weak.upgrade() {
-                        session.keepalives.lock().retain(|it| *it != brick);
-                    }
-                });
+            let spawned = mortar_sys::spawn("keepalive", move || {
+                keepalive_loop(&weak, brick);
+                if let Some(session) = weak.upgrade() {
+                    session.keepalives.lock().retain(|it| *it != brick);
+                }
+            });
             match spawned {
                 Ok(_) => running.push(brick),
                 Err(error) => tracing::error!("cannot spawn a keepalive thread: {error}"),
@@ -115,7 +113,7 @@ impl Session {
             if reports.0.as_ref().is_none_or(|it| it.1 != times) {
                 keepalive.times.clone_from(&times);
             }
-            reports.0 = Some((Instant::now(), times));
+            reports.0 = Some((mortar_sys::now(), times));
         }
         keepalive
     }
@@ -136,7 +134,7 @@ fn keepalive_loop(weak: &Weak<Session>, brick: BrickId) {
         let Some(address) = set.bricks.iter().find(|address| address.brick == brick) else {
             return;
         };
-        let began = Instant::now();
+        let began = mortar_sys::now();
         connection = send_keepalive(&session, &set, address, connection, &mut reports);
         let (_, silent_ms) = session.route.primary_and_silence();
         let interval = if silent_ms > PRIMARY_SUSPECT_MS {
@@ -167,8 +165,8 @@ fn send_keepalive(
     reports: &mut LatencyReports,
 ) -> Option<(u64, Connection)> {
     let incarnation = session.incarnation();
-    let connect_deadline = Instant::now() + REPLY_TIMEOUT * 3;
-    let should_cancel = || Instant::now() >= connect_deadline || session.is_closing();
+    let connect_deadline = mortar_sys::now() + REPLY_TIMEOUT * 3;
+    let should_cancel = || mortar_sys::now() >= connect_deadline || session.is_closing();
     let connection = connection.filter(|(of, _)| *of == incarnation.id());
     let mut connection = match session.try_connect_direct(&set.volume, address, incarnation.id()) {
         Some(direct) => direct,
@@ -192,8 +190,8 @@ fn send_keepalive(
     };
     // Recalls are left to the callback channel.
     session.stamp_lease(&mut request);
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    let should_cancel = || Instant::now() >= deadline || session.is_closing();
+    let deadline = mortar_sys::now() + REPLY_TIMEOUT;
+    let should_cancel = || mortar_sys::now() >= deadline || session.is_closing();
     let (reply, _) = connection.exchange(&request, &[], &should_cancel).ok()?;
     match reply.status() {
         ReplyStatus::ReplyOk => {
@@ -215,7 +213,7 @@ fn send_keepalive(
                 ReplyStatus::ReplyFenced => EndReason::Expired,
                 _ => EndReason::UnknownSession,
             };
-            let waiting = WaitPolicy::until(Instant::now() + REPLY_TIMEOUT * 5);
+            let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT * 5);
             if let Err(error) = session.renew(&incarnation, end, &waiting) {
                 tracing::debug!("keepalive: cannot reopen the lost session yet: {error}");
             }

@@ -1,14 +1,15 @@
 //! Connects a session to its [`LeaseCache`], and registers local opens at the primary.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Op, Open, Reply, Request, op};
+use mortar_proto::lease::facts::facts_of;
+use mortar_sys::{MutexGuard, now_ms};
 
 use super::open_state::Registration;
 use super::{Call, Idempotency, Session, WaitPolicy};
-use crate::lease::facts::facts_of;
-use crate::lease::{LeaseCache, LocalOpenId, OpenFilter, Ticket, now_ms};
+use crate::lease::{LeaseCache, LocalOpenId, OpenFilter, Ticket};
 
 /// What limits the lifetime of a client's cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,9 +42,7 @@ impl Drop for Changing<'_> {
 impl Session {
     /// Locks the cache. The guard must not be held while waiting.
     pub fn lease_cache(&self) -> MutexGuard<'_, LeaseCache> {
-        self.lease_cache
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.lease_cache.lock()
     }
 
     /// Like [`Session::lease_cache`], but returns `None` if the mount or the pool uses no leases.
@@ -99,7 +98,7 @@ impl Session {
             (Idempotency::Read | Idempotency::Repeatable, _) | (_, None) => return Ok(None),
             (_, Some(op::Op::Unlink(unlink))) => (unlink.gfid, true),
             (_, Some(op::Op::Rename(_))) => (None, true),
-            (_, Some(op)) => (crate::routing_target(op), false),
+            (_, Some(op)) => (mortar_proto::routing_target(op), false),
         };
         self.lease_cache().opens.begin_change(file);
         let changing = Changing(self, file);

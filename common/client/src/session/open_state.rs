@@ -10,18 +10,18 @@ mod suspects;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use foldhash::HashMap;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, Signal};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{LockKind, Op, Open, op};
+use mortar_sys::{HashMap, Mutex, MutexGuard, Signal};
 
 use super::incarnation::IncarnationNumber;
-
 use homes::Announcement;
+
 pub use homes::{OpenAtTarget, Transfer};
 pub use suspects::{Suspect, Suspects};
 
@@ -205,7 +205,7 @@ impl OpenState {
             if held.stage == Stage::Unregistered {
                 state.held.remove(&gfid);
             } else {
-                held.idle_since = Some(Instant::now());
+                held.idle_since = Some(mortar_sys::now());
                 self.table.changed.notify_all();
             }
         }
@@ -474,7 +474,7 @@ impl OpenTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -523,7 +523,7 @@ impl OpenObject {
     fn releasable(&self) -> bool {
         let is_awaited = self
             .open_expected_until
-            .is_some_and(|it| Instant::now() < it);
+            .is_some_and(|it| mortar_sys::now() < it);
         self.handles == 0 && self.stage == Stage::Registered && !is_awaited
     }
 }

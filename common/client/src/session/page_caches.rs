@@ -9,10 +9,10 @@
 //! client's last change, and the primary replies whether it has the changes of that epoch.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
+use mortar_sys::{Mutex, MutexGuard};
 
 use super::{Idempotency, IncarnationNumber};
 
@@ -40,7 +40,7 @@ impl State {
     /// Records that the changes sent so far may be lost.
     fn record_loss(&mut self) {
         self.losses += 1;
-        self.last_loss = Some(Instant::now());
+        self.last_loss = Some(mortar_sys::now());
     }
 }
 
@@ -136,7 +136,7 @@ impl PageCaches {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

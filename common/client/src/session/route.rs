@@ -2,11 +2,11 @@
 //! redirects and replies, and tries the other bricks in order when the primary fails.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
+use mortar_sys::{Mutex, Signal};
 
 use crate::view::{BrickAddress, SetView};
 
@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Route {
     state: Mutex<State>,
-    changed: Condvar,
+    changed: Signal,
     started: Instant,
     /// When a primary last replied, in ms since `started`, plus one; 0 = never.
     last_reply_ms: AtomicU64,
@@ -103,8 +103,8 @@ impl Default for Route {
     fn default() -> Self {
         Route {
             state: Mutex::default(),
-            changed: Condvar::new(),
-            started: Instant::now(),
+            changed: Signal::default(),
+            started: mortar_sys::now(),
             last_reply_ms: AtomicU64::new(0),
             last_denied_ms: AtomicU64::new(0),
             version: AtomicU64::new(0),
@@ -141,10 +141,7 @@ impl Route {
     /// round.
     pub fn back_off(&self, search: &mut BrickSearch) {
         let state = self.lock();
-        let _unlocked = self
-            .changed
-            .wait_timeout(state, search.backoff)
-            .unwrap_or_else(PoisonError::into_inner);
+        let _unlocked = self.changed.wait_timeout(state, search.backoff);
         search.failed.clear();
         search.rejection = None;
         search.backoff = (search.backoff * 3 / 2).min(BACKOFF_MAX);
@@ -247,7 +244,7 @@ impl Route {
         if state.relayed.iter().any(|relayed| relayed.brick == brick) {
             return false;
         }
-        let now = Instant::now();
+        let now = mortar_sys::now();
         state.relayed.push(RelayedBrick {
             brick,
             since: now,
@@ -275,7 +272,7 @@ impl Route {
         relayed.is_some_and(|relayed| {
             let is_time = relayed.last_direct_attempt.elapsed() >= DIRECT_RETRY_INTERVAL;
             if is_time {
-                relayed.last_direct_attempt = Instant::now();
+                relayed.last_direct_attempt = mortar_sys::now();
             }
             is_time
         })
@@ -316,10 +313,7 @@ impl Route {
     /// Sleeps until the routing state changes or `timeout` elapses.
     pub fn sleep(&self, timeout: Duration) {
         let state = self.lock();
-        let _unlocked = self
-            .changed
-            .wait_timeout(state, timeout)
-            .unwrap_or_else(PoisonError::into_inner);
+        let _unlocked = self.changed.wait_timeout(state, timeout);
     }
 
     fn set_primary(&self, state: &mut State, primary: BrickId, epoch: u64) {
@@ -331,8 +325,8 @@ impl Route {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> mortar_sys::MutexGuard<'_, State> {
+        self.state.lock()
     }
 }
 

@@ -1,10 +1,10 @@
 //! Timeouts and cancellation of blocked requests.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use mortar_common::FsError;
 use mortar_proto::data::Caller;
+use mortar_sys::Mutex;
 
 /// Minimum interval between checks of the calling process in `/proc`.
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,7 +46,7 @@ impl WaitPolicy {
     /// Creates a policy that waits until `timeout` elapses (forever if `None`) or the process
     /// `caller` is killed.
     pub fn of(caller: &Caller, timeout: Option<Duration>) -> Self {
-        let now = Instant::now();
+        let now = mortar_sys::now();
         WaitPolicy {
             deadline: timeout.map(|timeout| now + timeout),
             ends_when_down: false,
@@ -86,19 +86,13 @@ impl WaitPolicy {
     pub fn set_last_error(&self, problem: Option<&str>) {
         if self.deadline.is_some() {
             let problem = problem.map(str::to_owned);
-            *self
-                .last_error
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner) = problem;
+            *self.last_error.lock() = problem;
         }
     }
 
     /// Returns the last recorded reason why the request got no reply.
     pub fn last_error(&self) -> Option<String> {
-        self.last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.last_error.lock().clone()
     }
 
     /// Checks whether the request may keep waiting.
@@ -107,11 +101,11 @@ impl WaitPolicy {
     /// [`FsError::TimedOut`] after the deadline; [`FsError::Interrupted`] if the caller is being
     /// killed.
     pub fn check(&self) -> Result<(), FsError> {
-        let now = Instant::now();
+        let now = mortar_sys::now();
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             return Err(FsError::TimedOut);
         }
-        let mut caller = self.caller.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caller = self.caller.lock();
         match caller.is_dying(now, || caller_is_dying(self.pid)) {
             true => Err(FsError::Interrupted),
             false => Ok(()),
@@ -154,7 +148,7 @@ fn pending_signals(pid: u32) -> Option<SignalMasks> {
     if pid == 0 {
         return None;
     }
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let status = mortar_sys::status_of_thread(pid).ok()?;
     let mask = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         u64::from_str_radix(line.trim(), 16).ok()

@@ -1,12 +1,12 @@
 //! The control plane connections of a mount. The view and the heartbeats share one per host.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mortar_net::Dialer;
+use mortar_sys::{Mutex, MutexGuard};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{Host, ViewWatch};
@@ -54,7 +54,7 @@ impl Channels {
     /// busy with the failover.
     pub async fn stagger(&self) {
         if self.is_dormant.load(Ordering::Relaxed) {
-            let delay_ms = RandomState::new().hash_one(()) % STAGGER_MAX_MS;
+            let delay_ms = mortar_sys::random_below(STAGGER_MAX_MS);
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
     }
@@ -70,7 +70,7 @@ impl Channels {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Host, Weak<Channel>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

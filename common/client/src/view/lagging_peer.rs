@@ -3,11 +3,11 @@
 //! A peer that is partitioned from its pool still serves its last view. With that layout, the client
 //! would search the wrong replica sets and report existing files as missing.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mortar_common::FsError;
 
-use super::{Shared, ViewWatch, Volume, wait};
+use super::{Shared, ViewWatch, Volume};
 
 /// The time that a peer gets to send a layout that a brick has announced.
 const CATCH_UP: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ impl ViewWatch {
         layout_version: u64,
         check_wait: impl Fn() -> Result<(), FsError>,
     ) -> Result<(), FsError> {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         let is_behind = |volume: &Option<Volume>| match volume {
             Some(Volume::Present(volume)) => volume.layout_version < layout_version,
             Some(Volume::Absent) | None => false,
@@ -33,7 +33,7 @@ impl ViewWatch {
         loop {
             let mut state = self.shared.lock();
             if is_behind(&state.volume) {
-                state = wait(&self.shared.changed, state, POLL_INTERVAL);
+                state = self.shared.changed.wait_timeout(state, POLL_INTERVAL);
             }
             if !is_behind(&state.volume) {
                 return Ok(());

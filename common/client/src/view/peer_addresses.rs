@@ -1,10 +1,11 @@
 //! Finds a working address for each peer. The addresses that peers advertise may be unreachable
 //! from the client's network, whereas the bootstrap hosts given to the mount are known to work.
 
+use std::io;
 use std::time::Duration;
 
 use mortar_proto::control::Empty;
-use tokio::net::TcpStream;
+use mortar_sys::net::connect_async;
 
 use super::watch::{RESPONSE_TIMEOUT, connect};
 use super::{Host, Shared};
@@ -62,10 +63,15 @@ async fn peer_of(shared: &Shared, host: &Host) -> Option<u64> {
 /// Returns whether `host` responds to a TCP connect. A refused connection counts as reachable,
 /// since the refusal comes from the host itself.
 async fn is_reachable(host: &Host) -> bool {
-    let stream = TcpStream::connect((host.name.as_str(), host.port));
-    match tokio::time::timeout(REACH_TIMEOUT, stream).await {
+    let Ok(uri) = format!("http://{host}").parse() else {
+        return false;
+    };
+    match tokio::time::timeout(REACH_TIMEOUT, connect_async(uri, None)).await {
         Ok(Ok(_)) => true,
-        Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+        Ok(Err(error)) => {
+            let cause = error.source().and_then(|it| it.downcast_ref::<io::Error>());
+            cause.is_some_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+        }
         Err(_) => false,
     }
 }

@@ -29,7 +29,7 @@ pub(super) async fn follow(shared: &Shared, pool: &mut PoolClient<Channel>, sent
             && reply.get_ref().refusal.is_empty()
             && reply.get_ref().index == sent.index
         {
-            tracing::warn!("the registry was rolled back: using its older volume options");
+            tracing::warn!("the registry was rolled back: following its volume options");
             let mut state = shared.lock();
             state.newest = (sent.generation, sent.index);
             shared.publish(state, sent.clone());

@@ -21,9 +21,7 @@ impl ViewWatch {
         };
         let volume = volume.sets.first()?.volume.clone();
         let hosts = self.shared.lock().hosts.clone();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build();
+        let runtime = mortar_sys::runtime("cli", 0);
         let runtime = runtime
             .inspect_err(|error| {
                 tracing::error!("cannot query the peers for the root directory listing: {error}")

@@ -48,7 +48,7 @@ fn address_override_lasts_until_the_peer_advertises_a_new_address() {
     let shared = Shared {
         name: "v".to_owned(),
         state: Mutex::default(),
-        changed: Condvar::new(),
+        changed: Signal::default(),
         layout_overdue: tokio::sync::Notify::new(),
         root_squash: AtomicBool::new(false),
         channels: Arc::default(),
@@ -82,7 +82,7 @@ fn older_view_is_ignored() {
     let shared = Shared {
         name: "v".to_owned(),
         state: Mutex::default(),
-        changed: Condvar::new(),
+        changed: Signal::default(),
         layout_overdue: tokio::sync::Notify::new(),
         root_squash: AtomicBool::new(false),
         channels: Arc::default(),

@@ -5,13 +5,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use mortar_sys::net::{AsyncStream, connect_async};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tower::{BoxError, ServiceExt, service_fn};
+use tower::{BoxError, service_fn};
 
 use super::Dialer;
 use crate::tls::{self, Protocol};
@@ -21,27 +20,20 @@ use crate::tls::{self, Protocol};
 const DIAL_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A non-blocking connection, in plaintext or over TLS.
-pub trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for T {}
-
 impl Dialer {
     /// Returns a channel that connects on first use. It needs a tokio runtime context.
     pub fn lazy_channel(&self, endpoint: &Endpoint) -> Channel {
-        let (dialer, tcp) = (self.clone(), tcp_connector(endpoint));
+        let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());
         endpoint
             .clone()
             .connect_timeout(DIAL_TIMEOUT)
-            .connect_with_connector_lazy(service_fn(move |uri| {
-                dialer.clone().dial(tcp.clone(), uri)
-            }))
+            .connect_with_connector_lazy(service_fn(move |uri| dialer.clone().dial(uri, timeout)))
     }
 
     /// Returns a connected channel. The error is a message.
     pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, String> {
-        let (dialer, tcp) = (self.clone(), tcp_connector(endpoint));
-        let connector = service_fn(move |uri| dialer.clone().dial(tcp.clone(), uri));
+        let (dialer, timeout) = (self.clone(), endpoint.get_connect_timeout());
+        let connector = service_fn(move |uri| dialer.clone().dial(uri, timeout));
         endpoint
             .clone()
             .connect_timeout(DIAL_TIMEOUT)
@@ -52,10 +44,10 @@ impl Dialer {
 
     async fn dial(
         self,
-        tcp: HttpConnector,
         uri: Uri,
-    ) -> Result<TokioIo<Box<dyn AsyncSocket>>, BoxError> {
-        let tcp = tcp.oneshot(uri).await?.into_inner();
+        timeout: Option<Duration>,
+    ) -> Result<TokioIo<Box<dyn AsyncStream>>, BoxError> {
+        let tcp = connect_async(uri, timeout).await?;
         Ok(TokioIo::new(match self.config(Protocol::Grpc)? {
             Some(config) => {
                 let connected = TlsConnector::from(config).connect(tls::server_name(), tcp);
@@ -67,14 +59,6 @@ impl Dialer {
     }
 }
 
-/// It divides the timeout among a host's addresses.
-fn tcp_connector(endpoint: &Endpoint) -> HttpConnector {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(endpoint.get_connect_timeout());
-    connector
-}
-
 /// Returns the message of the innermost source of `error`. tonic's own is only "transport error".
 pub fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
@@ -82,7 +66,7 @@ pub fn root_cause(error: &dyn std::error::Error) -> String {
 
 /// A plaintext connection that sends nothing once its dialer is secured.
 struct Plaintext {
-    tcp: TcpStream,
+    tcp: Box<dyn AsyncStream>,
     dialer: Dialer,
 }
 

@@ -4,10 +4,10 @@
 //! keeps its records in order and is taken first.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
-use std::net::TcpStream;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use mortar_sys::Mutex;
+use mortar_sys::net::TcpStream;
 use rustls::Connection;
 
 use super::DeadlineReader;
@@ -74,13 +74,13 @@ impl Records {
     }
 
     pub(super) fn has_input(&self) -> bool {
-        !lock(&self.input).unread.is_empty() || !lock(&self.state).wants_read()
+        !self.input.lock().unread.is_empty() || !self.state.lock().wants_read()
     }
 
     pub(super) fn read(&self, tcp: &mut dyn Read, into: &mut [u8]) -> io::Result<usize> {
-        let Input { buffer, unread } = &mut *lock(&self.input);
+        let Input { buffer, unread } = &mut *self.input.lock();
         loop {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             while state.wants_read() && unread.start < unread.end {
                 unread.start += state.read_tls(&mut &buffer[unread.clone()])?;
                 state.process_new_packets().map_err(invalid)?;
@@ -102,9 +102,9 @@ impl Records {
     /// Reports bytes as written only once the kernel has their records. After a timeout, the next call
     /// continues with those records.
     pub(super) fn write(&self, mut tcp: &TcpStream, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        let output = &mut *lock(&self.output);
+        let output = &mut *self.output.lock();
         if output.records.is_empty() {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             output.plaintext_bytes = state.writer().write_vectored(parts)?;
             while state.wants_write() {
                 state.write_tls(&mut output.records)?;
@@ -123,8 +123,4 @@ impl Records {
 
 fn invalid(error: rustls::Error) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, error)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

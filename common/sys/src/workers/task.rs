@@ -1,10 +1,10 @@
 //! A job that its owner schedules repeatedly.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use mortar_common::Signal;
+use crate::{Mutex, MutexGuard, Signal};
 
 /// A job whose runs never overlap. Requests that arrive before a run starts share that run.
 #[derive(Clone, Default)]
@@ -35,7 +35,7 @@ impl Task {
     pub fn schedule(&self, delay: Duration) {
         if !std::mem::replace(&mut self.lock().is_scheduled, true) {
             let task = self.clone();
-            super::spawn_at(Instant::now() + delay, move || task.run());
+            super::spawn_at(crate::now() + delay, move || task.run());
         }
     }
 
@@ -65,7 +65,7 @@ impl Task {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 }
 

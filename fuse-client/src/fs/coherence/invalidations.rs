@@ -5,7 +5,8 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use crate::cache::NodeId;
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
@@ -94,7 +95,7 @@ pub trait KernelCache {
 #[derive(Default)]
 pub struct InvalidationQueue {
     state: Mutex<State>,
-    not_empty: Condvar,
+    not_empty: Signal,
 }
 
 #[derive(Default)]
@@ -182,10 +183,7 @@ impl InvalidationQueue {
                         Some(invalidation) => break invalidation,
                         None if state.stopped => return,
                         None => {
-                            state = self
-                                .not_empty
-                                .wait(state)
-                                .unwrap_or_else(PoisonError::into_inner);
+                            state = self.not_empty.wait(state);
                         }
                     }
                 }
@@ -219,7 +217,7 @@ impl InvalidationQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

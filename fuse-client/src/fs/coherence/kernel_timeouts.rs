@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mortar_client::lease::{KernelDentry, LeaseKey, TERM_MS, now_ms};
+use mortar_client::lease::KernelDentry;
 use mortar_client::session::Session;
 use mortar_common::Gfid;
 use mortar_proto::data::{Caller, Lookup, Object, op};
+use mortar_proto::lease::{LeaseKey, TERM_MS};
+use mortar_sys::now_ms;
 
 use crate::cache::Attrs;
 use crate::fs::{Fs, FsResult};
@@ -135,7 +137,7 @@ impl Fs {
         if let Ok(session) = self.session_of(old.parent) {
             session.lease_cache().kernel.mark_shared(&old, now_ms());
         }
-        std::thread::sleep(Duration::from_millis(
+        mortar_sys::sleep(Duration::from_millis(
             old.expired_ms().saturating_sub(now_ms()),
         ));
     }

@@ -2,12 +2,13 @@
 
 use std::time::Instant;
 
-use mortar_client::lease::facts::Target;
-use mortar_client::lease::{DirTimes, now_ms};
+use mortar_client::lease::DirTimes;
 use mortar_client::session::{CallReply, Session};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Lookup, Object, ReadDir, Result as OpResult, op, result};
+use mortar_proto::lease::facts::Target;
+use mortar_sys::now_ms;
 
 use crate::cache::{Attrs, NodeId};
 use crate::fs::{Fs, FsResult};
@@ -31,7 +32,7 @@ impl Fs {
             let sent_at = self.inodes.sent_at(node)?;
             return Some((self.inodes.unexpired_attrs(node)?.0, sent_at));
         }
-        let asked_at = Instant::now();
+        let asked_at = mortar_sys::now();
         Some((
             self.inodes
                 .update_attrs(&self.leased_object(set, gfid)?, asked_at)?,
@@ -50,7 +51,7 @@ impl Fs {
             return Some(Err(FsError::NotFound));
         };
         let set = SetIndex::from_home(target.home).unwrap_or_else(|| self.home_of(target.gfid));
-        let asked_at = Instant::now();
+        let asked_at = mortar_sys::now();
         let Some(object) = self.leased_object(set, target.gfid) else {
             // A new lookup costs no more for a local object, and locates one that may have migrated.
             let is_remote = |_: &_| set != self.home_of(parent);
@@ -98,7 +99,7 @@ pub(in crate::fs) fn leased_listing(session: &Session, ops: &[op::Op]) -> Option
     let (mut cache, now_ms) = (session.leased()?, now_ms());
     for op in ops {
         let directory =
-            *cache.attributes(mortar_client::routing_target(op)?, DirTimes::Exact, now_ms)?;
+            *cache.attributes(mortar_proto::routing_target(op)?, DirTimes::Exact, now_ms)?;
         let ok = match op {
             op::Op::Getattr(_) => None,
             op::Op::Readdir(page) => Some(result::Ok::Readdir(cache.page(page, now_ms)?)),

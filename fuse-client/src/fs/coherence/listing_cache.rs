@@ -5,8 +5,10 @@
 //! caches the attributes that came with it, so that applications find those in the kernel.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use mortar_sys::{Mutex, MutexGuard};
 
 use crate::cache::NodeId;
 
@@ -137,7 +139,7 @@ impl ListingCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Arc<CachedListing>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

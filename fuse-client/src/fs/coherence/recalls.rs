@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
-use mortar_client::lease::{KernelAction, KernelTask, now_ms};
+use mortar_client::lease::{KernelAction, KernelTask};
+use mortar_sys::now_ms;
 
 use crate::cache::NodeId;
 use crate::fs::Fs;
@@ -52,15 +53,13 @@ impl Fs {
             .get_or_init(|| Recalls { notifier, dentries })
             .notifier
             .clone();
-        std::thread::Builder::new()
-            .name("recalls".to_owned())
-            .spawn(move || {
-                for recall in queue.iter().filter(|it| now_ms() < it.expired_ms) {
-                    notifier.recall_dentry(recall.parent, &recall.name);
-                    // The waiter may have timed out.
-                    let _ = recall.done.send(());
-                }
-            })?;
+        mortar_sys::spawn("recalls", move || {
+            for recall in queue.iter().filter(|it| now_ms() < it.expired_ms) {
+                notifier.recall_dentry(recall.parent, &recall.name);
+                // The waiter may have timed out.
+                let _ = recall.done.send(());
+            }
+        })?;
         Ok(())
     }
 
@@ -78,7 +77,7 @@ impl Fs {
                     && self.inodes.gfid(node).is_ok()
                     && !left().is_zero()
                 {
-                    std::thread::sleep(RETRY_INTERVAL);
+                    mortar_sys::sleep(RETRY_INTERVAL);
                 }
             }
             KernelAction::InvalidateDentry(parent, name) => {
@@ -92,10 +91,10 @@ impl Fs {
                 if recalls.dentries.try_send(recall).is_err()
                     || finished.recv_timeout(left()).is_err()
                 {
-                    std::thread::sleep(left());
+                    mortar_sys::sleep(left());
                 }
             }
-            KernelAction::Wait => std::thread::sleep(left()),
+            KernelAction::Wait => mortar_sys::sleep(left()),
         }
     }
 }

@@ -9,6 +9,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Lookup};
 
 use crate::cache::NodeId;
+use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::{Fs, FsResult};
 
 /// Maximum number of components in a path. The kernel allows no longer paths.
@@ -24,10 +25,14 @@ impl Fs {
         if last.is_none_or(|attrs| attrs.file_type() != libc::S_IFDIR) {
             return FsError::Stale;
         }
-        if self.dir_retries.take_estale(caller.pid) {
+        if self
+            .retries
+            .take_estale(caller.pid, Cause::DeletedDirectory)
+        {
             return FsError::NotFound;
         }
-        self.dir_retries.record_estale(caller.pid);
+        self.retries
+            .record_estale(caller.pid, Cause::DeletedDirectory);
         FsError::Stale
     }
 
@@ -35,7 +40,8 @@ impl Fs {
     /// directory. The calling thread's next access to a deleted directory then counts as a first
     /// attempt and gets ESTALE, not ENOENT.
     pub fn clear_dir_retry(&self, caller: Caller) {
-        self.dir_retries.take_estale(caller.pid);
+        self.retries
+            .take_estale(caller.pid, Cause::DeletedDirectory);
     }
 
     /// Chooses the error for a lookup of `name` in a directory `parent` that another mount has
@@ -58,7 +64,11 @@ impl Fs {
         let mut names = vec![Box::from(name)];
         let mut directory = parent;
         while directory != NodeId::ROOT && names.len() < DEPTH_MAX {
-            let place = self.dir_locations.get(directory).ok_or(FsError::Stale)?;
+            let place = self
+                .names
+                .lock()
+                .location(directory)
+                .ok_or(FsError::Stale)?;
             names.push(place.name);
             directory = place.parent;
         }

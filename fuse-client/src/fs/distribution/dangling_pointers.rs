@@ -5,16 +5,16 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use mortar_client::session::CallReply;
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Object, Op, Time};
+use mortar_sys::{Mutex, MutexGuard};
 
 use crate::cache::NodeId;
 use crate::fs::Fs;
-use mortar_client::session::CallReply;
 
 /// The placeholder inodes. Each is kept until the kernel forgets it.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl Placeholders {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<NodeId, Object>> {
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.objects.lock()
     }
 }
 

@@ -9,10 +9,10 @@
 
 use mortar_client::session::CallReply;
 use mortar_client::session::open_state::OpenAtTarget;
-use mortar_client::{cached_dentry_target, routing_target};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object, Op, op};
+use mortar_proto::{cached_dentry_target, routing_target};
 
 use super::homes::{Presence, probe};
 use crate::fs::{Fs, FsResult, MIGRATIONS_FOLLOWED_MAX};

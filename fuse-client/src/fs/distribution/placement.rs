@@ -1,14 +1,15 @@
 //! Chooses the replica set for new objects in a distributed volume.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mortar_common::Gfid;
 use mortar_common::placement::policy::{NewKind, Placement, SetSelector, SetSpace};
 use mortar_common::placement::{Layout, SetIndex, Slot, name_hash, name_slot};
 use mortar_proto::data::Caller;
+use mortar_sys::{Mutex, MutexGuard};
 
 use crate::fs::Fs;
 
@@ -37,7 +38,7 @@ impl SetSpaceCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, SetSpaceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_full(&self, set: SetIndex) -> bool {
@@ -116,7 +117,7 @@ impl Fs {
         let set = self.home_of(file);
         let is_newly_full = !self.set_space.is_full(set);
         let mut state = self.set_space.lock();
-        state.full.insert(set, Instant::now());
+        state.full.insert(set, mortar_sys::now());
         if is_newly_full {
             state.space = None;
             tracing::info!(
@@ -139,7 +140,7 @@ impl Fs {
         self.set_space.written.store(0, Ordering::Relaxed);
         let space = sets.iter().filter_map(|set| self.query_set_space(*set));
         let space = Arc::new(SetSelector::new(space.collect()));
-        self.set_space.lock().space = Some((Instant::now(), sets, space.clone()));
+        self.set_space.lock().space = Some((mortar_sys::now(), sets, space.clone()));
         space
     }
 

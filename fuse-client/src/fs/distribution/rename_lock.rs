@@ -137,7 +137,7 @@ impl Fs {
     pub(in crate::fs) fn cached_ancestors(&self, mut dir: NodeId) -> FsResult<Vec<Ancestor>> {
         let mut path = Vec::new();
         while path.len() < ANCESTORS_MAX {
-            let Some(place) = self.dir_locations.get(dir) else {
+            let Some(place) = self.names.lock().location(dir) else {
                 return Ok(path);
             };
             path.push(Ancestor {

@@ -6,7 +6,7 @@
 //! writes to the old file would be lost. A missing entry may exist by now. So for files and missing
 //! entries the client waits for the root's replica set.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mortar_client::router::Router;
@@ -16,6 +16,7 @@ use mortar_proto::control::RootNames;
 use mortar_proto::data::{
     GetXattr, Lookup, Object, Op, ReadDir, ReadDirPage, Result as OpResult, op, result,
 };
+use mortar_sys::{Mutex, MutexGuard};
 
 use crate::fs::FsResult;
 
@@ -82,7 +83,7 @@ impl RootFallback {
             {
                 return;
             }
-            *known = Some((Instant::now(), None));
+            *known = Some((mortar_sys::now(), None));
         }
         let names = router.root_entries().map(Arc::new);
         if names.is_some() {
@@ -92,16 +93,16 @@ impl RootFallback {
                  in that set blocks until it is back"
             );
         }
-        *self.lock() = Some((Instant::now(), names));
+        *self.lock() = Some((mortar_sys::now(), names));
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<SnapshotQuery>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
 fn targets_root(op: &Op) -> bool {
-    op.op.as_ref().and_then(mortar_client::routing_target) == Some(Gfid::ROOT)
+    op.op.as_ref().and_then(mortar_proto::routing_target) == Some(Gfid::ROOT)
 }
 
 /// Answers the read operations `ops` from `names`, a snapshot of the root directory's entries.

@@ -3,15 +3,14 @@
 //! A handle notices only the losses of its replica set while it is open. This table outlives handles and
 //! migrations, so that fsync through any descriptor reports a loss that nobody has been told of.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use foldhash::HashMap;
-use mortar_client::routing_target;
 use mortar_client::session::{CallReply, Session};
 use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::op::Op;
+use mortar_proto::routing_target;
+use mortar_sys::{HashMap, Mutex, MutexGuard};
 
 use crate::fs::Fs;
 
@@ -65,7 +64,7 @@ impl UnsyncedChanges {
         let earlier = table.take(key);
         let span = Span {
             first_sent: earlier.map_or(sent_at, |it| it.first_sent.min(sent_at)),
-            last_replied: Instant::now(),
+            last_replied: mortar_sys::now(),
             was_dropped: earlier.is_some_and(|it| it.was_dropped),
         };
         table.put(key, span);
@@ -73,7 +72,7 @@ impl UnsyncedChanges {
 
     /// Records that buffered writes to `gfid`, which is stored in `set`, have been dropped.
     pub fn record_dropped(&self, gfid: Gfid, set: SetIndex) {
-        let (mut table, key, now) = (self.lock(), (gfid.ino(), set), Instant::now());
+        let (mut table, key, now) = (self.lock(), (gfid.ino(), set), mortar_sys::now());
         table.take(key);
         let span = Span {
             first_sent: now,
@@ -92,7 +91,7 @@ impl UnsyncedChanges {
     /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a
     /// successful fsync began. Returns whether the set may have lost some of them.
     pub fn settle(&self, gfid: Gfid, session: &Session, synced_from: Instant) -> bool {
-        let checked_at = Instant::now();
+        let checked_at = mortar_sys::now();
         let (losses, has_vanished) = (session.loss_count(), session.has_vanished());
         let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
         let Some(span) = table.take(key) else {
@@ -120,7 +119,7 @@ impl UnsyncedChanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, Generations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

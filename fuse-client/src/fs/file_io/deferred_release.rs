@@ -21,9 +21,7 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// thread also retries failed unlocks and registers local opens. It exits when `session` ends.
 pub fn spawn_release_thread(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
     let (fs, session) = (fs.clone(), Arc::downgrade(session));
-    std::thread::Builder::new()
-        .name("closer".to_owned())
-        .spawn(move || release_loop(&fs, &session))?;
+    mortar_sys::spawn("closer", move || release_loop(&fs, &session))?;
     Ok(())
 }
 
@@ -46,7 +44,7 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
         if !opens.wait_idle(SHUTDOWN_POLL_INTERVAL) {
             continue;
         }
-        std::thread::sleep(RELEASE_AFTER);
+        mortar_sys::sleep(RELEASE_AFTER);
         let Some(fs) = fs.upgrade() else { return };
         let gfids = opens.take_idle(RELEASE_OPS_MAX, RELEASE_AFTER);
         if gfids.is_empty() {

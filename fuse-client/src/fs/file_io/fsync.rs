@@ -20,11 +20,11 @@ impl Fs {
     pub fn fsync_file(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
         let file = self.handles.file(handle)?;
         let fsync = fsync_op(file.gfid, data_only);
-        let mut began = Instant::now();
+        let mut began = mortar_sys::now();
         let synced = match self.flush_and_sync(caller, file.gfid, fsync)? {
             true => file.check_locks(),
             false => {
-                began = Instant::now();
+                began = mortar_sys::now();
                 let ops = vec![op::Op::Fsync(fsync)];
                 self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable)
                     .and_then(|mut reply| reply.take(0).map(drop))
@@ -38,7 +38,7 @@ impl Fs {
     /// Flushes an open directory to stable storage on every in-sync replica. Fails once with EIO if
     /// unsynced changes may have been lost.
     pub fn fsync_dir(&self, caller: Caller, handle: u64, data_only: bool) -> FsResult<()> {
-        let (dir, began) = (self.handles.dir(handle)?, Instant::now());
+        let (dir, began) = (self.handles.dir(handle)?, mortar_sys::now());
         let fsync = op::Op::Fsync(fsync_op(dir.gfid, data_only));
         self.change_op(caller, fsync, Idempotency::Repeatable)?;
         self.check_losses(caller, dir.gfid, &dir.loss_tracker, began)

@@ -13,13 +13,14 @@
 
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use foldhash::HashMap;
+use mortar_client::session::{LocalOpen, LossCount};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
+use mortar_sys::{HashMap, Mutex, MutexGuard, RwLock};
 
 use crate::cache::NodeId;
 use crate::fs::metadata::dir::DirCursor;
@@ -27,7 +28,6 @@ use crate::fs::page_cache::eof_zero_ranges::EofZeroRanges;
 use crate::fs::page_cache::failed_direct_write::FailedWrite;
 use crate::fs::page_cache::range_changes::RangeChanges;
 use crate::fs::{FsResult, PageCacheMode};
-use mortar_client::session::{LocalOpen, LossCount};
 
 /// The state of an open file handle.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ impl DataLossTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, SeenLosses> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -219,10 +219,7 @@ impl File {
         data_counter: u64,
         ttl: Duration,
     ) -> Option<Bytes> {
-        let mut slot = self
-            .prefetched
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.prefetched.lock();
         let head = slot.as_ref()?;
         if head.data_counter != data_counter || head.sent_at.elapsed() > ttl {
             *slot = None;
@@ -241,14 +238,6 @@ impl File {
             *slot = None;
         }
         Some(bytes)
-    }
-
-    /// Discards the file data that was prefetched at open.
-    pub fn discard_prefetched(&self) {
-        *self
-            .prefetched
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
@@ -341,42 +330,46 @@ impl Handles {
     /// the last cached page.
     pub fn add_file(&self, file: File, size: u64) -> u64 {
         let handle = self.next();
-        let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.write();
         files.add(handle, file, size);
         handle
     }
 
     /// Returns the open file for `handle`, or fails with EBADF.
     pub fn file(&self, handle: u64) -> FsResult<Arc<File>> {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         let file = files.by_handle.get(&handle);
         file.cloned().ok_or(FsError::BadHandle)
     }
 
     /// Removes a file handle from the table and returns its state, if it existed.
     pub fn remove_file(&self, handle: u64) -> Option<Arc<File>> {
-        self.files
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(handle)
+        self.files.write().remove(handle)
     }
 
     /// Returns all open handles of the file `gfid`.
     pub fn files_of(&self, gfid: Gfid) -> Vec<Arc<File>> {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         let inode = files.by_object.get(&gfid);
         inode.map_or_else(Vec::new, |it| it.files.clone())
     }
 
+    /// Discards the data that the opens of `gfid` have prefetched.
+    pub fn discard_prefetched(&self, gfid: Gfid) {
+        for file in self.files_of(gfid) {
+            *file.prefetched.lock() = None;
+        }
+    }
+
     /// Returns whether the file `gfid` is open on this mount.
     pub fn is_open(&self, gfid: Gfid) -> bool {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         files.by_object.contains_key(&gfid)
     }
 
     /// Returns whether the file `gfid` is open for execution on this mount.
     pub fn is_executed(&self, gfid: Gfid) -> bool {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         let inode = files.by_object.get(&gfid);
         inode.is_some_and(|it| {
             let mut files = it.files.iter();
@@ -388,7 +381,7 @@ impl Handles {
     /// cache. A write that bypasses the page cache takes a snapshot before and after writing, to
     /// detect concurrent readers that may have cached the old data.
     pub fn readers(&self, gfid: Gfid) -> Readers {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         let Some(inode) = files.by_object.get(&gfid) else {
             return Readers::default();
         };
@@ -403,7 +396,7 @@ impl Handles {
     /// cached page with zeros from there, and writeback must not store that padding. Does nothing
     /// unless the file is open.
     pub fn record_truncate(&self, gfid: Gfid, size: u64) {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         if let Some(inode) = files.by_object.get(&gfid) {
             inode.eof_zeros.record_eof(size);
         }
@@ -414,7 +407,7 @@ impl Handles {
     /// writing those zeros over appended data. `thread` is the id of the thread that receives the
     /// reply. Does nothing unless the file is open.
     pub fn record_reported_size(&self, gfid: Gfid, size: u64, thread: u32) {
-        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        let files = self.files.read();
         if let Some(inode) = files.by_object.get(&gfid) {
             inode.eof_zeros.record_reported_size(size, thread);
         }
@@ -425,7 +418,7 @@ impl Handles {
         for file in self.files_of(gfid) {
             file.loss_tracker.lock().unreported = true;
         }
-        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        let dirs = self.dirs.read();
         for dir in dirs.values().filter(|dir| dir.gfid == gfid) {
             dir.loss_tracker.lock().unreported = true;
         }
@@ -434,23 +427,20 @@ impl Handles {
     /// Registers an open directory and returns its handle number.
     pub fn add_dir(&self, dir: Dir) -> u64 {
         let handle = self.next();
-        let mut dirs = self.dirs.write().unwrap_or_else(PoisonError::into_inner);
+        let mut dirs = self.dirs.write();
         dirs.insert(handle, Arc::new(dir));
         handle
     }
 
     /// Returns the open directory for `handle`, or fails with EBADF.
     pub fn dir(&self, handle: u64) -> FsResult<Arc<Dir>> {
-        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        let dirs = self.dirs.read();
         dirs.get(&handle).cloned().ok_or(FsError::BadHandle)
     }
 
     /// Removes a directory handle from the table.
     pub fn remove_dir(&self, handle: u64) {
-        self.dirs
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&handle);
+        self.dirs.write().remove(&handle);
     }
 
     fn next(&self) -> u64 {
@@ -511,7 +501,7 @@ mod tests {
         assert!(handles.files_of(Gfid::ROOT).is_empty());
         assert_eq!(handles.files_of(other).len(), 1);
         handles.remove_file(of_other);
-        let files = handles.files.read().unwrap();
+        let files = handles.files.read();
         assert!(files.by_handle.is_empty() && files.by_object.is_empty());
     }
 

@@ -1,20 +1,21 @@
 //! OPEN, FLUSH, RELEASE of files.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mortar_client::session::open_state::Registration;
+use mortar_client::session::{CallReply, Idempotency, Session};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, LockKind, Open, Read, ReleaseOwner, op, result};
+use mortar_sys::now_ms;
 
 use super::handles::{File, OpenPurpose, PrefetchedData};
 use crate::cache::{Attrs, NodeId, PageCacheState};
+use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::locking::lock_fence::NeededLocks;
 use crate::fs::{
     Fs, FsResult, KillSetId, is_unprivileged, may_have_been_applied, target_object, uninterruptible,
 };
 use crate::options::PageCache;
-use mortar_client::lease::now_ms;
-use mortar_client::session::open_state::Registration;
-use mortar_client::session::{CallReply, Idempotency, Session};
 
 /// Size of the largest file whose content is prefetched on open.
 const PREFETCH_BYTES_MAX: u32 = 64 << 10;
@@ -106,7 +107,7 @@ impl Fs {
         let waiting = session.wait_policy(&caller);
         let go_on = || session.check_wait(&waiting);
         let registration = session.open_state().begin_open(gfid, &go_on)?;
-        let asked_at = Instant::now();
+        let asked_at = mortar_sys::now();
         if flags & libc::O_ACCMODE == libc::O_RDONLY
             && !truncate
             && let Some((open, object)) = session.open_locally(gfid)
@@ -154,7 +155,7 @@ impl Fs {
             libc::O_RDONLY => NeededLocks::of(&[], effect),
             _ => NeededLocks::OfProcess(&[]),
         };
-        let session_losses = self.path_retries.session_losses();
+        let session_losses = self.retries.session_losses();
         let reply = self.send_ops_fenced(needs, caller, ops, &[], effect);
         let reply = reply.and_then(|mut reply| {
             let object = reply
@@ -192,7 +193,7 @@ impl Fs {
         gfid: Gfid,
         session_losses: u64,
     ) -> FsResult<()> {
-        if self.path_retries.session_losses() == session_losses {
+        if self.retries.session_losses() == session_losses {
             return Ok(());
         }
         let open = op::Op::Open(Open {
@@ -208,12 +209,12 @@ impl Fs {
     /// Needed for O_RDONLY with O_TRUNC: the kernel makes this check only after the open reply,
     /// when the file is already truncated.
     fn check_not_executing(&self, gfid: Gfid) -> FsResult<()> {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         while self.handles.is_executed(gfid) {
             if began.elapsed() > EXEC_RELEASE_TIMEOUT {
                 return Err(FsError::TextBusy);
             }
-            std::thread::sleep(EXEC_RELEASE_POLL_INTERVAL);
+            mortar_sys::sleep(EXEC_RELEASE_POLL_INTERVAL);
         }
         Ok(())
     }
@@ -231,7 +232,7 @@ impl Fs {
         }
         session.open_state().close(gfid);
         if error == FsError::Stale {
-            self.retries.record_estale(caller.pid);
+            self.retries.record_estale(caller.pid, Cause::StaleFile);
         }
         error
     }

@@ -9,23 +9,22 @@
 mod buffer;
 mod flusher;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use foldhash::HashMap;
-use mortar_client::lease::now_ms;
-use mortar_client::routing_target;
 use mortar_client::session::{Precondition, Session, WaitPolicy};
-use mortar_common::{FsError, Gfid, Signal};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Fsync, Link, LockType, Rename, SetAttr, SetTime, op, set_time};
-
-pub(in crate::fs) use buffer::Change;
-use buffer::FileBuffer;
+use mortar_proto::routing_target;
+use mortar_sys::{HashMap, Mutex, MutexGuard, Signal, now_ms};
 
 use crate::cache::{Attrs, NodeId, Timestamp};
 use crate::fs::locking::lock_fence::{Fence, NeededLocks};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
+use buffer::FileBuffer;
+
+pub(in crate::fs) use buffer::Change;
 
 /// Maximum number of files with buffered changes. Each has up to 5 MiB.
 const DIRTY_FILES_MAX: usize = 16;
@@ -67,7 +66,7 @@ impl Drop for DirtyFile {
 
 impl WriteBuffers {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Blocks until the changes buffered so far for `file`, or for all files, are applied or have failed.

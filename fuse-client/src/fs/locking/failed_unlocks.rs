@@ -3,11 +3,12 @@
 //! Only requests whose owner is never reused are queued: the release of a closed handle's locks,
 //! and of the directory rename lock. A retry therefore cannot release a newer lock.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mortar_client::session::{Idempotency, Session};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, op};
+use mortar_sys::{Mutex, MutexGuard};
 
 use crate::fs::{Fs, FsResult};
 
@@ -22,7 +23,7 @@ impl FailedUnlocks {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(Gfid, op::Op)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,6 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use mortar_client::lease::OpenFilter;
+use mortar_client::session::open_state::HeldLock;
+use mortar_client::session::{Idempotency, has_pending_signal};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetLock, Lock, LockKind, LockType, SetLock, op, result};
 
@@ -15,9 +18,6 @@ use crate::cache::{NodeId, PageCacheState};
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::File;
 use crate::fs::{Fs, FsResult, may_have_been_applied, object_of};
-use mortar_client::lease::OpenFilter;
-use mortar_client::session::open_state::HeldLock;
-use mortar_client::session::{Idempotency, has_pending_signal};
 
 /// Maximum number of callers blocked on locks. Each occupies a thread.
 const WAITERS_MAX: usize = 1024;
@@ -182,16 +182,13 @@ impl Fs {
         // The callback is sent separately from the closure, so that it is not lost if the spawn
         // fails.
         let (send, receive) = std::sync::mpsc::sync_channel::<LockCallback>(1);
-        let thread = std::thread::Builder::new()
-            .name("lock-waiter".to_owned())
-            .stack_size(WAITER_STACK_BYTES)
-            .spawn(move || {
-                let outcome = fs.lock_when_free(caller, &request, &wait);
-                fs.lock_waiters.0.fetch_sub(1, Ordering::Relaxed);
-                if let Ok(reply) = receive.recv() {
-                    fs.complete_lock(&request, outcome, reply);
-                }
-            });
+        let thread = mortar_sys::spawn_with_stack("lock-waiter", WAITER_STACK_BYTES, move || {
+            let outcome = fs.lock_when_free(caller, &request, &wait);
+            fs.lock_waiters.0.fetch_sub(1, Ordering::Relaxed);
+            if let Ok(reply) = receive.recv() {
+                fs.complete_lock(&request, outcome, reply);
+            }
+        });
         match thread {
             Ok(_) => {
                 let _ = send.send(reply);
@@ -220,13 +217,13 @@ impl Fs {
             if ended {
                 return Err(FsError::Interrupted);
             }
-            let began = Instant::now();
+            let began = mortar_sys::now();
             match self.try_lock(caller, request, SERVER_WAIT) {
                 Err(FsError::Again) => {}
                 outcome => return outcome,
             }
             if began.elapsed() < SERVER_WAIT / 2 {
-                std::thread::sleep(backoff);
+                mortar_sys::sleep(backoff);
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }
         }
@@ -255,7 +252,7 @@ impl Fs {
         let held = HeldLock {
             owner: request.owner,
             process: request.pid,
-            requested_at: super::lock_fence::since_boot(),
+            requested_at: mortar_sys::since_boot(),
             handle: request.handle,
             kind: request.kind,
             lost: file.locks_lost.clone(),
@@ -276,9 +273,7 @@ impl Fs {
         granting_session
             .open_state()
             .lock_granted(file.gfid, held, reply.incarnation)?;
-        for handle in self.handles.files_of(file.gfid) {
-            handle.discard_prefetched();
-        }
+        self.handles.discard_prefetched(file.gfid);
         let data_counter = match object_of(&result, file.gfid) {
             Some(object) => object.data_counter,
             None => {
@@ -376,7 +371,7 @@ impl SignalWatch {
     fn of(caller: Caller) -> Self {
         SignalWatch {
             pid: caller.pid,
-            polled_at: Instant::now(),
+            polled_at: mortar_sys::now(),
             was_pending: false,
         }
     }
@@ -388,7 +383,7 @@ impl SignalWatch {
         if self.polled_at.elapsed() < SIGNAL_POLL_INTERVAL {
             return false;
         }
-        self.polled_at = Instant::now();
+        self.polled_at = mortar_sys::now();
         let before = std::mem::replace(&mut self.was_pending, has_pending_signal(self.pid));
         before && self.was_pending
     }

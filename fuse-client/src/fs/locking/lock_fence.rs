@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use mortar_client::session::{Idempotency, Precondition};
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, GetAttr, op};
-use rustix::time::{ClockId, clock_gettime};
+use mortar_proto::data::{Caller, op};
 
 use crate::fs::file_io::handles::File;
 use crate::fs::{Fs, FsResult};
@@ -90,10 +89,7 @@ impl Fs {
     /// that the session with the file's replica set is still alive. A lock that this cannot confirm is
     /// not held.
     fn confirm_locks(&self, caller: Caller, file: &File) -> FsResult<()> {
-        let get = op::Op::Getattr(GetAttr {
-            gfid: Some(file.gfid),
-            ..GetAttr::default()
-        });
+        let get = op::Op::getattr(file.gfid);
         let mut reply =
             self.send_ops_for_files(&[file], caller, vec![get], &[], Idempotency::Read)?;
         match reply.take(0) {
@@ -127,11 +123,6 @@ fn is_thread_of(thread: u32, process: u32) -> bool {
     let result = unsafe { libc::syscall(libc::SYS_tgkill, process, thread, no_signal) };
     // Membership is checked before permission, so only ESRCH rules it out.
     result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
-}
-
-/// Returns the time since boot (`CLOCK_BOOTTIME`), the clock of process start times.
-pub(in crate::fs) fn since_boot() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or(Duration::MAX)
 }
 
 /// Returns whether `process` started after `time` (measured since boot), to detect that a lock
@@ -172,7 +163,7 @@ mod tests {
     fn a_process_that_started_after_a_lock_was_taken_is_not_its_holder() {
         let process = std::process::id();
         assert!(started_after(process, Duration::ZERO));
-        assert!(!started_after(process, since_boot()));
+        assert!(!started_after(process, mortar_sys::since_boot()));
         assert!(!started_after(0, Duration::ZERO));
     }
 

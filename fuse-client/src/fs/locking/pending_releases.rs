@@ -6,8 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use mortar_sys::{Mutex, MutexGuard};
 
 /// Maximum wait for pending releases, in case a primary does not reply.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,7 +21,7 @@ const DELIVERY_DELAY: Duration = Duration::from_millis(2);
 #[derive(Default)]
 pub struct PendingReleases {
     state: Mutex<State>,
-    completed: mortar_common::Signal,
+    completed: mortar_sys::Signal,
     queue_barrier: OnceLock<QueueBarrier>,
 }
 
@@ -86,15 +88,15 @@ impl PendingReleases {
     /// Waits up to one second for all RELEASE requests that the kernel has queued so far to
     /// complete.
     pub fn wait(&self) {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let deadline = mortar_sys::now() + WAIT_TIMEOUT;
         match self.queue_barrier.get() {
             Some(barrier) => barrier(),
-            None => std::thread::sleep(DELIVERY_DELAY),
+            None => mortar_sys::sleep(DELIVERY_DELAY),
         }
         let mut state = self.lock();
         let last = state.last;
         while state.in_flight.first().is_some_and(|first| *first <= last) {
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(mortar_sys::now());
             if left.is_zero() {
                 return;
             }
@@ -103,7 +105,7 @@ impl PendingReleases {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, GetAttr, SetAttr, SetTime, op, set_time};
+use mortar_proto::data::{Caller, SetAttr, SetTime, op, set_time};
 
 use crate::cache::{Attrs, NodeId, Timestamp, WriteOrigin};
 use crate::fs::file_io::handles::File;
@@ -61,11 +61,7 @@ impl Fs {
         {
             return Ok((last, Duration::ZERO));
         }
-        let get = GetAttr {
-            gfid: Some(gfid),
-            ..Default::default()
-        };
-        let answer = self.read_op(caller, op::Op::Getattr(get));
+        let answer = self.read_op(caller, op::Op::getattr(gfid));
         if let (Err(FsError::Stale), Some(removed)) = (&answer, self.inodes.removed_dir_attrs(node))
         {
             return Ok((removed, Duration::ZERO));

@@ -11,6 +11,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{self, Caller, Create, GetAttr, Link, ReadLink, op, result};
 
 use crate::cache::NodeId;
+use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::file_io::open::{OpenArgs, OpenOutcome};
 use crate::fs::{Entry, Fs, FsResult, is_unprivileged, may_have_been_applied, target_object};
 use mortar_client::session::{Idempotency, Session};
@@ -103,7 +104,7 @@ impl Fs {
         let parent_gfid = self.inodes.gfid(parent)?;
         let mode = libc::S_IFREG | mode & !libc::S_IFMT;
         let must_be_new = how.flags & libc::O_EXCL != 0;
-        let session_losses = self.path_retries.session_losses();
+        let session_losses = self.retries.session_losses();
         let created = self.retry_if_set_down(|| {
             let mut create = Create {
                 exclusive: must_be_new || is_unprivileged(&caller),
@@ -116,7 +117,7 @@ impl Fs {
         let (result, sent_at) = match created {
             Err(FsError::Exists) if !must_be_new => {
                 // On ESTALE the kernel repeats the lookup and opens the existing file.
-                self.retries.record_estale(caller.pid);
+                self.retries.record_estale(caller.pid, Cause::StaleFile);
                 return Err(FsError::Stale);
             }
             outcome => outcome?,
@@ -155,7 +156,7 @@ impl Fs {
         how: OpenArgs,
     ) -> FsResult<(Entry, OpenOutcome)> {
         let parent_gfid = self.inodes.gfid(parent)?;
-        let session_losses = self.path_retries.session_losses();
+        let session_losses = self.retries.session_losses();
         let (gfid, (result, sent_at)) = self.retry_if_set_down(|| {
             let gfid = self.colocated_gfid(parent_gfid, b"");
             let create = Create {
@@ -209,7 +210,10 @@ impl Fs {
         let parent_gfid = self.inodes.gfid(parent)?;
         let gfid = self.inodes.gfid(node)?;
         let unnamed = self.inodes.is_unlinked_locally(node);
-        let by_name = !unnamed && !self.retries.take_link_retry_of(caller.pid, node);
+        let by_name = !unnamed
+            && !self
+                .retries
+                .with(caller.pid, |it, now| it.take_link_retry_of(node, now));
         if by_name && self.home_of(gfid) != self.home_of(parent_gfid) {
             // The directory's replica set cannot tell whether the source dentry is stale, so query
             // the file's set.

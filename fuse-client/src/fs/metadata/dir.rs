@@ -12,14 +12,13 @@
 mod page;
 mod remote_attrs;
 
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mortar_client::session::{CallReply, Idempotency};
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{
-    Caller, GetAttr, Object, ReadDir, ReadDirPage, Result as OpResult, op, result,
-};
+use mortar_proto::data::{Caller, Object, ReadDir, ReadDirPage, Result as OpResult, op, result};
+use mortar_sys::MutexGuard;
 
 use self::page::{DOT, DOT_DOT, Item, START, min_hash_of_cookie};
 use crate::cache::{Attrs, NodeId};
@@ -28,7 +27,6 @@ use crate::fs::coherence::listing_cache::CachedEntry;
 use crate::fs::file_io::handles::{DataLossTracker, Dir};
 use crate::fs::{Fs, FsResult, target_object};
 use crate::options::ListingAttributes;
-use mortar_client::session::{CallReply, Idempotency};
 
 pub use self::page::DirCursor;
 
@@ -138,10 +136,7 @@ impl Fs {
         page: Option<ListingDetail>,
     ) -> FsResult<(DirVersion, Option<ReadDirPage>)> {
         let detail_of_first = page.unwrap_or_default();
-        let mut ops = vec![op::Op::Getattr(GetAttr {
-            gfid: Some(gfid),
-            ..Default::default()
-        })];
+        let mut ops = vec![op::Op::getattr(gfid)];
         if let Some(detail) = page
             && self
                 .listings
@@ -193,7 +188,7 @@ impl Fs {
         sink: &mut dyn DirSink,
     ) -> FsResult<()> {
         let dir = self.handles.dir(handle)?;
-        let mut listing = dir.cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listing = dir.cursor.lock();
         if offset == START {
             self.start_listing(caller, &dir, &mut listing, detail)?;
         }
@@ -314,7 +309,7 @@ impl Fs {
                         .unwrap_or(listing.entries.len())
                 }
             };
-            let sent_at = listing.sent_at.unwrap_or_else(Instant::now);
+            let sent_at = listing.sent_at.unwrap_or_else(mortar_sys::now);
             for item in &listing.entries[at..] {
                 match self.add_entry(caller, dir, item, detail, sent_at, sink)? {
                     Some(AddOutcome::Full) => return Ok(()),
@@ -356,7 +351,7 @@ impl Fs {
             kind: item.entry.r#type << 12 & libc::S_IFMT,
         };
         if detail == ListingDetail::Names {
-            self.dentries.put(dir.gfid, name, gfid);
+            self.names.lock().set_gfid(dir.gfid, name, Some(gfid));
             return Ok(Some(sink.add(listed)));
         }
         // A lookup can wait for stale pages to be dropped.
@@ -380,7 +375,7 @@ impl Fs {
                 self.handles
                     .record_reported_size(gfid, entry.attrs.size, caller.pid);
                 if let Some(old) = self.record_dentry(dir.node, dir.gfid, name, &entry, gfid) {
-                    self.dir_locations.mark_stale(entry.node, old);
+                    self.names.lock().mark_displaced(entry.node, old);
                 }
             }
             AddOutcome::Full => self.forget(entry.node, 1),

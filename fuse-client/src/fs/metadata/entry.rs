@@ -6,7 +6,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Object};
 
 use crate::cache::NodeId;
-use crate::fs::coherence::moved_dirs::DirLocation;
+use crate::cache::{DirLocation, Place};
 use crate::fs::{Entry, Fs, FsResult};
 
 impl Fs {
@@ -68,17 +68,22 @@ impl Fs {
         entry: &Entry,
         gfid: Gfid,
     ) -> Option<DirLocation> {
-        self.dentries.put(parent_gfid, name, gfid);
-        let file = (entry.attrs.file_type() != libc::S_IFDIR).then_some(entry.node);
-        self.kernel_dentries.set(parent_gfid, name, file);
-        if file.is_some() {
+        let place = Place {
+            node: parent,
+            parent: parent_gfid,
+            name,
+        };
+        if entry.attrs.file_type() != libc::S_IFDIR {
+            self.names
+                .lock()
+                .add_file(place, gfid, entry.node, mortar_sys::now());
             self.invalidations
                 .add_eviction_candidate(entry.node, self.inodes.len() > self.settings.inode_limit);
             return None;
         }
-        let old = self.dir_locations.record_lookup(entry.node, parent, name)?;
+        let old = self.names.lock().add_directory(place, gfid, entry.node)?;
         let old_parent = self.inodes.gfid(old.parent).ok()?;
-        let there = self.dentries.get(old_parent, &old.name);
+        let there = self.names.lock().gfid(old_parent, &old.name);
         // Do not invalidate the old dentry if it now refers to another object.
         there.is_none_or(|there| there == gfid).then_some(old)
     }

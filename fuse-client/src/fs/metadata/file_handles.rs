@@ -119,7 +119,7 @@ impl Fs {
             elsewhere: true,
             ..Object::default()
         };
-        let (object, sent_at) = self.with_full_attrs(caller, &remote, std::time::Instant::now())?;
+        let (object, sent_at) = self.with_full_attrs(caller, &remote, mortar_sys::now())?;
         if object.nlink == 0 {
             return Err(FsError::Stale);
         }

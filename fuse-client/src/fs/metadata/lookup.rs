@@ -3,17 +3,16 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mortar_client::session::Idempotency;
+use mortar_client::session::open_state::Registration;
 use mortar_common::name::check_entry_name;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Lookup, Object, Open, op};
 
+use crate::cache::Place;
 use crate::cache::{ForgetOutcome, NodeId};
-use crate::fs::coherence::estale_retries::USE_WINDOW;
-
+use crate::fs::coherence::syscall_retries::{Syscall, USE_WINDOW};
 use crate::fs::{Entry, Fs, FsResult, may_have_been_applied, target_object};
-
-use mortar_client::session::Idempotency;
-use mortar_client::session::open_state::Registration;
 
 /// Maximum number of attempts to look up and hold open a file that keeps being replaced and freed.
 const HOLD_ATTEMPTS_MAX: usize = 16;
@@ -33,13 +32,15 @@ impl Fs {
             b".." => return self.lookup_parent(caller, parent),
             _ => check_entry_name(name)?,
         }
-        self.invalidate_deferred_dentry(caller.pid);
+        if let Some(old) = self.retries.with(caller.pid, Syscall::take_moved_directory) {
+            self.invalidate_dir_dentry(old);
+        }
         let parent_gfid = self.inodes.gfid(parent)?;
         let lookup = Lookup {
             parent: Some(parent_gfid),
             name: Bytes::copy_from_slice(name),
         };
-        let found = if self.retries.is_retrying(caller.pid) {
+        let found = if self.retries.with(caller.pid, Syscall::is_retrying) {
             self.lookup_and_hold_open(caller, lookup)
         } else {
             self.leased_lookup(caller, &lookup)
@@ -52,25 +53,32 @@ impl Fs {
         match found {
             Ok((object, sent_at)) => {
                 let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
-                self.retries
-                    .record_lookup(caller.pid, (parent, name), Some(entry.node));
+                self.retries.with(caller.pid, |it, now| {
+                    it.record_lookup((parent, name), Some(entry.node), now)
+                });
                 let gfid = object.gfid.ok_or(FsError::Io)?;
                 self.handles
                     .record_reported_size(gfid, entry.attrs.size, caller.pid);
-                let displaced = self.dir_locations.take_stale(entry.node);
+                let displaced = self.names.lock().take_displaced(entry.node);
                 if let Some(old) = self.record_dentry(parent, parent_gfid, name, &entry, gfid) {
-                    self.dir_locations.mark_stale(entry.node, old.clone());
-                    self.dir_locations.defer_invalidation(caller.pid, old);
+                    self.names.lock().mark_displaced(entry.node, old.clone());
+                    self.retries
+                        .record(caller.pid, |it, now| it.record_moved_directory(old, now));
                 } else if let Some(old) = displaced.filter(|old| old.parent != parent) {
                     self.invalidate_dir_dentry(old);
                 }
                 Ok(entry)
             }
             Err(error) => {
-                self.retries.record_lookup(caller.pid, (parent, name), None);
+                self.retries.with(caller.pid, |it, now| {
+                    it.record_lookup((parent, name), None, now)
+                });
                 if error == FsError::NotFound {
-                    self.dentries.remove(parent_gfid, name);
-                    self.kernel_dentries.set(parent_gfid, name, None);
+                    self.names.lock().remove(Place {
+                        node: parent,
+                        parent: parent_gfid,
+                        name,
+                    });
                 }
                 Err(error)
             }
@@ -112,7 +120,7 @@ impl Fs {
             outcome = self
                 .lookup_object(caller, lookup.clone())
                 .and_then(|found| {
-                    if found.0.mode & libc::S_IFMT == libc::S_IFREG {
+                    if found.0.is_file() {
                         self.hold_open(caller, found.0.gfid.ok_or(FsError::Io)?)?;
                     }
                     Ok(found)
@@ -131,7 +139,7 @@ impl Fs {
         let waiting = session.wait_policy(&caller);
         let opens = session.open_state();
         let registration = opens.begin_open(gfid, &|| session.check_wait(&waiting))?;
-        let session_losses = self.path_retries.session_losses();
+        let session_losses = self.retries.session_losses();
         let outcome = match registration {
             Registration::AlreadyRegistered => Ok(()),
             Registration::Needed => {
@@ -148,7 +156,7 @@ impl Fs {
             opens.mark_registered(gfid);
         }
         let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
-        opens.close_expecting_open(gfid, Instant::now() + USE_WINDOW);
+        opens.close_expecting_open(gfid, mortar_sys::now() + USE_WINDOW);
         outcome
     }
 
@@ -161,9 +169,8 @@ impl Fs {
     /// zero.
     pub fn forget(&self, node: NodeId, lookups: u64) {
         if self.inodes.forget(node, lookups) == ForgetOutcome::Removed {
-            self.dir_locations.forget(node);
+            self.names.lock().forget(node);
             self.dangling.forget(node);
-            self.kernel_dentries.forget(node);
         }
     }
 }

@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mortar_client::router::Router;
-use mortar_client::routing_target;
 use mortar_client::session::{Call, CallReply, Idempotency};
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, GetAttr, Lookup, Object, Op, op};
+use mortar_proto::data::{Caller, Lookup, Object, Op, op};
+use mortar_proto::routing_target;
 
 use super::lookup::LOOKUP_ATTEMPTS_MAX;
 use crate::fs::distribution::root_fallback::RootFallback;
@@ -63,7 +63,7 @@ pub(in crate::fs) fn resolve_mount_root(
         let mut reply = query_for_mount(router, root_fallback, &op).map_err(describe)?;
         let result = reply.take(0).map_err(describe)?;
         let object = *target_object(&result).map_err(describe)?;
-        if object.mode & libc::S_IFMT != libc::S_IFDIR {
+        if !object.is_dir() {
             return Err(describe(FsError::NotDirectory));
         }
         let gfid = object.gfid.ok_or_else(|| describe(FsError::Io))?;
@@ -71,15 +71,7 @@ pub(in crate::fs) fn resolve_mount_root(
         Ok((gfid, object, reply.sent_at))
     };
     let (top, depth) = starting_point(router, subdir)?;
-    let get_top = || {
-        query(
-            op::Op::Getattr(GetAttr {
-                gfid: Some(top),
-                ..Default::default()
-            }),
-            depth,
-        )
-    };
+    let get_top = || query(op::Op::getattr(top), depth);
     // A confined client cannot ask the parent where its directory has migrated.
     let may_have_migrated =
         top != Gfid::ROOT && router.layout().is_some_and(|it| it.has_migrated());

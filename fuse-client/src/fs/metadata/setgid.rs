@@ -38,7 +38,7 @@ pub(super) fn in_group(caller: &Caller, gid: u32) -> bool {
 /// Returns the supplementary groups of process `pid` from /proc, or an empty list if the process is
 /// not visible.
 pub fn supplementary_groups(pid: u32) -> Vec<u32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let status = mortar_sys::status_of_thread(pid).unwrap_or_default();
     let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"));
     let groups = groups.unwrap_or_default().split_whitespace();
     groups.filter_map(|group| group.parse().ok()).collect()

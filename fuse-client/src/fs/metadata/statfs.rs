@@ -1,18 +1,17 @@
 //! STATFS.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mortar_client::session::{Call, Idempotency, WaitPolicy, is_unmounting};
 use mortar_common::FsError;
 use mortar_common::placement::SetIndex;
-use mortar_proto::data::{Caller, Op, StatFs, StatFsOp, op, result};
-use mortar_proto::data::{GetQuota, QuotaSpace};
+use mortar_proto::data::{Caller, GetQuota, Op, QuotaSpace, StatFs, StatFsOp, op, result};
 use mortar_proto::quota::Resource;
+use mortar_sys::Mutex;
 
 use crate::cache::NodeId;
 use crate::fs::{Fs, FsResult};
-use mortar_client::session::{Call, Idempotency, WaitPolicy, is_unmounting};
 
 /// STATFS timeout per replica set in a distributed volume. After it, the set's last known figures
 /// are used.
@@ -85,7 +84,7 @@ impl Fs {
             }],
             Idempotency::Read,
         );
-        let waiting = WaitPolicy::until(Instant::now() + STATFS_TIMEOUT);
+        let waiting = WaitPolicy::until(mortar_sys::now() + STATFS_TIMEOUT);
         let sizes = statfs_from_result(session.call_with_policy(call, &waiting)?.take(0)?.ok)?;
         self.statfs_cache.lock().insert(set, sizes);
         Ok(sizes)
@@ -93,8 +92,8 @@ impl Fs {
 }
 
 impl StatfsCache {
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<SetIndex, StatFs>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> mortar_sys::MutexGuard<'_, BTreeMap<SetIndex, StatFs>> {
+        self.0.lock()
     }
 }
 

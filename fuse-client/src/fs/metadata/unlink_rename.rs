@@ -12,8 +12,9 @@ use mortar_proto::data::{
     Caller, Lookup, Object, Release, Rename, RenameMode, Result as Answered, RmDir, Unlink, op,
 };
 
-use crate::cache::NodeId;
+use crate::cache::{NodeId, Place};
 use crate::fs::coherence::invalidations::Invalidation;
+use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::{Fs, FsResult, target_object};
 use mortar_client::session::Idempotency;
 
@@ -64,8 +65,8 @@ impl Fs {
             self.lock_name(from_gfid, from.1)?,
             self.lock_name(to_gfid, to.1)?,
         ];
-        let mut moved = self.dentries.get(from_gfid, from.1);
-        let mut replaced = self.dentries.get(to_gfid, to.1);
+        let mut moved = self.names.lock().gfid(from_gfid, from.1);
+        let mut replaced = self.names.lock().gfid(to_gfid, to.1);
         let leaves_whiteout = matches!(
             how,
             RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace
@@ -89,7 +90,7 @@ impl Fs {
             to_home: SetIndex::to_home(layout.map(|_| self.home_of(to_gfid))),
         };
         let checks_gfid = moved.is_some() || rename.to_gfid.is_some();
-        let is_second_try = self.rename_retries.take_estale(caller.pid);
+        let is_second_try = self.retries.take_estale(caller.pid, Cause::ReplacedName);
         let expected_target = replaced;
         let send = |rename: &Rename| {
             self.rename_under_locks(caller, rename, [from.0, to.0], expected_target)
@@ -104,9 +105,9 @@ impl Fs {
             // Another mount has replaced the object, and the kernel would attach the new name to
             // the stale inode. On ESTALE it looks up both names again.
             Err(FsError::Stale) if checks_gfid && !is_second_try => {
-                self.dentries.remove(from_gfid, from.1);
-                self.dentries.remove(to_gfid, to.1);
-                self.rename_retries.record_estale(caller.pid);
+                self.names.lock().set_gfid(from_gfid, from.1, None);
+                self.names.lock().set_gfid(to_gfid, to.1, None);
+                self.retries.record_estale(caller.pid, Cause::ReplacedName);
                 return Err(FsError::Stale);
             }
             // The entry changed again during the kernel's retry. Skip the gfid check, so that the
@@ -133,11 +134,21 @@ impl Fs {
         let is_plain = !leaves_whiteout && how != RenameMode::RenameExchange;
         let reported = result.objects.first().filter(|_| is_plain);
         let moved = moved.or_else(|| reported?.gfid);
-        self.rename_cached_dentries((from_gfid, from.1), (to_gfid, to.1), how, moved, replaced);
-        self.update_dir_location(moved, to);
-        if how == RenameMode::RenameExchange {
-            self.update_dir_location(replaced, from);
-        }
+        let [source, target] = [(from, from_gfid, moved), (to, to_gfid, replaced)].map(
+            |((node, name), parent, object)| {
+                (
+                    Place { node, parent, name },
+                    object.map(|it| (it, self.inodes.node(it))),
+                )
+            },
+        );
+        let moves = [(source, target.0), (target, source.0)];
+        let moves = &moves[..if how == RenameMode::RenameExchange {
+            2
+        } else {
+            1
+        }];
+        self.names.lock().rename(moves, mortar_sys::now());
         // The kernel may now associate these names with the wrong inodes.
         if how == RenameMode::RenameExchange && replaced.is_none() {
             self.queue_dentry_invalidation(from);
@@ -305,39 +316,6 @@ impl Fs {
             .push(Invalidation::Dentry { parent, name, then });
     }
 
-    /// Updates the recorded location of the object `moved` after a rename, if it is a directory.
-    fn update_dir_location(&self, moved: Option<Gfid>, (parent, name): (NodeId, &[u8])) {
-        if let Some(moved) = moved {
-            self.dir_locations
-                .record_rename(self.inodes.node(moved), parent, name);
-        }
-    }
-
-    fn rename_cached_dentries(
-        &self,
-        from: (Gfid, &[u8]),
-        to: (Gfid, &[u8]),
-        how: RenameHow,
-        moved: Option<Gfid>,
-        replaced: Option<Gfid>,
-    ) {
-        let [at_from, at_to] =
-            [from, to].map(|(parent, name)| self.kernel_dentries.get(parent, name));
-        let at_to = at_to.filter(|_| how == RenameMode::RenameExchange);
-        self.kernel_dentries.set(from.0, from.1, at_to);
-        self.kernel_dentries.set(to.0, to.1, at_from);
-        match moved {
-            Some(moved) => self.dentries.put(to.0, to.1, moved),
-            None => self.dentries.remove(to.0, to.1),
-        }
-        match (how, replaced) {
-            (RenameMode::RenameExchange, Some(replaced)) => {
-                self.dentries.put(from.0, from.1, replaced);
-            }
-            _ => self.dentries.remove(from.0, from.1),
-        }
-    }
-
     fn remove(
         &self,
         caller: Caller,
@@ -348,7 +326,7 @@ impl Fs {
         check_entry_name(name)?;
         let parent_gfid = self.inodes.gfid(parent)?;
         let locked = self.lock_name(parent_gfid, name)?;
-        let mut cached = self.dentries.get(parent_gfid, name);
+        let mut cached = self.names.lock().gfid(parent_gfid, name);
         for _ in 0..REMOVE_ATTEMPTS_MAX {
             let gfid = match cached.take() {
                 Some(gfid) => gfid,
@@ -360,8 +338,11 @@ impl Fs {
                 outcome => {
                     if outcome.is_ok() {
                         locked.take_dentry();
-                        self.dentries.remove(parent_gfid, name);
-                        self.kernel_dentries.set(parent_gfid, name, None);
+                        self.names.lock().remove(Place {
+                            node: parent,
+                            parent: parent_gfid,
+                            name,
+                        });
                     }
                     return outcome;
                 }

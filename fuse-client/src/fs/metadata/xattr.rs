@@ -12,6 +12,7 @@ use tracing::info;
 
 use super::setgid::in_group;
 use crate::cache::{Attrs, NodeId};
+use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged};
 use mortar_client::session::Idempotency;
 
@@ -236,7 +237,7 @@ impl Fs {
 
     pub(in crate::fs) fn record_if_estale<T>(&self, caller: Caller, outcome: &FsResult<T>) {
         if matches!(outcome, Err(FsError::Stale)) {
-            self.retries.record_estale(caller.pid);
+            self.retries.record_estale(caller.pid, Cause::StaleFile);
         }
     }
 

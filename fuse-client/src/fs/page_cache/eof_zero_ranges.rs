@@ -12,8 +12,9 @@
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use mortar_sys::{Mutex, MutexGuard};
 
 use super::last_page::LastPage;
 use super::range_set::RangeSet;
@@ -73,7 +74,7 @@ impl EofZeroRanges {
     pub fn record_append(&self, offset: u64, thread: u32) {
         let mut state = self.lock();
         state.reported_sizes.retain(|(_, of, _)| *of != thread);
-        state.add_to_burst(offset, Instant::now());
+        state.add_to_burst(offset, mortar_sys::now());
     }
 
     /// Records that the file size `size` is being reported to the kernel in a reply to `thread`,
@@ -83,7 +84,7 @@ impl EofZeroRanges {
         self.last_page.record_size_query(thread);
         let reported = &mut self.lock().reported_sizes;
         reported.retain(|(_, of, _)| *of != thread);
-        push_bounded(reported, (size, thread, Instant::now()));
+        push_bounded(reported, (size, thread, mortar_sys::now()));
     }
 
     /// Records a read of `range` into the page cache. The first `bytes_read` bytes are file data.
@@ -127,7 +128,7 @@ impl EofZeroRanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

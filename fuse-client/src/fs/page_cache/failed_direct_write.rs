@@ -10,16 +10,16 @@
 //! truncation that would change the size gets EINTR. The kernel ignores the result; an application
 //! learns that nothing was done and can retry.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use mortar_client::session::caller_is_dying;
 use mortar_common::FsError;
-use mortar_proto::data::{Caller, GetAttr, op};
+use mortar_proto::data::{Caller, op};
+use mortar_sys::Mutex;
 
 use crate::cache::{Attrs, NodeId};
 use crate::fs::file_io::handles::File;
 use crate::fs::{Fs, FsResult, PageCacheMode, WriteFlags, target_object};
-use mortar_client::session::caller_is_dying;
 
 /// How long the kernel's truncation is expected. It is issued immediately, but may wait for a free
 /// thread.
@@ -42,7 +42,7 @@ struct Failure {
 
 impl FailedWrite {
     fn record_failure(&self, end: u64) {
-        let at = Instant::now();
+        let at = mortar_sys::now();
         self.with(|slot| {
             let end = slot.map_or(end, |earlier| earlier.end.min(end));
             *slot = Some(Failure { end, at });
@@ -72,7 +72,7 @@ impl FailedWrite {
     }
 
     fn with<R>(&self, access: impl FnOnce(&mut Option<Failure>) -> R) -> R {
-        access(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.0.lock())
     }
 }
 
@@ -105,7 +105,7 @@ fn truncate_origin(thread: u32) -> TruncateOrigin {
             break;
         }
         // The thread has not blocked on its FUSE request yet.
-        std::thread::sleep(SYSCALL_POLL_INTERVAL);
+        mortar_sys::sleep(SYSCALL_POLL_INTERVAL);
     }
     match call {
         Some(libc::SYS_ftruncate) => TruncateOrigin::Application,
@@ -176,11 +176,7 @@ impl Fs {
             TruncateOrigin::Unknown if !may_be_rollback => return Ok(None),
             TruncateOrigin::Unknown => {}
         }
-        let get = GetAttr {
-            gfid: Some(file.gfid),
-            ..Default::default()
-        };
-        let (result, _, sent_at) = self.read_op(caller, op::Op::Getattr(get))?;
+        let (result, _, sent_at) = self.read_op(caller, op::Op::getattr(file.gfid))?;
         let object = target_object(&result)?;
         if object.size != size {
             return Err(FsError::Interrupted);

@@ -10,9 +10,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mortar_client::lease::{DirTimes, now_ms};
+use mortar_client::lease::DirTimes;
 use mortar_client::session::Session;
 use mortar_common::Gfid;
+use mortar_sys::now_ms;
 
 use crate::cache::{Attrs, NodeId};
 use crate::fs::Fs;

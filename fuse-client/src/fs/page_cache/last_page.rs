@@ -5,8 +5,9 @@
 //! thread returns the page's zero padding as data. So a size may grow only when such threads have run.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use mortar_sys::{Mutex, MutexGuard};
 
 /// Maximum number of threads that are remembered for one file. The least recent one is forgotten.
 const READERS_MAX: usize = 256;
@@ -82,7 +83,7 @@ impl LastPage {
 
     /// Blocks until no thread can return the padding of a page that has just been invalidated.
     pub fn wait_for_readers(&self) {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         let readers = self.lock().readers.clone();
         for (thread, asked_at) in readers {
             let has_asked_again = || !self.lock().readers.contains(&(thread, asked_at));
@@ -92,7 +93,7 @@ impl LastPage {
                 && !has_asked_again()
                 && began.elapsed() < READER_WAIT_MAX
             {
-                std::thread::sleep(READER_POLL_INTERVAL);
+                mortar_sys::sleep(READER_POLL_INTERVAL);
             }
         }
         self.lock()
@@ -101,7 +102,7 @@ impl LastPage {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -112,7 +113,7 @@ impl State {
         if self.readers.len() == READERS_MAX {
             self.readers.pop_front();
         }
-        self.readers.push_back((thread, Instant::now()));
+        self.readers.push_back((thread, mortar_sys::now()));
     }
 }
 

@@ -5,15 +5,16 @@
 //! writeback until the kernel has invalidated those pages.
 
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use mortar_client::session::caller_is_dying;
 use mortar_common::FsError;
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::range_set::overlap;
 use crate::fs::FsResult;
 use crate::fs::coherence::invalidations::PageRange;
-use mortar_client::session::caller_is_dying;
 
 /// Interval at which a blocked range change checks whether its caller was killed.
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,7 +23,7 @@ const KILL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct RangeChanges {
     state: Mutex<State>,
-    written_back: Condvar,
+    written_back: Signal,
 }
 
 /// Ranges with their sequence numbers. The lists are bounded by the requests in flight.
@@ -69,10 +70,11 @@ impl RangeChanges {
         };
         let is_before = |(one, of): &(u64, Range<u64>)| *one < number && overlap(of, &change.range);
         while state.writing_back.iter().any(is_before) {
-            let waited = self.written_back.wait_timeout(state, KILL_POLL_INTERVAL);
-            let (guard, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            state = guard;
-            if timeout.timed_out() {
+            let is_blocked = |state: &mut State| state.writing_back.iter().any(is_before);
+            state = self
+                .written_back
+                .wait_timeout_while(state, KILL_POLL_INTERVAL, is_blocked);
+            if is_blocked(&mut state) {
                 drop(state);
                 if caller_is_dying(pid) {
                     return Err(FsError::Interrupted);
@@ -100,7 +102,7 @@ impl RangeChanges {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

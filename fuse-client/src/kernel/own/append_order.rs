@@ -6,9 +6,10 @@
 //! file while one is in flight.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use mortar_common::{FsError, Signal};
+use mortar_common::FsError;
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use crate::cache::NodeId;
 
@@ -113,7 +114,7 @@ impl AppendOrder {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -4,7 +4,9 @@
 //! registered it here. Such early interrupts are kept for a while.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use mortar_sys::Mutex;
 
 use crate::fs::Interrupt;
 
@@ -29,7 +31,7 @@ impl Interrupts {
     /// already set if the FUSE_INTERRUPT arrived earlier.
     pub fn register(&self, unique: u64) -> Arc<Interrupt> {
         let interrupt = Arc::new(Interrupt::default());
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if let Some(at) = state.early.iter().position(|early| *early == unique) {
             state.early.remove(at);
             interrupt.set();
@@ -40,7 +42,7 @@ impl Interrupts {
 
     /// Removes request `unique` from the table of interruptible requests, when its reply is sent.
     pub fn unregister(&self, unique: u64) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.waiting.remove(&unique);
     }
 
@@ -48,7 +50,7 @@ impl Interrupts {
     /// request is not registered, remembers the interrupt for its registration; only the latest 256
     /// are kept.
     pub fn interrupt(&self, unique: u64) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if let Some(interrupt) = state.waiting.get(&unique) {
             interrupt.set();
             return;
@@ -78,7 +80,7 @@ mod tests {
         for unique in 100..100 + 2 * EARLY_MAX as u64 {
             interrupts.interrupt(unique);
         }
-        let state = interrupts.state.lock().unwrap();
+        let state = interrupts.state.lock();
         assert_eq!((state.early.len(), state.waiting.len()), (EARLY_MAX, 2));
     }
 }

@@ -7,8 +7,9 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::time::Duration;
 
 use mortar_common::busy_poll::BusyPoll;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -88,15 +89,15 @@ impl ReaderRole {
     /// Blocks until the requests in the kernel's queue are registered. Under constant load the queue
     /// may never be empty, so after [`DRAIN_TIMEOUT`] it waits only for the read in progress.
     pub fn wait_for_queued(&self) {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         while self.has_input(Some(&Timespec::default())).unwrap_or(true)
             && began.elapsed() < DRAIN_TIMEOUT
         {
-            std::thread::sleep(DRAIN_POLL_INTERVAL);
+            mortar_sys::sleep(DRAIN_POLL_INTERVAL);
         }
         let in_progress = self.reads.load(SeqCst);
         while in_progress % 2 == 1 && self.reads.load(SeqCst) == in_progress {
-            std::thread::sleep(DRAIN_POLL_INTERVAL);
+            mortar_sys::sleep(DRAIN_POLL_INTERVAL);
         }
     }
 

@@ -5,12 +5,13 @@
 mod requests;
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mortar_common::FsError;
 use mortar_proto::data::LockKind;
+use mortar_sys::Mutex;
 use proptest::prelude::*;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
@@ -44,7 +45,7 @@ impl RequestHandler for Arc<TestHandler> {
             Operation::SetLock { .. } => {
                 let interrupt = response.interrupt_flag().unwrap();
                 let response = Box::new(|reply| response.complete(reply));
-                self.waiters.lock().unwrap().push((interrupt, response));
+                self.waiters.lock().push((interrupt, response));
             }
             Operation::ReadDir { .. } => {
                 let entry = ListedEntry {
@@ -73,7 +74,7 @@ impl RequestHandler for Arc<TestHandler> {
 
     fn forget(&self, node: NodeId, lookups: u64) {
         assert_ne!(lookups, 13, "deliberate panic for the test");
-        self.forgotten.lock().unwrap().push((node.0, lookups));
+        self.forgotten.lock().push((node.0, lookups));
     }
 }
 
@@ -204,7 +205,7 @@ fn interrupted_lock_request_is_flagged_and_gets_one_reply() {
     kernel.send(&early.bytes);
     kernel.send(&requests::lock(decode::SETLKW, 20).bytes);
     kernel.send(&requests::lock(decode::SETLKW, 22).bytes);
-    let waiters = || kernel.handler.waiters.lock().unwrap();
+    let waiters = || kernel.handler.waiters.lock();
     let began = Instant::now();
     while waiters().len() < 2 {
         assert!(
@@ -234,7 +235,7 @@ fn single_and_batched_forgets_are_delivered() {
     let batch = RawRequest::new(decode::BATCH_FORGET, 4).u32(2).u32(0);
     kernel.send(&batch.u64(8).u64(1).u64(9).u64(2).bytes);
     let forgotten = || {
-        let mut forgotten = kernel.handler.forgotten.lock().unwrap().clone();
+        let mut forgotten = kernel.handler.forgotten.lock().clone();
         forgotten.sort_unstable();
         forgotten
     };

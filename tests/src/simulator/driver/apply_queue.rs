@@ -1,13 +1,13 @@
 //! The simulated apply queue: schedules a replica's changes, applies them and acknowledges them.
 
-use brickd::replica::core::ChangeAck;
-use brickd::replica::keys::keys_of_step;
-use brickd::replica::primary::times::Position;
+use brickd_namespace::keys::keys_of_step;
+use brickd_replica::core::ChangeAck;
+use brickd_replica::primary::times::Position;
 
 use super::Job;
 use crate::simulator::Bug;
-use crate::simulator::heal_store::{keys_of, object_of, product_change};
 use crate::simulator::message::{Cell, Change, Event, HostNo, Step, StreamMessage};
+use crate::simulator::registers::{keys_of, object_of, product_change};
 use crate::simulator::world::World;
 
 impl World {

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::time::Duration;
 
+use brickd_namespace::plan::{pointer_dir_of, read_pointer};
+use brickd_namespace::write_tracker::DirtyRanges;
+use brickd_store::steps::END_OF_FILE;
 use bytes::Bytes;
 use mortar_common::migration::Record;
 use mortar_common::{FsError, Gfid};
@@ -14,12 +17,10 @@ use mortar_proto::data::{
 };
 use prost::Message;
 
+use super::super::list_entries;
 use super::super::recovery::IntentKind;
-use super::super::{LocalSet, is_dir, list_entries};
 use super::{Batch, REMOTE_TIMEOUT, Root, SkipReason, messages, record};
-use crate::replica::primary::plan::{pointer_dir_of, read_pointer};
-use crate::replica::write_tracker::DirtyRanges;
-use crate::steps::END_OF_FILE;
+use crate::Distributor;
 
 /// Maximum data of one write, and the size at which a message is sent.
 pub const PIECE_BYTES: u64 = 1 << 20;
@@ -54,8 +55,8 @@ struct CopiedPointers {
 }
 
 /// The data transfer of one migration. Small items share a message.
-pub(super) struct Copier<'a, S> {
-    set: &'a S,
+pub(super) struct Copier<'a> {
+    set: &'a Distributor,
     batch: &'a Batch<'a>,
     record: Record,
     /// The end of the cutover. Until it begins, copying is throttled.
@@ -67,8 +68,8 @@ pub(super) struct Copier<'a, S> {
     pointers: BTreeMap<Gfid, CopiedPointers>,
 }
 
-impl<'a, S: LocalSet> Copier<'a, S> {
-    pub fn new(set: &'a S, batch: &'a Batch<'a>, record: Record) -> Self {
+impl<'a> Copier<'a> {
+    pub fn new(set: &'a Distributor, batch: &'a Batch<'a>, record: Record) -> Self {
         Copier {
             set,
             batch,
@@ -96,30 +97,30 @@ impl<'a, S: LocalSet> Copier<'a, S> {
 
     /// Copies `root` while it is in use, then what has changed meanwhile, until little is left. Fails
     /// with EBUSY if applications write faster than that.
-    pub async fn precopy(&mut self, root: &Root) -> Result<(), SkipReason> {
+    pub fn precopy(&mut self, root: &Root) -> Result<(), SkipReason> {
         let (writes, gfid) = (self.set.writes(), root.gfid);
-        self.copy_root(root).await?;
+        self.copy_root(root)?;
         for _ in 0..CATCH_UPS_MAX {
-            self.flush().await?;
-            if is_dir(&root.object) {
-                match self.copy_dirty_pointers(gfid).await? <= CUTOVER_POINTERS {
+            self.flush()?;
+            if root.object.is_dir() {
+                match self.copy_dirty_pointers(gfid)? <= CUTOVER_POINTERS {
                     true => break,
                     false => continue,
                 }
             }
             if self.size(gfid)? > SINGLE_FSYNC_BYTES_MAX {
                 // Leave little data for the fsync of the cutover.
-                self.push(Item::Sync(gfid)).await?;
-                self.flush().await?;
+                self.push(Item::Sync(gfid))?;
+                self.flush()?;
             }
             let dirty = writes.take(gfid);
             if dirty.bytes(self.size(gfid)?) <= CUTOVER_BYTES {
                 writes.put_back(gfid, dirty);
                 break;
             }
-            self.copy_dirty_ranges(gfid, &dirty).await?;
+            self.copy_dirty_ranges(gfid, &dirty)?;
         }
-        self.flush().await?;
+        self.flush()?;
         let dirty = writes.take(gfid);
         let is_small = dirty.bytes(self.size(gfid)?) <= CUTOVER_BYTES_MAX;
         writes.put_back(gfid, dirty);
@@ -127,24 +128,23 @@ impl<'a, S: LocalSet> Copier<'a, S> {
     }
 
     /// Copies what the target lacks of the frozen `root` and its children, apart from their attributes.
-    pub async fn complete(&mut self, root: &Root) -> Result<(), SkipReason> {
+    pub fn complete(&mut self, root: &Root) -> Result<(), SkipReason> {
         let gfid = root.gfid;
         if !root.is_precopied {
-            self.copy_root(root).await?;
-        } else if is_dir(&root.object) {
-            self.copy_dirty_pointers(gfid).await?;
+            self.copy_root(root)?;
+        } else if root.object.is_dir() {
+            self.copy_dirty_pointers(gfid)?;
         } else {
-            self.copy_dirty_ranges(gfid, &self.set.writes().take(gfid))
-                .await?;
+            self.copy_dirty_ranges(gfid, &self.set.writes().take(gfid))?;
         }
         for (name, child) in &root.children {
-            self.copy_object(*child, gfid, name.clone()).await?;
+            self.copy_object(*child, gfid, name.clone())?;
         }
         Ok(())
     }
 
-    pub async fn take_over(&mut self, take_over: TakeOver) -> Result<(), SkipReason> {
-        self.push(Item::TakeOver(take_over)).await
+    pub fn take_over(&mut self, take_over: TakeOver) -> Result<(), SkipReason> {
+        self.push(Item::TakeOver(take_over))
     }
 
     /// Returns the objects of all copied pointers.
@@ -163,12 +163,12 @@ impl<'a, S: LocalSet> Copier<'a, S> {
         Ok(())
     }
 
-    async fn copy_root(&mut self, root: &Root) -> Result<(), SkipReason> {
+    fn copy_root(&mut self, root: &Root) -> Result<(), SkipReason> {
         let (id, gfid) = (self.record.id, root.gfid);
         for (at, link) in root.record_links().iter().enumerate() {
             let name = record::name_in_target(id, gfid, link);
             if at == 0 {
-                self.copy_object(gfid, id, name).await?;
+                self.copy_object(gfid, id, name)?;
                 continue;
             }
             let link = LinkStep {
@@ -176,24 +176,19 @@ impl<'a, S: LocalSet> Copier<'a, S> {
                 name,
                 ..LinkStep::default()
             };
-            self.push(Item::Link(link)).await?;
+            self.push(Item::Link(link))?;
         }
-        if is_dir(&root.object) {
+        if root.object.is_dir() {
             self.set.writes().take_pointers(gfid);
             let entries = list_entries(self.set, pointer_dir_of(gfid), gfid)?;
             let names = entries.into_iter().map(|it| it.name).collect();
-            self.copy_pointers(gfid, names).await?;
+            self.copy_pointers(gfid, names)?;
         }
         Ok(())
     }
 
     /// Creates the copy of `gfid` as `name` in `parent`, and fills it if it is a regular file.
-    async fn copy_object(
-        &mut self,
-        gfid: Gfid,
-        parent: Gfid,
-        name: Bytes,
-    ) -> Result<(), SkipReason> {
+    fn copy_object(&mut self, gfid: Gfid, parent: Gfid, name: Bytes) -> Result<(), SkipReason> {
         let object = self.set.store().object(gfid)?;
         let file_type = object.mode & libc::S_IFMT;
         let create = CreateStep {
@@ -213,12 +208,9 @@ impl<'a, S: LocalSet> Copier<'a, S> {
             },
             ..CreateStep::default()
         };
-        self.push(Item::Create(create)).await?;
+        self.push(Item::Create(create))?;
         match file_type {
-            libc::S_IFREG => {
-                self.copy_range(gfid, 0..END_OF_FILE, TargetRange::Empty)
-                    .await
-            }
+            libc::S_IFREG => self.copy_range(gfid, 0..END_OF_FILE, TargetRange::Empty),
             _ => Ok(()),
         }
     }
@@ -238,18 +230,14 @@ impl<'a, S: LocalSet> Copier<'a, S> {
     }
 
     /// Copies the pointers of `directory` that have changed, and returns their number.
-    async fn copy_dirty_pointers(&mut self, directory: Gfid) -> Result<usize, SkipReason> {
+    fn copy_dirty_pointers(&mut self, directory: Gfid) -> Result<usize, SkipReason> {
         let names = self.take_dirty_names(directory)?;
         let count = names.len();
-        self.copy_pointers(directory, names).await.map(|()| count)
+        self.copy_pointers(directory, names).map(|()| count)
     }
 
     /// Makes the target's pointers with the given `names` in `directory` match the local ones.
-    async fn copy_pointers(
-        &mut self,
-        directory: Gfid,
-        names: BTreeSet<Bytes>,
-    ) -> Result<(), SkipReason> {
+    fn copy_pointers(&mut self, directory: Gfid, names: BTreeSet<Bytes>) -> Result<(), SkipReason> {
         let (store, shown_in) = (self.set.store(), Some(directory));
         let mut copied = self.pointers.remove(&directory).unwrap_or_default();
         for name in &names {
@@ -262,7 +250,7 @@ impl<'a, S: LocalSet> Copier<'a, S> {
                     shown_in,
                     ..UnlinkStep::default()
                 };
-                self.push(Item::Unlink(unlink)).await?;
+                self.push(Item::Unlink(unlink))?;
             }
         }
         let is_frozen = self.deadline.is_some();
@@ -274,7 +262,7 @@ impl<'a, S: LocalSet> Copier<'a, S> {
             let id = found.gfid.unwrap_or_default();
             if found.nlink > 1 {
                 // Removing the other link would later unlink the pointer's target.
-                self.set.recovery().request(IntentKind::Pointer);
+                self.set.recovery.request(IntentKind::Pointer);
                 return Err(FsError::Again.into());
             }
             let pointer = match read_pointer(store, id) {
@@ -293,17 +281,13 @@ impl<'a, S: LocalSet> Copier<'a, S> {
                 shown_in,
                 ..CreateStep::default()
             };
-            self.push(Item::Create(create)).await?;
+            self.push(Item::Create(create))?;
         }
         self.pointers.insert(directory, copied);
         Ok(())
     }
 
-    async fn copy_dirty_ranges(
-        &mut self,
-        file: Gfid,
-        dirty: &DirtyRanges,
-    ) -> Result<(), SkipReason> {
+    fn copy_dirty_ranges(&mut self, file: Gfid, dirty: &DirtyRanges) -> Result<(), SkipReason> {
         let size = self.size(file)?;
         if dirty.extends_past(size) {
             // Truncate the copy, or its stale data past EOF would reappear when the file grows.
@@ -312,16 +296,16 @@ impl<'a, S: LocalSet> Copier<'a, S> {
                 size: Some(size),
                 ..SetAttr::default()
             };
-            self.push(Item::Truncate(truncate)).await?;
+            self.push(Item::Truncate(truncate))?;
         }
         for range in dirty.clipped_to(size) {
-            self.copy_range(file, range, TargetRange::Stale).await?;
+            self.copy_range(file, range, TargetRange::Stale)?;
         }
         Ok(())
     }
 
     /// Copies a byte range, preserving holes.
-    async fn copy_range(
+    fn copy_range(
         &mut self,
         file: Gfid,
         range: Range<u64>,
@@ -333,7 +317,7 @@ impl<'a, S: LocalSet> Copier<'a, S> {
         {
             offset = start.saturating_add(len).min(range.end);
             match (is_hole, target) {
-                (false, _) => self.copy_data(file, start..offset).await?,
+                (false, _) => self.copy_data(file, start..offset)?,
                 (true, TargetRange::Empty) => {}
                 (true, TargetRange::Stale) => {
                     let punch = Fallocate {
@@ -343,14 +327,14 @@ impl<'a, S: LocalSet> Copier<'a, S> {
                         len: offset - start,
                         kill_suidgid: false,
                     };
-                    self.push(Item::Punch(punch)).await?;
+                    self.push(Item::Punch(punch))?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn copy_data(&mut self, file: Gfid, range: Range<u64>) -> Result<(), SkipReason> {
+    fn copy_data(&mut self, file: Gfid, range: Range<u64>) -> Result<(), SkipReason> {
         for offset in range.clone().step_by(PIECE_BYTES as usize) {
             let (before, wanted) = (
                 self.payload.len(),
@@ -365,24 +349,24 @@ impl<'a, S: LocalSet> Copier<'a, S> {
                 len: (self.payload.len() - before) as u32,
                 ..Write::default()
             };
-            self.push(Item::Write(write)).await?;
+            self.push(Item::Write(write))?;
         }
         Ok(())
     }
 
-    async fn push(&mut self, item: Item) -> Result<(), SkipReason> {
+    fn push(&mut self, item: Item) -> Result<(), SkipReason> {
         let item = StagedItem { item: Some(item) };
         self.queued_bytes += item.encoded_len();
         self.items.items.push(item);
         let bytes = (self.queued_bytes + self.payload.len()) as u64;
         match bytes >= PIECE_BYTES || self.items.items.len() >= ITEMS_MAX {
-            true => self.flush().await,
+            true => self.flush(),
             false => Ok(()),
         }
     }
 
     /// Sends the queued items.
-    pub async fn flush(&mut self) -> Result<(), SkipReason> {
+    pub fn flush(&mut self) -> Result<(), SkipReason> {
         if self.items.items.is_empty() {
             return Ok(());
         }
@@ -391,7 +375,7 @@ impl<'a, S: LocalSet> Copier<'a, S> {
             number: self.items.number + 1,
         };
         let items = std::mem::replace(&mut self.items, next);
-        self.send(Action::Stage(items)).await?;
+        self.send(Action::Stage(items))?;
         self.payload.clear();
         if self.deadline.is_none() {
             (self.batch.throttle)(self.set.now().saturating_sub(self.queued_since))?;
@@ -401,12 +385,12 @@ impl<'a, S: LocalSet> Copier<'a, S> {
     }
 
     /// Sends a message to the target set, with the queued data.
-    pub async fn send(&self, action: Action) -> Result<(), SkipReason> {
+    pub fn send(&self, action: Action) -> Result<(), SkipReason> {
         let (to, message) = (
             (self.record.peer, self.record.id),
             (action, &self.payload[..]),
         );
-        let sent = messages::send(self.set, to, message, self.timeout()?).await;
+        let sent = messages::send(self.set, to, message, self.timeout()?);
         // After a slow cutover, skip only this batch: others may be smaller.
         sent.map(drop)
             .map_err(|reason| self.timeout().map_or_else(SkipReason::from, |_| reason))

@@ -3,18 +3,19 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_namespace::plan::{Member, is_internal, pointer_dir_of, unseen_rename};
+use brickd_replica::primary::conflict_scheduler::KeyGuard;
 use mortar_common::migration::Phase;
 use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::migrate::Action;
 use mortar_proto::data::{LinkStep, Lock, Object, TakeOver};
 
-use super::super::{LocalSet, is_dir, key_of, list_objects, make_durable};
+use super::super::{key_of, list_objects, make_durable};
 use super::copy::Copier;
 use super::prepare::{can_accompany, has_link_count};
 use super::{BATCH_OBJECTS_MAX, Root, Run, SMALL_FILE_BYTES, SkipReason, messages, record};
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::primary::plan::{Member, is_internal, pointer_dir_of, unseen_rename};
 
 /// Maximum time for which a cutover waits for other sets. The migration is then aborted.
 const CUTOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,64 +29,64 @@ const FREEZE_ATTEMPTS_MAX: u32 = 5;
 const BUSY_QUERIES_MAX: u32 = 4;
 const BUSY_QUERY_INTERVAL: Duration = Duration::from_millis(10);
 
-impl<'a, S: LocalSet> Run<'a, S> {
+impl<'a> Run<'a> {
     /// Returns the object locks, for which frozen requests wait, and the objects that are committed.
-    pub(super) async fn cut_over(
+    pub(super) fn cut_over(
         &mut self,
-        copier: &mut Copier<'_, S>,
-    ) -> Result<(S::Guard<'a>, Vec<Object>), SkipReason> {
+        copier: &mut Copier<'_>,
+    ) -> Result<(KeyGuard<'a>, Vec<Object>), SkipReason> {
         let objects = self
             .roots
             .iter()
             .flat_map(|root| root.children.iter().map(|it| it.1).chain([root.gfid]));
-        let _recalled = self.set.recall_leases(objects.collect()).await;
-        let locks = self.freeze_announced().await?;
+        let _recalled = self.set.recall_leases(objects.collect());
+        let locks = self.freeze_announced()?;
         let links = self.roots.iter().map(|it| it.links.len() as u32).sum();
         copier.set_deadline(self.set.now() + CUTOVER_TIMEOUT + TIME_PER_LINK * links);
-        match self.commit(copier).await {
+        match self.commit(copier) {
             Ok(objects) => Ok((locks, objects)),
             Err(reason) => {
                 // Thaw the objects before the waiting requests resume. Recovery repeats a failure.
-                let _ = super::source::decide(self.set, self.record.id).await;
+                let _ = super::source::decide(self.set, self.record.id);
                 Err(reason)
             }
         }
     }
 
     /// Freezes the objects at a moment when all clients that have them open know of the migration.
-    async fn freeze_announced(&mut self) -> Result<S::Guard<'a>, SkipReason> {
+    fn freeze_announced(&mut self) -> Result<KeyGuard<'a>, SkipReason> {
         let (set, mut attempts) = (self.set, 1..FREEZE_ATTEMPTS_MAX);
         loop {
             // This waits for operations that are changing a directory with the help of another set.
-            let directories = self.roots.iter().filter(|it| is_dir(&it.object));
+            let directories = self.roots.iter().filter(|it| it.object.is_dir());
             let locks = directories.fold(key_of(self.record.id), |all, it| {
                 all.union(&key_of(it.gfid))
             });
-            let locks = set.lock_objects(locks).await;
-            self.freeze().await;
+            let locks = set.lock_objects(locks);
+            self.freeze();
             let roots = self.roots.iter().map(|root| root.gfid);
             let opened: Vec<Gfid> = roots.filter(|it| self.holders(*it).is_err()).collect();
             if opened.is_empty() || attempts.next().is_none() {
                 return Ok(locks);
             }
-            set.migrations().forget(self.record.id);
+            set.migrations.forget(self.record.id);
             drop(locks);
             for file in opened {
                 // A failure shows in the last attempt.
-                let _ = self.announce(file).await;
+                let _ = self.announce(file);
             }
         }
     }
 
     /// Makes requests for the objects wait. Their keys exclude changes that are already planned.
-    async fn freeze(&self) {
+    fn freeze(&self) {
         let (mut keys, mut members) = (Keys::none(), Vec::new());
         for root in &self.roots {
             members.push(record::member(&root.object));
             let children = root.children.iter().map(|(_, gfid)| *gfid);
             let children = children.filter_map(|it| self.set.store().object(it).ok());
             members.extend(children.map(|child| record::member(&child)));
-            if is_dir(&root.object) {
+            if root.object.is_dir() {
                 keys.add(Key::Object(pointer_dir_of(root.gfid)), Mode::Change);
             }
         }
@@ -93,16 +94,16 @@ impl<'a, S: LocalSet> Run<'a, S> {
             keys.add(Key::Object(*gfid), Mode::Remove);
             keys.add(Key::Locks(*gfid), Mode::Change);
         }
-        let _guard = self.set.lock_keys(keys).await;
-        self.set.migrations().enter(self.record, &members);
+        let _guard = self.set.lock_keys(keys);
+        self.set.migrations.enter(self.record, &members);
     }
 
-    async fn commit(&mut self, copier: &mut Copier<'_, S>) -> Result<Vec<Object>, SkipReason> {
-        self.drop_changed_roots().await?;
+    fn commit(&mut self, copier: &mut Copier<'_>) -> Result<Vec<Object>, SkipReason> {
+        self.drop_changed_roots()?;
         let (set, mut objects) = (self.set, Vec::new());
         for root in &self.roots {
-            self.move_links_to_record(root).await?;
-            copier.complete(root).await?;
+            self.move_links_to_record(root)?;
+            copier.complete(root)?;
             for gfid in root
                 .children
                 .iter()
@@ -111,42 +112,41 @@ impl<'a, S: LocalSet> Run<'a, S> {
             {
                 let take_over = self.take_over(gfid)?;
                 objects.extend(take_over.object.as_ref().and_then(|it| it.object));
-                copier.take_over(take_over).await?;
+                copier.take_over(take_over)?;
             }
         }
-        copier.flush().await?;
+        copier.flush()?;
         let mut involved: HashSet<Gfid> = copier.pointer_targets().collect();
         involved.extend(objects.iter().filter_map(|it| it.gfid));
-        self.wait_until_idle(&involved, copier).await?;
+        self.wait_until_idle(&involved, copier)?;
         // A later redirect reaches the copies too, but an earlier one may have missed them.
         copier.check_pointers_unchanged()?;
-        copier.send(Action::Seal(true)).await?;
+        copier.send(Action::Seal(true))?;
         // A power loss must not return an entry to a directory that is about to be removed.
-        let directories = self.roots.iter().filter(|it| is_dir(&it.object));
+        let directories = self.roots.iter().filter(|it| it.object.is_dir());
         for directory in directories.map(|it| it.gfid).chain([self.record.id]) {
-            make_durable(set, directory).await?;
+            make_durable(set, directory)?;
         }
         let commit = record::phase_step(self.record, Phase::Committed);
-        self.order(Keys::none(), |_| Ok(vec![commit.clone()]))
-            .await?;
+        self.order(Keys::none(), |_| Ok(vec![commit.clone()]))?;
         Ok(objects)
     }
 
     /// Leaves out the roots that have changed since they were prepared, and thaws them.
-    async fn drop_changed_roots(&mut self) -> Result<(), SkipReason> {
+    fn drop_changed_roots(&mut self) -> Result<(), SkipReason> {
         for mut root in std::mem::take(&mut self.roots) {
             let prepared: Vec<Gfid> = root.children.iter().map(|(_, gfid)| *gfid).collect();
-            let checked = self.recheck(&mut root).await;
+            let checked = self.recheck(&mut root);
             let stays =
                 |gfid: &Gfid| checked.is_err() || root.children.iter().all(|it| it.1 != *gfid);
             for gfid in prepared.into_iter().filter(stays) {
-                self.set.migrations().release(gfid);
+                self.set.migrations.release(gfid);
             }
             match checked {
                 Ok(()) => self.roots.push(root),
                 Err(reason) if root.is_precopied || root.gfid == Gfid::ROOT => return Err(reason),
                 Err(reason) => {
-                    self.set.migrations().release(root.gfid);
+                    self.set.migrations.release(root.gfid);
                     self.skipped.push(reason);
                 }
             }
@@ -158,7 +158,7 @@ impl<'a, S: LocalSet> Run<'a, S> {
     }
 
     /// Checks the frozen `root`. Detaches the entries of a directory that can no longer accompany it.
-    async fn recheck(&self, root: &mut Root) -> Result<(), SkipReason> {
+    fn recheck(&self, root: &mut Root) -> Result<(), SkipReason> {
         let (set, store) = (self.set, self.set.store());
         let object = store.object(root.gfid)?;
         let is_linked = |name| {
@@ -167,7 +167,7 @@ impl<'a, S: LocalSet> Run<'a, S> {
                 .is_ok_and(|it| it.gfid == object.gfid)
         };
         let has_grown =
-            !root.is_precopied && !is_dir(&object) && object.size > 4 * SMALL_FILE_BYTES;
+            !root.is_precopied && !object.is_dir() && object.size > 4 * SMALL_FILE_BYTES;
         if !has_link_count(&object, root.links.len())
             || !root.links.iter().all(|name| is_linked(name))
             || has_grown
@@ -175,7 +175,7 @@ impl<'a, S: LocalSet> Run<'a, S> {
             return Err(FsError::Again.into());
         }
         self.holders(root.gfid)?;
-        if !is_dir(&object) {
+        if !object.is_dir() {
             return Ok(());
         }
         let (prepared, mut detached) = (std::mem::take(&mut root.children), 0..BATCH_OBJECTS_MAX);
@@ -191,15 +191,15 @@ impl<'a, S: LocalSet> Run<'a, S> {
                 if !is_frozen {
                     detached.next().ok_or(FsError::Busy)?;
                 }
-                self.detach(root.gfid, &name, self.batch.to).await?;
+                self.detach(root.gfid, &name, self.batch.to)?;
                 // It follows later, or is collapsed.
-                set.recovery().request(super::IntentKind::Pointer);
+                set.recovery.request(super::IntentKind::Pointer);
             }
         }
         Ok(())
     }
 
-    async fn move_links_to_record(&self, root: &Root) -> Result<(), SkipReason> {
+    fn move_links_to_record(&self, root: &Root) -> Result<(), SkipReason> {
         let id = self.record.id;
         for name in root.record_links() {
             let step = match root.links.is_empty() {
@@ -214,11 +214,10 @@ impl<'a, S: LocalSet> Run<'a, S> {
                     unseen_rename(&root.object, (Gfid::link_dir_of(&name), &name), (id, &name))
                 }
             };
-            let keys = crate::replica::keys::keys_of(&step, SessionId(0));
+            let keys = brickd_namespace::keys::keys_of(&step);
             // An unlinked file is freed when the last session that has it open ends.
             let exists = || self.set.store().object(root.gfid);
-            self.order(keys, |_| Ok(exists().map(|_| vec![step.clone()])?))
-                .await?;
+            self.order(keys, |_| Ok(exists().map(|_| vec![step.clone()])?))?;
         }
         Ok(())
     }
@@ -249,10 +248,7 @@ impl<'a, S: LocalSet> Run<'a, S> {
     fn take_over(&self, gfid: Gfid) -> Result<TakeOver, SkipReason> {
         let (store, (sessions, locks)) = (self.set.store(), self.holders(gfid)?);
         let mut whole = store.heal_object(gfid)?;
-        if whole
-            .object
-            .is_some_and(|it| it.mode & libc::S_IFMT == libc::S_IFREG)
-        {
+        if whole.object.is_some_and(|it| it.is_file()) {
             whole.reserved = store.preallocated_ranges(gfid)?;
         }
         Ok(TakeOver {
@@ -264,23 +260,22 @@ impl<'a, S: LocalSet> Run<'a, S> {
 
     /// Fails unless every set reports that no rename and no other migration concerns `involved`.
     /// Either would look for a pointer or an object where it no longer is.
-    async fn wait_until_idle(
+    fn wait_until_idle(
         &self,
         involved: &HashSet<Gfid>,
-        copier: &Copier<'_, S>,
+        copier: &Copier<'_>,
     ) -> Result<(), SkipReason> {
         let (set, mut queries) = (self.set, 1..BUSY_QUERIES_MAX);
         for other in set.layout().ok_or(FsError::Again)?.sets() {
             loop {
                 let query = (Action::ListBusy(true), &[][..]);
-                let busy = messages::send(set, (other, self.record.id), query, copier.timeout()?);
-                let busy = busy.await?;
+                let busy = messages::send(set, (other, self.record.id), query, copier.timeout()?)?;
                 let mut busy = busy.chunks(size_of::<Gfid>()).filter_map(Gfid::from_slice);
                 if !busy.any(|gfid| involved.contains(&gfid)) {
                     break;
                 }
                 queries.next().ok_or(FsError::Busy)?;
-                set.sleep(BUSY_QUERY_INTERVAL).await;
+                set.sleep(BUSY_QUERY_INTERVAL);
             }
         }
         Ok(())

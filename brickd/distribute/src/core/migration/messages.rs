@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::error_reply;
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
@@ -13,14 +15,13 @@ use prost::Message;
 use super::super::operation::execute_internal;
 use super::super::reconcile::holdings;
 use super::super::recovery::{IntentKind, gfids_named_in};
-use super::super::{LocalSet, generation, inspect, key_of, make_durable, op, sync_bricks};
+use super::super::{generation, inspect, key_of, make_durable, op, sync_bricks};
 use super::{SkipReason, record, target};
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::error_reply;
+use crate::Distributor;
 
 /// Sends one message of the migration `id` to the set `to`, and returns the data of its reply.
-pub async fn send(
-    set: &impl LocalSet,
+pub fn send(
+    set: &Distributor,
     (to, id): (SetIndex, Gfid),
     (action, payload): (Action, &[u8]),
     timeout: Duration,
@@ -30,10 +31,10 @@ pub async fn send(
         action: Some(action),
     };
     let result = match to == set.index() {
-        true => Some(Box::pin(receive(set, &message, Bytes::new())).await),
+        true => Some(receive(set, &message, Bytes::new())),
         false => {
             let ops = vec![op(OpKind::Migrate(message))];
-            let results = set.request(to, ops, payload, timeout).await;
+            let results = set.request(to, ops, payload, timeout);
             results.and_then(|results| results.into_iter().next())
         }
     };
@@ -51,8 +52,8 @@ pub async fn send(
 }
 
 /// Executes a `message` from another set. `payload` holds the data of its writes.
-pub async fn receive(set: &impl LocalSet, message: &Migrate, payload: Bytes) -> data::Result {
-    match execute(set, message, payload).await {
+pub fn receive(set: &Distributor, message: &Migrate, payload: Bytes) -> data::Result {
+    match execute(set, message, payload) {
         Ok(bytes) => data::Result {
             ok: Some(result::Ok::Bytes(bytes)),
             ..data::Result::default()
@@ -72,18 +73,14 @@ pub async fn receive(set: &impl LocalSet, message: &Migrate, payload: Bytes) -> 
 }
 
 /// Fails with [`SkipReason::Unreferenced`] if the message needs a record that does not exist.
-async fn execute(
-    set: &impl LocalSet,
-    message: &Migrate,
-    payload: Bytes,
-) -> Result<Bytes, SkipReason> {
+fn execute(set: &Distributor, message: &Migrate, payload: Bytes) -> Result<Bytes, SkipReason> {
     let id = message
         .id
         .filter(|id| id.is_pointer())
         .ok_or(FsError::Invalid)?;
-    let lock = async || set.lock_objects(key_of(id)).await;
+    let lock = || set.lock_objects(key_of(id));
     match message.action.as_ref().ok_or(FsError::Invalid)? {
-        Action::ListBusy(_) => return list_busy(set, id).await,
+        Action::ListBusy(_) => return list_busy(set, id),
         Action::Locate(asked) => {
             return Ok(holdings::describe(set, &asked.gfids)?
                 .encode_to_vec()
@@ -91,25 +88,25 @@ async fn execute(
         }
         Action::Digest(piece) => return Ok(holdings::digest(set, piece).encode_to_vec().into()),
         Action::Query(_) => {
-            let found = record::find(set, id).await?;
+            let found = record::find(set, id)?;
             found
                 .filter(|it| it.phase.is_outgoing())
                 .ok_or(SkipReason::Unreferenced)?;
         }
-        Action::Redirect(redirects) => redirect(set, id, redirects).await?,
-        Action::Begin(begin) => target::begin(set, (id, lock().await), begin).await?,
-        Action::Stage(items) => target::stage(set, (id, lock().await), items, payload).await?,
-        Action::Seal(_) => target::seal(set, (id, lock().await)).await?,
-        Action::Activate(roots) => target::activate(set, (id, lock().await), &roots.gfids).await?,
-        Action::Discard(_) => target::discard(set, (id, lock().await)).await?,
+        Action::Redirect(redirects) => redirect(set, id, redirects)?,
+        Action::Begin(begin) => target::begin(set, (id, lock()), begin)?,
+        Action::Stage(items) => target::stage(set, (id, lock()), items, payload)?,
+        Action::Seal(_) => target::seal(set, (id, lock()))?,
+        Action::Activate(roots) => target::activate(set, (id, lock()), &roots.gfids)?,
+        Action::Discard(_) => target::discard(set, (id, lock()))?,
     }
     Ok(Bytes::new())
 }
 
 /// Returns the objects whose pointers this set is changing with another set, apart from those of the
 /// migration `id`. A cutover gives way to them, so no pointer moves while its target does.
-async fn list_busy(set: &impl LocalSet, id: Gfid) -> Result<Bytes, SkipReason> {
-    let mut busy = set.migrations().leaving(id);
+fn list_busy(set: &Distributor, id: Gfid) -> Result<Bytes, SkipReason> {
+    let mut busy = set.migrations.leaving(id);
     busy.extend(gfids_named_in(set, Gfid::FORWARDING)?);
     for renamed in gfids_named_in(set, Gfid::RENAME_INTENTS)? {
         busy.push(renamed);
@@ -118,13 +115,13 @@ async fn list_busy(set: &impl LocalSet, id: Gfid) -> Result<Bytes, SkipReason> {
         })?);
     }
     // A power loss must not bring back an intent that is missing from the list.
-    make_durable(set, Gfid::RENAME_INTENTS).await?;
+    make_durable(set, Gfid::RENAME_INTENTS)?;
     Ok(busy.iter().flat_map(|gfid| gfid.to_bytes()).collect())
 }
 
 /// Durably redirects those of the pointers that this set has. Also ends the migration `id` if this
 /// set is its target.
-async fn redirect(set: &impl LocalSet, id: Gfid, redirects: &Redirects) -> Result<(), SkipReason> {
+fn redirect(set: &Distributor, id: Gfid, redirects: &Redirects) -> Result<(), SkipReason> {
     let mut has_pointers = false;
     for repoint in &redirects.pointers {
         if set
@@ -132,31 +129,31 @@ async fn redirect(set: &impl LocalSet, id: Gfid, redirects: &Redirects) -> Resul
             .object(repoint.pointer.unwrap_or_default())
             .is_ok()
         {
-            match execute_internal(set, &op(OpKind::Repoint(repoint.clone()))).await? {
+            match execute_internal(set, &op(OpKind::Repoint(repoint.clone())))? {
                 Ok(()) | Err(FsError::Stale) => has_pointers = true,
                 Err(error) => return Err(error.into()),
             }
         }
     }
     if has_pointers {
-        sync_bricks(set).await?;
+        sync_bricks(set)?;
         if redirects
             .pointers
             .iter()
             .any(|it| SetIndex::from_home(it.home) == Some(set.index()))
         {
-            set.recovery().request(IntentKind::Pointer);
+            set.recovery.request(IntentKind::Pointer);
         }
     }
-    let record = record::find(set, id).await?;
+    let record = record::find(set, id)?;
     if has_pointers || record.is_some() {
-        set.generation().outdate();
+        set.generation.outdate();
         // Recovery repeats a failure.
-        let _ = generation::raise(set).await;
+        let _ = generation::raise(set);
     }
     if record.is_some_and(|it| !it.phase.is_outgoing()) {
-        let _lock = set.lock_objects(key_of(id)).await;
-        target::finish(set, id).await?;
+        let _lock = set.lock_objects(key_of(id));
+        target::finish(set, id)?;
     }
     Ok(())
 }

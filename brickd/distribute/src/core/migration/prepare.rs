@@ -1,6 +1,9 @@
 //! Prepares the objects of a batch while they are in use: verifies and detaches them, and announces
 //! the migration to the clients that have them open.
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{is_internal, pointer_dir_of, read_pointer};
+use brickd_store::brick::SpaceClass;
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, pointer};
@@ -8,14 +11,11 @@ use mortar_proto::data::{Object, ReadDir};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::super::location::pointer_resolves_here;
-use super::super::{LocalSet, is_dir, list_objects, versions_dir};
+use super::super::{list_objects, versions_dir};
 use super::{
     BATCH_BYTES_MAX, BATCH_OBJECTS_MAX, REMOTE_TIMEOUT, Root, Run, SMALL_FILE_BYTES, SkipReason,
     Unit,
 };
-use crate::brick::SpaceClass;
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{is_internal, pointer_dir_of, read_pointer};
 
 /// A directory whose pointers fill a listing page of this size is copied before the cutover.
 const POINTER_PAGE_BYTES: u64 = 4 << 10;
@@ -25,14 +25,14 @@ const SPARE_BYTES: u64 = 1 << 20;
 
 /// Returns whether `object` may migrate as an entry of its directory.
 pub(super) fn can_accompany(object: &Object) -> bool {
-    !is_dir(object) && object.nlink == 1 && object.size <= SMALL_FILE_BYTES
+    !object.is_dir() && object.nlink == 1 && object.size <= SMALL_FILE_BYTES
 }
 
-impl<S: LocalSet> Run<'_, S> {
+impl Run<'_> {
     /// Turns the batch's units into roots. A unit that is not ready is skipped.
-    pub(super) async fn prepare(&mut self) -> Result<(), SkipReason> {
+    pub(super) fn prepare(&mut self) -> Result<(), SkipReason> {
         for unit in self.batch.units {
-            match self.prepare_unit(unit).await {
+            match self.prepare_unit(unit) {
                 Ok(root) => self.roots.push(root),
                 Err(fatal @ (SkipReason::TargetUnavailable(_) | SkipReason::Brick(_))) => {
                     return Err(fatal);
@@ -43,7 +43,7 @@ impl<S: LocalSet> Run<'_, S> {
         Ok(())
     }
 
-    async fn prepare_unit(&mut self, unit: &Unit) -> Result<Root, SkipReason> {
+    fn prepare_unit(&mut self, unit: &Unit) -> Result<Root, SkipReason> {
         let (set, gfid) = (self.set, unit.object);
         let object = self.track(gfid)?;
         if gfid == Gfid::ROOT
@@ -56,27 +56,25 @@ impl<S: LocalSet> Run<'_, S> {
         if !has_link_count(&object, unit.links.len()) {
             return Err(FsError::Again.into());
         }
-        if is_dir(&object) {
-            versions_dir::remove_from(set, gfid).await?;
+        if object.is_dir() {
+            versions_dir::remove_from(set, gfid)?;
         }
-        self.announce(gfid).await?;
+        self.announce(gfid)?;
         let mut root = Root {
             gfid,
             object,
             links: Vec::new(),
             children: Vec::new(),
-            is_precopied: object.mode & libc::S_IFMT == libc::S_IFREG
-                && object.size > self.batch.precopy_bytes,
+            is_precopied: object.is_file() && object.size > self.batch.precopy_bytes,
         };
         for (parent, name) in &unit.links {
-            root.links
-                .push(self.remote_link(gfid, *parent, name).await?);
+            root.links.push(self.remote_link(gfid, *parent, name)?);
         }
         root.links.sort();
         root.links.dedup();
-        if is_dir(&object) {
+        if object.is_dir() {
             set.writes().track_pointers(gfid);
-            self.choose_children(&mut root).await?;
+            self.choose_children(&mut root)?;
             let page = ReadDir {
                 gfid: Some(pointer_dir_of(gfid)),
                 max_bytes: self.batch.precopy_bytes.clamp(1, POINTER_PAGE_BYTES) as u32,
@@ -89,35 +87,30 @@ impl<S: LocalSet> Run<'_, S> {
 
     /// Reserves `gfid` for this migration, verifies it, and returns its attributes.
     fn track(&mut self, gfid: Gfid) -> Result<Object, SkipReason> {
-        if self.set.migrations().record_of(gfid).is_some() || !self.set.writes().track(gfid) {
+        if self.set.migrations.record_of(gfid).is_some() || !self.set.writes().track(gfid) {
             return Err(FsError::Again.into());
         }
         self.tracked.push(gfid);
         let object = self.set.store().object(gfid)?;
-        if object.mode & libc::S_IFMT == libc::S_IFREG {
+        if object.is_file() {
             (self.batch.verify)(gfid)?;
         }
         Ok(object)
     }
 
     /// Returns the name under [`Gfid::REMOTE`] of the link of `object` that was `name` in `parent`.
-    async fn remote_link(
-        &self,
-        object: Gfid,
-        parent: Gfid,
-        name: &Bytes,
-    ) -> Result<Bytes, SkipReason> {
+    fn remote_link(&self, object: Gfid, parent: Gfid, name: &Bytes) -> Result<Bytes, SkipReason> {
         let (set, store) = (self.set, self.set.store());
         if parent.is_link_dir() {
             // The link may have no pointer yet, or be the stale copy in a restored brick.
-            return match pointer_resolves_here(set, object, name, REMOTE_TIMEOUT).await {
+            return match pointer_resolves_here(set, object, name, REMOTE_TIMEOUT) {
                 Some(true) => Ok(name.clone()),
                 Some(false) if store.lookup(parent, name).is_ok() => Err(SkipReason::Unreferenced),
                 Some(false) => Err(FsError::Again.into()),
                 None => Err(SkipReason::TargetUnavailable(FsError::SetDown)),
             };
         }
-        self.detach(parent, name, set.index()).await?;
+        self.detach(parent, name, set.index())?;
         let id = store.lookup(pointer_dir_of(parent), name)?.gfid;
         let found = read_pointer(store, id.unwrap_or_default())?;
         let found = found.filter(|it| it.object == object && it.home == Some(set.index()));
@@ -125,7 +118,7 @@ impl<S: LocalSet> Run<'_, S> {
     }
 
     /// Turns the local entry `name` in `parent` into a pointer, which is expected in `entry_set`.
-    pub(super) async fn detach(
+    pub(super) fn detach(
         &self,
         parent: Gfid,
         name: &Bytes,
@@ -141,11 +134,10 @@ impl<S: LocalSet> Run<'_, S> {
         let nonce = xxh3_64_with_seed(name, self.batch.attempt ^ parent.lo);
         let keys = Keys::for_entry(parent, name);
         self.order(keys, |it| it.detach((parent, name), nonce, entry_set))
-            .await
     }
 
     /// Chooses the files that the directory `root` takes along, and detaches its other entries.
-    async fn choose_children(&mut self, root: &mut Root) -> Result<(), SkipReason> {
+    fn choose_children(&mut self, root: &mut Root) -> Result<(), SkipReason> {
         let mut bytes = 0;
         for (name, object) in list_objects(self.set, root.gfid)? {
             let gfid = object.gfid.unwrap_or_default();
@@ -159,7 +151,7 @@ impl<S: LocalSet> Run<'_, S> {
                 bytes += object.size;
                 root.children.push((name, gfid));
             } else {
-                self.detach(root.gfid, &name, self.batch.to).await?;
+                self.detach(root.gfid, &name, self.batch.to)?;
             }
         }
         Ok(())
@@ -167,12 +159,12 @@ impl<S: LocalSet> Run<'_, S> {
 
     /// Announces the migration to each client that has `file` open. Fails with EBUSY if one reports no
     /// session with the target set.
-    pub(super) async fn announce(&mut self, file: Gfid) -> Result<(), SkipReason> {
+    pub(super) fn announce(&mut self, file: Gfid) -> Result<(), SkipReason> {
         let holders = self.set.sessions(|sessions| sessions.holders(file));
         for session in holders.ok_or(FsError::Again)?.sessions {
             if !self.announced.contains_key(&(session, file)) {
                 let there = self.set.announce_migration(session, file, self.batch.to);
-                self.announced.insert((session, file), there.await);
+                self.announced.insert((session, file), there);
             }
             self.announced[&(session, file)].ok_or(FsError::Busy)?;
         }
@@ -182,7 +174,7 @@ impl<S: LocalSet> Run<'_, S> {
 
 /// Returns whether `object` has exactly `links` links in this set.
 pub(super) fn has_link_count(object: &Object, links: usize) -> bool {
-    match is_dir(object) {
+    match object.is_dir() {
         true => links == usize::from(object.gfid != Some(Gfid::ROOT)),
         false => links == object.nlink as usize,
     }

@@ -1,22 +1,22 @@
 //! Reads and changes the migration records of the local set.
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{INTERNAL_DIR_MODE, Member, pointer_dir_of, unseen_rename};
+use brickd_replica::NotServed;
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::migration::{MIGRATIONS_DIR, Phase, Record};
 use mortar_common::{Gfid, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, Object, RenameStep, RmDirStep, UnlinkStep};
 
-use super::super::{
-    LocalSet, inspect, is_dir, key_of, list_entries, list_objects, order_if, order_planned,
-};
+use super::super::{confirm, inspect, key_of, list_entries, list_objects, order_if, order_planned};
 use super::SkipReason;
-use crate::brick::BrickError;
-use crate::replica::NotServed;
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{INTERNAL_DIR_MODE, Member, pointer_dir_of, unseen_rename};
+use crate::Distributor;
 
 /// Lists the records on the brick.
-pub fn list_records(set: &impl LocalSet) -> Result<Vec<Record>, BrickError> {
+pub fn list_records(set: &Distributor) -> Result<Vec<Record>, BrickError> {
     let entries = list_entries(set, Gfid::MIGRATIONS, Gfid::MIGRATIONS)?;
     Ok(entries
         .iter()
@@ -25,8 +25,8 @@ pub fn list_records(set: &impl LocalSet) -> Result<Vec<Record>, BrickError> {
 }
 
 /// Reads the record `id` from the brick. Its key excludes a rename, during which a listing misses it.
-pub(super) async fn find(set: &impl LocalSet, id: Gfid) -> Result<Option<Record>, BrickError> {
-    let _guard = set.lock_keys(key_of(id)).await;
+pub(super) fn find(set: &Distributor, id: Gfid) -> Result<Option<Record>, BrickError> {
+    let _guard = set.lock_keys(key_of(id));
     Ok(list_records(set)?.into_iter().find(|it| it.id == id))
 }
 
@@ -35,9 +35,9 @@ pub(super) async fn find(set: &impl LocalSet, id: Gfid) -> Result<Option<Record>
 ///
 /// # Errors
 /// The status that makes a client retry, if this replica cannot serve.
-pub fn load_table(set: &impl LocalSet) -> Result<(), NotServed> {
+pub fn load_table(set: &Distributor) -> Result<(), NotServed> {
     let epoch = set.epoch();
-    if set.migrations().is_loaded(epoch) {
+    if set.migrations.is_loaded(epoch) {
         return Ok(());
     }
     let not_ready = |why: &str| NotServed::not_ready(why).without_effect();
@@ -47,16 +47,16 @@ pub fn load_table(set: &impl LocalSet) -> Result<(), NotServed> {
     let with_members = |record| Ok((record, members(set, record)?));
     let records = list_records(set).and_then(|all| all.into_iter().map(with_members).collect());
     let records = records.map_err(|failure: BrickError| not_ready(&failure.to_string()))?;
-    set.migrations().load(epoch, records);
+    set.migrations.load(epoch, records);
     Ok(())
 }
 
 /// Returns the objects that `record` holds, and the files of its directories.
-pub(super) fn members(set: &impl LocalSet, record: Record) -> Result<Vec<Member>, BrickError> {
+pub(super) fn members(set: &Distributor, record: Record) -> Result<Vec<Member>, BrickError> {
     let mut members = Vec::new();
     for (_, root) in list_objects(set, record.id)? {
         members.push(member(&root));
-        if is_dir(&root) {
+        if root.is_dir() {
             let children = list_objects(set, root.gfid.unwrap_or_default())?;
             members.extend(children.iter().map(|(_, child)| member(child)));
         }
@@ -87,7 +87,7 @@ pub(super) fn name_in_target(id: Gfid, object: Gfid, link: &Bytes) -> Bytes {
     }
 }
 
-pub(super) async fn create(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+pub(super) fn create(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     let step = Step::Create(CreateStep {
         parent: Some(Gfid::MIGRATIONS),
         name: record.to_string().into(),
@@ -95,14 +95,13 @@ pub(super) async fn create(set: &impl LocalSet, record: Record) -> Result<(), Sk
         mode: libc::S_IFDIR | INTERNAL_DIR_MODE,
         ..CreateStep::default()
     });
-    let created = order_planned(set, None, key_of(record.id), |context| {
-        if !record.phase.is_outgoing() && set.migrations().is_draining() {
+    Ok(order_planned(set, None, key_of(record.id), |context| {
+        if !record.phase.is_outgoing() && set.migrations.is_draining() {
             return Err(mortar_common::FsError::SetDown.into());
         }
         context.ensure_pointers_subdir(MIGRATIONS_DIR, Gfid::MIGRATIONS)?;
         Ok(vec![step.clone()])
-    });
-    Ok(created.await?)
+    })?)
 }
 
 /// Returns the step that puts `record` into `phase`.
@@ -118,8 +117,8 @@ pub(super) fn phase_step(record: Record, phase: Phase) -> Step {
 }
 
 /// Puts `record` into `phase`, and returns the result. Does not sync.
-pub(super) async fn advance(
-    set: &impl LocalSet,
+pub(super) fn advance(
+    set: &Distributor,
     record: Record,
     phase: Phase,
 ) -> Result<Record, SkipReason> {
@@ -129,14 +128,13 @@ pub(super) async fn advance(
         &record.to_string().into(),
         record.id,
         phase_step(record, phase),
-    )
-    .await?;
-    set.migrations().enter(record.in_phase(phase), &[]);
+    )?;
+    set.migrations.enter(record.in_phase(phase), &[]);
     Ok(record.in_phase(phase))
 }
 
 /// Moves the links of `record` to [`Gfid::REMOTE`], and lifts the restrictions on its objects.
-pub(super) async fn release_links(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+pub(super) fn release_links(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     for (name, object) in list_objects(set, record.id)? {
         let gfid = object.gfid.unwrap_or_default();
         let step = match name == pointer::orphan_link_name(gfid) {
@@ -147,84 +145,93 @@ pub(super) async fn release_links(set: &impl LocalSet, record: Record) -> Result
                 (Gfid::link_dir_of(&name), &name),
             ),
         };
-        order_entry(set, record.id, &name, gfid, step).await?;
+        order_entry(set, record.id, &name, gfid, step)?;
     }
-    set.migrations().forget(record.id);
+    set.migrations.forget(record.id);
     Ok(())
 }
 
 /// Frees the objects of `record`, and removes it.
-pub(super) async fn destroy(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+pub(super) fn destroy(set: &Distributor, record: Record) -> Result<(), SkipReason> {
+    // In any other phase, the record may hold the only copies.
+    let (site, phase) = match record.phase.is_outgoing() {
+        true => (Site::MigratedOriginals, Phase::Sent),
+        false => (Site::AbortedCopies, Phase::Staging),
+    };
+    let name = record.in_phase(phase).to_string();
+    let is_in_phase = set
+        .store()
+        .lookup(Gfid::MIGRATIONS, name.as_bytes())
+        .is_ok();
+    confirm(set, site, is_in_phase, record.id)?;
     if record.moves_root {
-        remove_root_pointers(set).await?;
+        remove_root_pointers(set)?;
     }
     for (name, root) in list_objects(set, record.id)? {
-        if let Some(directory) = root.gfid.filter(|_| is_dir(&root)) {
-            remove_pointers(set, directory).await?;
+        if let Some(directory) = root.gfid.filter(|_| root.is_dir()) {
+            remove_pointers(set, directory)?;
             for (name, child) in list_objects(set, directory)? {
-                remove_link(set, directory, &name, &child).await?;
+                remove_link(set, directory, &name, &child)?;
             }
         }
-        remove_link(set, record.id, &name, &root).await?;
+        remove_link(set, record.id, &name, &root)?;
     }
-    remove(set, record).await
+    remove(set, record)
 }
 
 /// Removes the empty `record`.
-pub(super) async fn remove(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+pub(super) fn remove(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     let name = record.to_string().into();
     remove_link(
         set,
         Gfid::MIGRATIONS,
         &name,
         &set.store().object(record.id)?,
-    )
-    .await?;
-    set.migrations().forget(record.id);
+    )?;
+    set.migrations.forget(record.id);
     Ok(())
 }
 
 /// Removes the pointers of this set's stand-in for the root directory. Does nothing if the set stores
 /// the real one.
-pub(super) async fn remove_root_pointers(set: &impl LocalSet) -> Result<(), SkipReason> {
+pub(super) fn remove_root_pointers(set: &Distributor) -> Result<(), SkipReason> {
     let layout = set.layout();
     match layout.is_some_and(|it| it.home_of(Gfid::ROOT) != set.index()) {
-        true => remove_pointers(set, Gfid::ROOT).await,
+        true => remove_pointers(set, Gfid::ROOT),
         false => Ok(()),
     }
 }
 
 /// Removes the pointers of `directory`, but not their targets.
-async fn remove_pointers(set: &impl LocalSet, directory: Gfid) -> Result<(), SkipReason> {
+fn remove_pointers(set: &Distributor, directory: Gfid) -> Result<(), SkipReason> {
     let pointer_dir = pointer_dir_of(directory);
     for entry in list_entries(set, pointer_dir, directory)? {
         let id = entry.gfid.unwrap_or_default();
         let step = unlink_step(pointer_dir, &entry.name, id, false);
-        order_entry(set, pointer_dir, &entry.name, id, step).await?;
+        order_entry(set, pointer_dir, &entry.name, id, step)?;
     }
-    let removal = order_planned(set, None, Keys::none(), |context| {
+    Ok(order_planned(set, None, Keys::none(), |context| {
         Ok(Vec::from_iter(context.pointer_dir_removal(directory)?))
-    });
-    Ok(removal.await?)
+    })?)
 }
 
 /// Closes `file` for every session.
-pub(super) async fn close(set: &impl LocalSet, file: Gfid) -> Result<(), SkipReason> {
+pub(super) fn close(set: &Distributor, file: Gfid) -> Result<(), SkipReason> {
     for step in inspect(set, &Keys::none(), |context| context.releases(file)) {
-        order_if(set, step, || true).await?;
+        order_if(set, step, || true)?;
     }
     Ok(())
 }
 
-async fn remove_link(
-    set: &impl LocalSet,
+fn remove_link(
+    set: &Distributor,
     parent: Gfid,
     name: &Bytes,
     object: &Object,
 ) -> Result<(), SkipReason> {
     let gfid = object.gfid.unwrap_or_default();
-    close(set, gfid).await?;
-    let step = match is_dir(object) {
+    close(set, gfid)?;
+    let step = match object.is_dir() {
         true => Step::Rmdir(RmDirStep {
             parent: Some(parent),
             name: name.clone(),
@@ -232,7 +239,7 @@ async fn remove_link(
         }),
         false => unlink_step(parent, name, gfid, false),
     };
-    order_entry(set, parent, name, gfid, step).await
+    order_entry(set, parent, name, gfid, step)
 }
 
 pub fn unlink_step(parent: Gfid, name: &Bytes, gfid: Gfid, orphan: bool) -> Step {
@@ -248,17 +255,17 @@ pub fn unlink_step(parent: Gfid, name: &Bytes, gfid: Gfid, orphan: bool) -> Step
 
 /// Orders `step`, which removes or renames the entry `name` in `parent`. Fails unless that entry
 /// refers to `object`, because another primary may have changed it.
-pub(super) async fn order_entry(
-    set: &impl LocalSet,
+pub(super) fn order_entry(
+    set: &Distributor,
     parent: Gfid,
     name: &Bytes,
     object: Gfid,
     step: Step,
 ) -> Result<(), SkipReason> {
-    let keys = crate::replica::keys::keys_of(&step, Default::default());
-    let guard = set.lock_keys(keys).await;
+    let keys = brickd_namespace::keys::keys_of(&step);
+    let guard = set.lock_keys(keys);
     match set.store().lookup(parent, name)?.gfid == Some(object) {
-        true => Ok(set.order(step, Some(guard)).await?),
+        true => Ok(set.order(step, Some(guard))?),
         false => Err(mortar_common::FsError::Stale.into()),
     }
 }

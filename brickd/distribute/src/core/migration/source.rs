@@ -11,8 +11,9 @@ use mortar_proto::data::{GfidList, Redirects, Repoint};
 use tracing::warn;
 
 use super::super::recovery::IntentKind;
-use super::super::{LocalSet, generation, key_of, list_objects, make_durable};
+use super::super::{generation, key_of, list_objects, make_durable};
 use super::{REMOTE_TIMEOUT, SkipReason, messages, record};
+use crate::Distributor;
 
 /// Timeout of the activation. Requests for the frozen objects wait for it before they are retried.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,24 +21,24 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECTS_MAX: usize = 1024;
 
 /// Brings the outgoing migration `id` to its end, and removes its record.
-pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReason> {
-    let lock = set.lock_objects(key_of(id)).await;
-    let Some(record) = decide(set, id).await? else {
+pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
+    let lock = set.lock_objects(key_of(id));
+    let Some(record) = decide(set, id)? else {
         return Ok(());
     };
     drop(lock);
     if record.phase == Phase::Sent {
-        redirect_pointers(set, record).await?;
-        return record::destroy(set, record).await;
+        redirect_pointers(set, record)?;
+        return record::destroy(set, record);
     }
-    set.recovery().request(IntentKind::Pointer);
+    set.recovery.request(IntentKind::Pointer);
     let discard = (Action::Discard(true), &[][..]);
-    match messages::send(set, (record.peer, id), discard, REMOTE_TIMEOUT).await {
+    match messages::send(set, (record.peer, id), discard, REMOTE_TIMEOUT) {
         // ESTALE: the target set has been removed.
-        Ok(_) | Err(SkipReason::Transient(FsError::Stale)) => record::remove(set, record).await,
+        Ok(_) | Err(SkipReason::Transient(FsError::Stale)) => record::remove(set, record),
         // The copies are active, so this set was restored from a backup.
         Err(SkipReason::Transient(FsError::Busy)) if generation::is_behind(set) => {
-            record::remove(set, record).await
+            record::remove(set, record)
         }
         Err(reason) => Err(reason),
     }
@@ -45,29 +46,29 @@ pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReas
 
 /// Ends the freeze of the migration `id`. Returns its record, which is then sent or, if the migration
 /// is aborted, empty. The caller must hold the record's object lock.
-pub(super) async fn decide(set: &impl LocalSet, id: Gfid) -> Result<Option<Record>, SkipReason> {
+pub(super) fn decide(set: &Distributor, id: Gfid) -> Result<Option<Record>, SkipReason> {
     // The local brick of a deposed primary may lack the commit.
     if !set.is_current() {
         return Err(FsError::Again.into());
     }
-    let Some(mut record) = record::find(set, id).await? else {
-        set.migrations().forget(id);
+    let Some(mut record) = record::find(set, id)? else {
+        set.migrations.forget(id);
         return Ok(None);
     };
-    set.migrations().enter(record, &[]);
+    set.migrations.enter(record, &[]);
     if record.phase == Phase::Committed {
         // A power loss must not thaw the originals once the copies are active.
-        make_durable(set, Gfid::MIGRATIONS).await?;
-        record = record::advance(set, record, activate(set, record).await?).await?;
+        make_durable(set, Gfid::MIGRATIONS)?;
+        record = record::advance(set, record, activate(set, record)?)?;
     }
     if record.phase == Phase::Copying {
-        record::release_links(set, record).await?;
+        record::release_links(set, record)?;
     }
     Ok(Some(record))
 }
 
 /// Has the target serve the copies, and returns the source's next phase.
-async fn activate(set: &impl LocalSet, record: Record) -> Result<Phase, SkipReason> {
+fn activate(set: &Distributor, record: Record) -> Result<Phase, SkipReason> {
     let root_set = set.layout().map(|it| it.home_of(Gfid::ROOT));
     if record.moves_root && root_set != Some(set.index()) {
         return Ok(Phase::Sent);
@@ -78,8 +79,8 @@ async fn activate(set: &impl LocalSet, record: Record) -> Result<Phase, SkipReas
         .take(REDIRECTS_MAX)
         .collect();
     let activate = (Action::Activate(GfidList { gfids }), &[][..]);
-    match messages::send(set, (record.peer, record.id), activate, ACTIVATION_TIMEOUT).await {
-        Ok(_) if !record.moves_root || set.move_root(record.peer).await => Ok(Phase::Sent),
+    match messages::send(set, (record.peer, record.id), activate, ACTIVATION_TIMEOUT) {
+        Ok(_) if !record.moves_root || set.move_root(record.peer) => Ok(Phase::Sent),
         Ok(_) => Err(SkipReason::TargetUnavailable(FsError::TimedOut)),
         Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {
             warn!(%record, "migration aborted: the target replica set has lost the copies");
@@ -91,25 +92,25 @@ async fn activate(set: &impl LocalSet, record: Record) -> Result<Phase, SkipReas
 
 /// Durably redirects the pointers to the objects of `record`. A pointer may be in any set, and a
 /// migration may have a second copy of it.
-async fn redirect_pointers(set: &impl LocalSet, record: Record) -> Result<(), SkipReason> {
+fn redirect_pointers(set: &Distributor, record: Record) -> Result<(), SkipReason> {
     // The target forgets the migration, so a power loss must not repeat the activation.
-    make_durable(set, Gfid::MIGRATIONS).await?;
+    make_durable(set, Gfid::MIGRATIONS)?;
     let mut pointers = Vec::new();
     for (name, object) in list_objects(set, record.id)? {
         let gfid = object.gfid.unwrap_or_default();
-        record::close(set, gfid).await?;
+        record::close(set, gfid)?;
         pointers.extend(pointer::pointer_to(gfid, &name).map(|(id, _)| Repoint {
             pointer: Some(id),
             home: SetIndex::to_home(Some(record.peer)),
             away: record::name_in_target(record.id, gfid, &name),
         }));
     }
-    broadcast_redirects(set, record.id, &pointers, record.peer).await
+    broadcast_redirects(set, record.id, &pointers, record.peer)
 }
 
 /// Sends `pointers` to every set, as part of the migration `id` to the set `target`.
-pub(super) async fn broadcast_redirects(
-    set: &impl LocalSet,
+pub(super) fn broadcast_redirects(
+    set: &Distributor,
     id: Gfid,
     pointers: &[Repoint],
     target: SetIndex,
@@ -123,7 +124,7 @@ pub(super) async fn broadcast_redirects(
         for to in &sets {
             let pointers = part.to_vec();
             let redirect = (Action::Redirect(Redirects { pointers }), &[][..]);
-            let sent = messages::send(set, (*to, id), redirect, REMOTE_TIMEOUT).await;
+            let sent = messages::send(set, (*to, id), redirect, REMOTE_TIMEOUT);
             outcome = outcome.and(sent.map(drop));
         }
     }

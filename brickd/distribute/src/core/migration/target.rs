@@ -1,5 +1,9 @@
 //! The target side of a migration. Each message runs under the object lock of the record.
 
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{Context, Member, OtherSets, PlanError, is_internal, pointer_dir_of};
+use brickd_replica::primary::conflict_scheduler::KeyGuard;
+use brickd_replica::{Attempt, Operation};
 use bytes::Bytes;
 use mortar_common::migration::{Phase, Record};
 use mortar_common::placement::SetIndex;
@@ -15,15 +19,11 @@ use super::super::quarantine::pointer_targets;
 use super::super::reconcile::holdings;
 use super::super::recovery::IntentKind;
 use super::super::{
-    LocalSet, generation, key_of, list_entries, list_objects, make_durable, op, order_planned,
-    other_sets, root_aliases, sync_bricks,
+    generation, key_of, list_entries, list_objects, make_durable, op, order_planned, other_sets,
+    root_aliases, sync_bricks,
 };
 use super::{REMOTE_TIMEOUT, SkipReason, messages, record, source};
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{
-    Context, Member, OtherSets, PlanError, is_internal, pointer_dir_of,
-};
-use crate::replica::{Attempt, Operation};
+use crate::Distributor;
 
 /// The space that a new object needs at least.
 const OBJECT_BYTES: u64 = 8192;
@@ -31,14 +31,14 @@ const OBJECT_BYTES: u64 = 8192;
 const SINGLE_FSYNCS_MAX: usize = 4;
 
 /// The id of a migration, and its object lock.
-type Locked<'a, S> = (Gfid, <S as LocalSet>::Guard<'a>);
+type Locked<'a> = (Gfid, KeyGuard<'a>);
 
-pub(super) async fn begin<S: LocalSet>(
-    set: &S,
-    (id, _lock): Locked<'_, S>,
+pub(super) fn begin(
+    set: &Distributor,
+    (id, _lock): Locked<'_>,
     begin: &BeginMigration,
 ) -> Result<(), SkipReason> {
-    if set.migrations().is_draining() {
+    if set.migrations.is_draining() {
         return Err(SkipReason::TargetUnavailable(FsError::SetDown));
     }
     if set.store().object(id).is_ok() {
@@ -51,23 +51,22 @@ pub(super) async fn begin<S: LocalSet>(
         moves_root: begin.moves_root,
     };
     let _root_lock = match record.moves_root {
-        true => Some(clear_root(set, record).await?),
+        true => Some(clear_root(set, record)?),
         false => None,
     };
-    set.migrations().mark_intact(id);
-    let created = record::create(set, record).await;
+    set.migrations.mark_intact(id);
+    let created = record::create(set, record);
     // A pass that began earlier would miss the record, and the source may never send more.
-    set.recovery().request(IntentKind::Migration);
+    set.recovery.request(IntentKind::Migration);
     created?;
-    set.migrations()
-        .enter(record, &record::members(set, record)?);
+    set.migrations.enter(record, &record::members(set, record)?);
     // This leaves little for the sync of the cutover.
-    Ok(sync_bricks(set).await?)
+    Ok(sync_bricks(set)?)
 }
 
 /// Empties this set's stand-in for the root directory, and returns the lock that reserves it.
-async fn clear_root<S: LocalSet>(set: &S, record: Record) -> Result<S::Guard<'_>, SkipReason> {
-    let lock = set.lock_objects(key_of(Gfid::MIGRATIONS)).await;
+fn clear_root(set: &Distributor, record: Record) -> Result<KeyGuard<'_>, SkipReason> {
+    let lock = set.lock_objects(key_of(Gfid::MIGRATIONS));
     let home = set.layout().map(|it| it.home_of(Gfid::ROOT));
     if home != Some(record.peer) || record::list_records(set)?.iter().any(|it| it.moves_root) {
         return Err(FsError::Again.into());
@@ -76,48 +75,48 @@ async fn clear_root<S: LocalSet>(set: &S, record: Record) -> Result<S::Guard<'_>
     if !entries.iter().all(|it| it.gfid.is_some_and(is_internal)) {
         return Err(FsError::NotEmpty.into());
     }
-    record::remove_root_pointers(set).await?;
-    root_aliases::remove_except(set, |_, _| false).await?;
+    record::remove_root_pointers(set)?;
+    root_aliases::remove_except(set, |_, _| false)?;
     Ok(lock)
 }
 
 /// Returns the record `id` if its copies may still be changed.
-async fn staging(set: &impl LocalSet, id: Gfid) -> Result<Record, SkipReason> {
-    let found = record::find(set, id).await?;
-    let intact = found.filter(|it| it.phase == Phase::Staging && set.migrations().is_intact(id));
+fn staging(set: &Distributor, id: Gfid) -> Result<Record, SkipReason> {
+    let found = record::find(set, id)?;
+    let intact = found.filter(|it| it.phase == Phase::Staging && set.migrations.is_intact(id));
     Ok(intact.ok_or(FsError::Again)?)
 }
 
-pub(super) async fn stage<S: LocalSet>(
-    set: &S,
-    (id, _lock): Locked<'_, S>,
+pub(super) fn stage(
+    set: &Distributor,
+    (id, _lock): Locked<'_>,
     items: &StagedItems,
     mut payload: Bytes,
 ) -> Result<(), SkipReason> {
-    let record = staging(set, id).await?;
-    if !set.migrations().accept_message(id, items.number) {
+    let record = staging(set, id)?;
+    if !set.migrations.accept_message(id, items.number) {
         return Err(FsError::Again.into());
     }
     for item in &items.items {
         let (kind, len) = match item.item.clone().ok_or(FsError::Invalid)? {
             Item::Create(step) => {
                 let keys = key_of(step.gfid.unwrap_or_default());
-                order_planned(set, Some(id), keys, |it| create(set, record, &step, it)).await?;
+                order_planned(set, Some(id), keys, |it| create(set, record, &step, it))?;
                 continue;
             }
             Item::Link(step) => {
-                order_planned(set, Some(id), Keys::none(), |it| link(set, id, &step, it)).await?;
+                order_planned(set, Some(id), Keys::none(), |it| link(set, id, &step, it))?;
                 continue;
             }
             Item::Unlink(step) => {
                 let dir = pointer_dir_of(copy_of(set, id, step.shown_in)?);
                 let pointer = step.gfid.unwrap_or_default();
                 let unlink = record::unlink_step(dir, &step.name, pointer, false);
-                record::order_entry(set, dir, &step.name, pointer, unlink).await?;
+                record::order_entry(set, dir, &step.name, pointer, unlink)?;
                 continue;
             }
             Item::Sync(file) => {
-                make_durable(set, copy_of(set, id, Some(file))?).await?;
+                make_durable(set, copy_of(set, id, Some(file))?)?;
                 continue;
             }
             Item::Write(write) => (OpKind::Write(write), write.len as usize),
@@ -128,15 +127,15 @@ pub(super) async fn stage<S: LocalSet>(
         if len > payload.len() {
             return Err(FsError::Invalid.into());
         }
-        change_copy(set, id, kind, payload.split_to(len)).await?;
+        change_copy(set, id, kind, payload.split_to(len))?;
     }
     Ok(())
 }
 
 /// Returns `gfid` if it is a copy of the migration `id`.
-fn copy_of(set: &impl LocalSet, id: Gfid, gfid: Option<Gfid>) -> Result<Gfid, FsError> {
+fn copy_of(set: &Distributor, id: Gfid, gfid: Option<Gfid>) -> Result<Gfid, FsError> {
     let is_copy = |gfid: &Gfid| {
-        set.migrations()
+        set.migrations
             .record_of(*gfid)
             .is_some_and(|it| it.id == id)
     };
@@ -145,7 +144,7 @@ fn copy_of(set: &impl LocalSet, id: Gfid, gfid: Option<Gfid>) -> Result<Gfid, Fs
 
 /// Plans creating a copy, and hides it.
 fn create(
-    set: &impl LocalSet,
+    set: &Distributor,
     record: Record,
     step: &CreateStep,
     context: &Context<'_>,
@@ -159,7 +158,7 @@ fn create(
     };
     // An earlier migration may not have removed its original yet.
     let is_other = set
-        .migrations()
+        .migrations
         .record_of(gfid)
         .is_some_and(|it| it.id != record.id);
     let store = set.store();
@@ -173,8 +172,7 @@ fn create(
     }
     if step.shown_in.is_none() {
         let file_type = step.mode & libc::S_IFMT;
-        set.migrations()
-            .enter(record, &[Member { gfid, file_type }]);
+        set.migrations.enter(record, &[Member { gfid, file_type }]);
     }
     Ok(vec![Step::Create(CreateStep {
         parent: Some(parent),
@@ -184,7 +182,7 @@ fn create(
 }
 
 fn link(
-    set: &impl LocalSet,
+    set: &Distributor,
     id: Gfid,
     step: &LinkStep,
     context: &Context<'_>,
@@ -203,13 +201,13 @@ fn link(
 }
 
 /// Executes an ordinary operation on a copy of the migration `id`.
-async fn change_copy(
-    set: &impl LocalSet,
+fn change_copy(
+    set: &Distributor,
     id: Gfid,
     kind: OpKind,
     payload: Bytes,
 ) -> Result<(), SkipReason> {
-    copy_of(set, id, mortar_client::routing_target(&kind))?;
+    copy_of(set, id, mortar_proto::routing_target(&kind))?;
     let (op, request, layout) = (op(kind), Request::default(), set.layout());
     let operation = Operation {
         payload,
@@ -217,10 +215,7 @@ async fn change_copy(
     };
     let others = other_sets(set, layout.as_deref(), &operation, &[]);
     let migration = Some(id);
-    match set
-        .attempt(&operation, others.map(|it| OtherSets { migration, ..it }))
-        .await?
-    {
+    match set.attempt(&operation, others.map(|it| OtherSets { migration, ..it }))? {
         Attempt::Applied(..) => Ok(()),
         Attempt::Refused(error) => Err(error.into()),
         Attempt::Cached(_) | Attempt::NeedsReply(_) | Attempt::NeedsRename(_) => {
@@ -230,130 +225,122 @@ async fn change_copy(
 }
 
 /// Makes the copies durable. If a power loss undoes the new phase, they count as lost.
-pub(super) async fn seal<S: LocalSet>(
-    set: &S,
-    (id, _lock): Locked<'_, S>,
-) -> Result<(), SkipReason> {
-    let record = staging(set, id).await?;
+pub(super) fn seal(set: &Distributor, (id, _lock): Locked<'_>) -> Result<(), SkipReason> {
+    let record = staging(set, id)?;
     let members = record::members(set, record)?;
     if members.len() <= SINGLE_FSYNCS_MAX && members.iter().all(|it| it.file_type == libc::S_IFREG)
     {
         for gfid in members.iter().map(|it| it.gfid).chain([id]) {
-            make_durable(set, gfid).await?;
+            make_durable(set, gfid)?;
         }
     } else {
-        sync_bricks(set).await?;
+        sync_bricks(set)?;
     }
-    record::advance(set, staging(set, id).await?, Phase::Sealed)
-        .await
-        .map(drop)
+    record::advance(set, staging(set, id)?, Phase::Sealed).map(drop)
 }
 
 /// Durably makes this set the home of the objects, which include `roots`. Idempotent.
-pub(super) async fn activate<S: LocalSet>(
-    set: &S,
-    (id, _lock): Locked<'_, S>,
+pub(super) fn activate(
+    set: &Distributor,
+    (id, _lock): Locked<'_>,
     roots: &[Gfid],
 ) -> Result<(), SkipReason> {
     let is_served =
-        |it: &Gfid| set.store().object(*it).is_ok() && set.migrations().record_of(*it).is_none();
-    match record::find(set, id).await? {
-        Some(record) if record.phase != Phase::Staging => serve(set, record).await.map(drop),
+        |it: &Gfid| set.store().object(*it).is_ok() && set.migrations.record_of(*it).is_none();
+    match record::find(set, id)? {
+        Some(record) if record.phase != Phase::Staging => serve(set, record).map(drop),
         // The source was restored from a backup.
         None if roots.iter().any(is_served) => Ok(()),
         Some(_) | None => Err(SkipReason::Unreferenced),
     }
 }
 
-async fn serve(set: &impl LocalSet, mut record: Record) -> Result<Record, SkipReason> {
+fn serve(set: &Distributor, mut record: Record) -> Result<Record, SkipReason> {
     if record.phase == Phase::Sealed {
-        record = record::advance(set, record, Phase::Active).await?;
+        record = record::advance(set, record, Phase::Active)?;
     }
     if record.phase != Phase::Active {
         return Err(FsError::Invalid.into());
     }
-    make_durable(set, Gfid::MIGRATIONS).await?;
-    record::release_links(set, record).await?;
+    make_durable(set, Gfid::MIGRATIONS)?;
+    record::release_links(set, record)?;
     Ok(record)
 }
 
 /// Ends a migration that its source has finished. The caller holds the lock.
-pub(super) async fn finish(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReason> {
-    match record::find(set, id).await? {
+pub(super) fn finish(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
+    match record::find(set, id)? {
         // The source has aborted, or this set was restored from a backup without the objects.
-        Some(record) if record.phase == Phase::Staging => record::destroy(set, record).await,
+        Some(record) if record.phase == Phase::Staging => record::destroy(set, record),
         Some(record) => {
-            let active = serve(set, record).await?;
-            set.recovery().request(IntentKind::Pointer);
-            record::remove(set, active).await
+            let active = serve(set, record)?;
+            set.recovery.request(IntentKind::Pointer);
+            record::remove(set, active)
         }
         None => Ok(()),
     }
 }
 
 /// Durably frees the copies, unless they are active.
-pub(super) async fn discard<S: LocalSet>(
-    set: &S,
-    (id, _lock): Locked<'_, S>,
-) -> Result<(), SkipReason> {
-    if let Some(mut record) = record::find(set, id).await? {
+pub(super) fn discard(set: &Distributor, (id, _lock): Locked<'_>) -> Result<(), SkipReason> {
+    if let Some(mut record) = record::find(set, id)? {
         if record.phase == Phase::Sealed {
-            record = record::advance(set, record, Phase::Staging).await?;
+            record = record::advance(set, record, Phase::Staging)?;
         }
         if record.phase != Phase::Staging {
             return Err(FsError::Busy.into());
         }
         // Half of the copies must not be sealed.
-        set.migrations().mark_damaged(id);
-        record::destroy(set, record).await?;
+        set.migrations.mark_damaged(id);
+        record::destroy(set, record)?;
     }
-    Ok(make_durable(set, Gfid::MIGRATIONS).await?)
+    Ok(make_durable(set, Gfid::MIGRATIONS)?)
 }
 
 /// Settles the incoming migration `id` if its source has stopped working on it. Returns whether its
 /// record is gone.
-pub(super) async fn settle(set: &impl LocalSet, id: Gfid) -> Result<bool, SkipReason> {
-    let lock = set.lock_objects(key_of(id)).await;
-    let Some(record) = record::find(set, id).await? else {
+pub(super) fn settle(set: &Distributor, id: Gfid) -> Result<bool, SkipReason> {
+    let lock = set.lock_objects(key_of(id));
+    let Some(record) = record::find(set, id)? else {
         return Ok(true);
     };
-    if record.phase == Phase::Staging && !set.migrations().is_intact(id) {
-        return discard(set, (id, lock)).await.map(|()| true);
+    if record.phase == Phase::Staging && !set.migrations.is_intact(id) {
+        return discard(set, (id, lock)).map(|()| true);
     }
     if record.phase == Phase::Active && !set.store().is_empty_dir(id)? {
-        serve(set, record).await?;
+        serve(set, record)?;
     }
     drop(lock);
     let query = (Action::Query(true), &[][..]);
-    match messages::send(set, (record.peer, id), query, REMOTE_TIMEOUT).await {
+    match messages::send(set, (record.peer, id), query, REMOTE_TIMEOUT) {
         Err(SkipReason::Transient(FsError::NotFound | FsError::Stale)) => {}
         other => return other.map(|_| false),
     }
     // One of the sets was restored from a backup, or the source was lost.
-    if record.phase == Phase::Sealed && is_served_elsewhere(set, record).await? {
+    if record.phase == Phase::Sealed && is_served_elsewhere(set, record)? {
         debug!(%record, "a sealed migration has lost its source, and another set serves its objects");
         return Ok(false);
     }
-    let lock = set.lock_objects(key_of(id)).await;
-    if record::find(set, id).await? != Some(record) {
+    let lock = set.lock_objects(key_of(id));
+    if record::find(set, id)? != Some(record) {
         return Ok(false);
     }
     if record.phase == Phase::Staging {
-        return finish(set, id).await.map(|()| true);
+        return finish(set, id).map(|()| true);
     }
-    serve(set, record).await?;
+    serve(set, record)?;
     if record.moves_root {
         // Unless the registry has recorded the migration, the root has stayed with the source.
-        record::remove_root_pointers(set).await?;
+        record::remove_root_pointers(set)?;
     }
     drop(lock);
-    redirect_for_lost_source(set, id).await?;
-    let _lock = set.lock_objects(key_of(id)).await;
-    finish(set, id).await.map(|()| true)
+    redirect_for_lost_source(set, id)?;
+    let _lock = set.lock_objects(key_of(id));
+    finish(set, id).map(|()| true)
 }
 
 /// Redirects the pointers to the objects of the migration `id`, which its source may have left undone.
-async fn redirect_for_lost_source(set: &impl LocalSet, id: Gfid) -> Result<(), SkipReason> {
+fn redirect_for_lost_source(set: &Distributor, id: Gfid) -> Result<(), SkipReason> {
     // Its copies may be superseded. The reconciliation redirects the pointers to the others.
     if generation::is_behind(set) {
         return Ok(());
@@ -366,13 +353,13 @@ async fn redirect_for_lost_source(set: &impl LocalSet, id: Gfid) -> Result<(), S
         home,
         away: it.name,
     }));
-    set.generation().outdate();
+    set.generation.outdate();
     // With its own id, the message would end the migration before all sets have replied.
-    source::broadcast_redirects(set, Gfid::MIGRATIONS, &pointers, set.index()).await
+    source::broadcast_redirects(set, Gfid::MIGRATIONS, &pointers, set.index())
 }
 
 /// Returns whether activating `record` would create duplicates that no reconciliation removes.
-async fn is_served_elsewhere(set: &impl LocalSet, record: Record) -> Result<bool, SkipReason> {
+fn is_served_elsewhere(set: &Distributor, record: Record) -> Result<bool, SkipReason> {
     if generation::is_behind(set) {
         return Ok(false);
     }
@@ -383,7 +370,7 @@ async fn is_served_elsewhere(set: &impl LocalSet, record: Record) -> Result<bool
             .filter_map(|(_, it)| it.gfid),
     );
     for other in layout.sets().filter(|it| *it != set.index()) {
-        let found = holdings::query(set, other, &roots).await?;
+        let found = holdings::query(set, other, &roots)?;
         if !found.is_behind && !found.held.is_empty() {
             return Ok(true);
         }

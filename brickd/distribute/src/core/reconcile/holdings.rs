@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use brickd_namespace::plan::{is_internal, read_pointer};
+use brickd_store::brick::BrickError;
 use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
@@ -10,11 +12,10 @@ use mortar_proto::data::{FilePiece, GfidList, Holding, Holdings, PieceDigest};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::super::generation;
 use super::super::migration::{self, SkipReason, list_records};
 use super::super::quarantine::quarantine_dirs;
-use super::super::{LocalSet, generation, is_dir};
-use crate::brick::BrickError;
-use crate::replica::primary::plan::{is_internal, read_pointer};
+use crate::Distributor;
 
 /// Timeout of a request to another replica set.
 pub(super) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,11 +28,7 @@ const DEPTH_MAX: usize = 1 << 16;
 
 /// Asks the set `other` for its state, and for those of `gfids` that it owns. [`Gfid::REMOTE`] also
 /// stands for its quarantine directories.
-pub async fn query(
-    set: &impl LocalSet,
-    other: SetIndex,
-    gfids: &[Gfid],
-) -> Result<Holdings, SkipReason> {
+pub fn query(set: &Distributor, other: SetIndex, gfids: &[Gfid]) -> Result<Holdings, SkipReason> {
     let mut all = Holdings::default();
     for part in gfids
         .chunks(QUERY_BATCH)
@@ -43,14 +40,14 @@ pub async fn query(
             }),
             &[][..],
         );
-        let reply = migration::send(set, (other, Gfid::MIGRATIONS), locate, REMOTE_TIMEOUT).await?;
+        let reply = migration::send(set, (other, Gfid::MIGRATIONS), locate, REMOTE_TIMEOUT)?;
         all.merge(reply).map_err(|_| FsError::Io)?;
     }
     Ok(all)
 }
 
 /// Answers a [`query`]. Fails with EAGAIN while the owner of an object is being decided.
-pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipReason> {
+pub fn describe(set: &Distributor, gfids: &[Gfid]) -> Result<Holdings, SkipReason> {
     let mut holdings = Holdings {
         generation: generation::stored(set)?,
         is_behind: generation::is_behind(set),
@@ -58,7 +55,7 @@ pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipRea
         ..Holdings::default()
     };
     if gfids.is_empty() {
-        holdings.pointer_renames = set.generation().pointer_renames.counts().collect();
+        holdings.pointer_renames = set.generation.pointer_renames.counts().collect();
     }
     holdings.has_root_entries = holdings.is_behind && super::root::has_entries(set)?;
     for record in list_records(set)? {
@@ -72,7 +69,7 @@ pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipRea
         false => Vec::new(),
     };
     for gfid in gfids.iter().chain(&quarantines) {
-        match set.migrations().record_of(*gfid).map(|it| it.phase) {
+        match set.migrations.record_of(*gfid).map(|it| it.phase) {
             Some(Phase::Staging | Phase::Sealed | Phase::Sent) => continue,
             Some(Phase::Committed | Phase::Active) => return Err(FsError::Again.into()),
             Some(Phase::Copying) | None if *gfid == Gfid::ROOT && !has_root(set) => continue,
@@ -88,8 +85,8 @@ pub fn describe(set: &impl LocalSet, gfids: &[Gfid]) -> Result<Holdings, SkipRea
 
 /// Returns whether the set `other` has the file `gfid`, with the same data in its first `size` bytes as
 /// this set. Data that either set cannot read or compare counts as different.
-pub(super) async fn has_same_data(
-    set: &impl LocalSet,
+pub(super) fn has_same_data(
+    set: &Distributor,
     other: SetIndex,
     gfid: Gfid,
     size: u64,
@@ -100,12 +97,12 @@ pub(super) async fn has_same_data(
     };
     while piece.offset < size {
         let message = (Action::Digest(piece), &[][..]);
-        let theirs =
-            match migration::send(set, (other, Gfid::MIGRATIONS), message, REMOTE_TIMEOUT).await {
-                // That set runs an older release.
-                Err(SkipReason::Transient(FsError::Invalid)) => return Ok(false),
-                reply => PieceDigest::decode(reply?).map_err(|_| FsError::Io)?,
-            };
+        let theirs = match migration::send(set, (other, Gfid::MIGRATIONS), message, REMOTE_TIMEOUT)
+        {
+            // That set runs an older release.
+            Err(SkipReason::Transient(FsError::Invalid)) => return Ok(false),
+            reply => PieceDigest::decode(reply?).map_err(|_| FsError::Io)?,
+        };
         let ours = theirs.sum.map(|_| digest(set, &piece));
         let Some(ours) = ours.filter(|it| it.sum == theirs.sum) else {
             return Ok(false);
@@ -117,7 +114,7 @@ pub(super) async fn has_same_data(
 }
 
 /// Answers a request of [`has_same_data`]. The result has no checksum if the piece cannot be read.
-pub fn digest(set: &impl LocalSet, piece: &FilePiece) -> PieceDigest {
+pub fn digest(set: &Distributor, piece: &FilePiece) -> PieceDigest {
     let (store, gfid) = (set.store(), piece.gfid.unwrap_or_default());
     let read = || -> Result<_, BrickError> {
         let mut data = Vec::new();
@@ -139,13 +136,13 @@ pub fn digest(set: &impl LocalSet, piece: &FilePiece) -> PieceDigest {
         .unwrap_or_default()
 }
 
-fn holding(set: &impl LocalSet, gfid: Gfid) -> Result<Holding, SkipReason> {
+fn holding(set: &Distributor, gfid: Gfid) -> Result<Holding, SkipReason> {
     let object = set.store().object(gfid)?;
     let mut holding = Holding {
         object: Some(object),
         ..Holding::default()
     };
-    if is_dir(&object) {
+    if object.is_dir() {
         holding.top = Some(top_of(set, gfid)?);
     } else if gfid.is_pointer()
         && let Some(pointer) = read_pointer(set.store(), gfid)?
@@ -155,13 +152,13 @@ fn holding(set: &impl LocalSet, gfid: Gfid) -> Result<Holding, SkipReason> {
     Ok(holding)
 }
 
-pub(super) fn has_root(set: &impl LocalSet) -> bool {
+pub(super) fn has_root(set: &Distributor) -> bool {
     set.layout()
         .is_none_or(|it| it.home_of(Gfid::ROOT) == set.index())
 }
 
 /// Returns the highest ancestor of `directory` that is reached without a pointer.
-pub(super) fn top_of(set: &impl LocalSet, mut directory: Gfid) -> Result<Gfid, BrickError> {
+pub(super) fn top_of(set: &Distributor, mut directory: Gfid) -> Result<Gfid, BrickError> {
     for _ in 0..DEPTH_MAX {
         let parent = set.store().parent_of_dir(directory)?;
         if parent == directory || is_internal(parent) {

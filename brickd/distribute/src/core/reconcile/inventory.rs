@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use brickd_namespace::plan::{RemoteObject, pointer_dir_of};
 use bytes::Bytes;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::{Layout, SetIndex};
@@ -11,9 +12,9 @@ use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{DirEntry, Holding, Lookup, ReadDir, result};
 
 use super::super::migration::SkipReason;
-use super::super::{LocalSet, PAGE_BYTES, op, request_one};
+use super::super::{op, request_one};
 use super::holdings::{self, REMOTE_TIMEOUT};
-use crate::replica::primary::plan::{RemoteObject, pointer_dir_of};
+use crate::Distributor;
 
 /// A link under [`Gfid::REMOTE`] of another set.
 #[derive(Clone)]
@@ -27,9 +28,9 @@ pub(super) struct ForeignLink {
 impl ForeignLink {
     /// Returns whether a restored set has lost the link's pointer. Two pointers must never share a link:
     /// removing either would delete the object.
-    pub async fn has_lost_pointer(
+    pub fn has_lost_pointer(
         &self,
-        set: &impl LocalSet,
+        set: &Distributor,
         authorities: &[SetIndex],
     ) -> Result<bool, SkipReason> {
         // An authority creates a link before its pointer. The quarantine collects one that stays alone.
@@ -39,8 +40,7 @@ impl ForeignLink {
         }
         // The first search misses a pointer that moves against its order.
         for other in authorities.iter().rev() {
-            if !holdings::query(set, *other, &[self.pointer_id])
-                .await?
+            if !holdings::query(set, *other, &[self.pointer_id])?
                 .held
                 .is_empty()
             {
@@ -53,7 +53,7 @@ impl ForeignLink {
             parent: Some(directory),
             name: self.pointer.remote_name.clone().into(),
         };
-        let reply = request_one(set, home, op(OpKind::Lookup(lookup)), REMOTE_TIMEOUT).await;
+        let reply = request_one(set, home, op(OpKind::Lookup(lookup)), REMOTE_TIMEOUT);
         match reply.map(|it| it.errno) {
             Some(0) => Ok(true),
             Some(libc::ENOENT | libc::ESTALE) => Ok(false),
@@ -86,48 +86,44 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    pub async fn take(
-        set: &impl LocalSet,
+    pub fn take(
+        set: &Distributor,
         layout: &Layout,
         authorities: &[SetIndex],
     ) -> Result<Self, SkipReason> {
         let mut inventory = Inventory::default();
         for other in authorities {
             let link_dirs = Vec::from_iter(LinkDir::all().map(LinkDir::gfid));
-            for dir in holdings::query(set, *other, &link_dirs).await?.held {
+            for dir in holdings::query(set, *other, &link_dirs)?.held {
                 let mut links = Listing::of(*other, gfid_of(&dir));
-                while let Some(mut page) = links.next(set).await? {
+                while let Some(mut page) = links.next(set)? {
                     if !gfid_of(&dir).is_link_dir() {
                         // The listing of a quarantine directory includes its pointers.
                         let listed = Vec::from_iter(page.iter().filter_map(|it| it.gfid));
-                        let held = holdings::query(set, *other, &listed).await?.held;
+                        let held = holdings::query(set, *other, &listed)?.held;
                         let held = BTreeSet::from_iter(held.iter().map(gfid_of));
                         page.retain(|it| it.gfid.is_some_and(|it| held.contains(&it)));
                     }
-                    inventory
-                        .add_links(set, (*other, gfid_of(&dir)), page, authorities)
-                        .await?;
+                    inventory.add_links(set, (*other, gfid_of(&dir)), page, authorities)?;
                 }
             }
             let mut intents = Listing::of(*other, Gfid::RENAME_INTENTS);
-            while let Some(page) = intents.next(set).await? {
+            while let Some(page) = intents.next(set)? {
                 inventory.renamed.extend(named_in(&page));
             }
             let mut pointer_dirs = Listing::of(*other, Gfid::POINTERS);
-            while let Some(page) = pointer_dirs.next(set).await? {
-                for directory in holdings::query(set, *other, &named_in(&page)).await?.held {
-                    inventory
-                        .add_pointers(set, layout, *other, &directory)
-                        .await?;
+            while let Some(page) = pointer_dirs.next(set)? {
+                for directory in holdings::query(set, *other, &named_in(&page))?.held {
+                    inventory.add_pointers(set, layout, *other, &directory)?;
                 }
             }
         }
         Ok(inventory)
     }
 
-    async fn add_links(
+    fn add_links(
         &mut self,
-        set: &impl LocalSet,
+        set: &Distributor,
         (home, directory): (SetIndex, Gfid),
         page: Vec<DirEntry>,
         authorities: &[SetIndex],
@@ -136,10 +132,7 @@ impl Inventory {
             |entry: DirEntry| Some((pointer::pointer_to(entry.gfid?, &entry.name)?.0, entry));
         let mut links: BTreeMap<Gfid, DirEntry> = page.into_iter().filter_map(with_id).collect();
         for other in authorities {
-            for held in holdings::query(set, *other, &Vec::from_iter(links.keys().copied()))
-                .await?
-                .held
-            {
+            for held in holdings::query(set, *other, &Vec::from_iter(links.keys().copied()))?.held {
                 links.remove(&gfid_of(&held));
             }
         }
@@ -162,9 +155,9 @@ impl Inventory {
         Ok(())
     }
 
-    async fn add_pointers(
+    fn add_pointers(
         &mut self,
-        set: &impl LocalSet,
+        set: &Distributor,
         layout: &Layout,
         other: SetIndex,
         directory: &Holding,
@@ -173,9 +166,9 @@ impl Inventory {
             set.store(),
             Listing::of(other, pointer_dir_of(gfid_of(directory))),
         );
-        while let Some(page) = listing.next(set).await? {
+        while let Some(page) = listing.next(set)? {
             let ids = Vec::from_iter(page.iter().filter_map(|it| it.gfid));
-            for held in holdings::query(set, other, &ids).await?.held {
+            for held in holdings::query(set, other, &ids)?.held {
                 let (pointer_id, Some(pointer)) =
                     (gfid_of(&held), Pointer::from_text(&held.pointer))
                 else {
@@ -197,7 +190,7 @@ impl Inventory {
     /// Records the claim of a pointer in the set `other`, if the local brick has its object but not its link.
     pub fn add_claim(
         &mut self,
-        set: &impl LocalSet,
+        set: &Distributor,
         layout: &Layout,
         (other, pointer_id): (SetIndex, Gfid),
         pointer: Pointer,
@@ -245,18 +238,13 @@ struct Listing {
 
 impl Listing {
     fn of(other: SetIndex, directory: Gfid) -> Self {
-        let first = ReadDir {
-            gfid: Some(directory),
-            max_bytes: PAGE_BYTES,
-            ..ReadDir::default()
-        };
         Listing {
             other,
-            next: Some(first),
+            next: Some(ReadDir::first(directory)),
         }
     }
 
-    async fn next(&mut self, set: &impl LocalSet) -> Result<Option<Vec<DirEntry>>, SkipReason> {
+    fn next(&mut self, set: &Distributor) -> Result<Option<Vec<DirEntry>>, SkipReason> {
         let Some(request) = self.next.take() else {
             return Ok(None);
         };
@@ -265,20 +253,11 @@ impl Listing {
             self.other,
             op(OpKind::Readdir(request.clone())),
             REMOTE_TIMEOUT,
-        )
-        .await;
+        );
         let reply = reply.ok_or(SkipReason::TargetUnavailable(FsError::SetDown))?;
         match (reply.errno, reply.ok) {
             (0, Some(result::Ok::Readdir(page))) => {
-                self.next = page
-                    .entries
-                    .last()
-                    .filter(|_| !page.end)
-                    .map(|last| ReadDir {
-                        after_hash: last.hash,
-                        after_name: last.name.clone(),
-                        ..request
-                    });
+                self.next = request.after(&page);
                 Ok(Some(page.entries))
             }
             (libc::ESTALE | libc::ENOENT, _) => Ok(None),

@@ -1,6 +1,8 @@
 //! Walks the objects of a restored set: removes the superseded ones, and links the claimed ones.
 
+use brickd_namespace::plan::{is_internal, unseen_rename};
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::placement::{SetIndex, name_hash};
 use mortar_common::{Gfid, pointer};
@@ -9,11 +11,10 @@ use mortar_proto::data::migrate::Action;
 use mortar_proto::data::{LinkStep, Object, Redirects, Repoint, RmDirStep};
 
 use super::super::migration::{self, SkipReason, unlink_step};
-use super::super::{LocalSet, ensure_link_dir, is_dir, list_entries, make_durable};
+use super::super::{confirm, ensure_link_dir, generation, list_entries, make_durable};
 use super::Reconciler;
 use super::holdings::{REMOTE_TIMEOUT, has_root, has_same_data};
 use super::inventory::Claim;
-use crate::replica::primary::plan::{is_internal, unseen_rename};
 
 /// Whether the entries of a local directory are names in the volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,8 +38,8 @@ enum Visit {
     Remove(Entry, Box<Object>),
 }
 
-impl<S: LocalSet> Reconciler<'_, S> {
-    pub(super) async fn repair_objects(&mut self) -> Result<(), SkipReason> {
+impl Reconciler<'_> {
+    pub(super) fn repair_objects(&mut self) -> Result<(), SkipReason> {
         let root = match has_root(self.set) {
             true => Standing::Live,
             false => Standing::Superseded,
@@ -46,18 +47,18 @@ impl<S: LocalSet> Reconciler<'_, S> {
         let mut visits = vec![Visit::Enter(Gfid::ROOT, root)];
         // These are listed first, because the walk adds to them.
         for dir in LinkDir::all() {
-            self.enter(dir.gfid(), Standing::Links, &mut visits).await?;
+            self.enter(dir.gfid(), Standing::Links, &mut visits)?;
         }
         while let Some(visit) = visits.pop() {
             match visit {
-                Visit::Enter(parent, standing) => self.enter(parent, standing, &mut visits).await?,
-                Visit::Remove(entry, current) => self.remove_superseded(&entry, &current).await?,
+                Visit::Enter(parent, standing) => self.enter(parent, standing, &mut visits)?,
+                Visit::Remove(entry, current) => self.remove_superseded(&entry, &current)?,
             }
         }
         Ok(())
     }
 
-    async fn enter(
+    fn enter(
         &mut self,
         parent: Gfid,
         standing: Standing,
@@ -68,11 +69,10 @@ impl<S: LocalSet> Reconciler<'_, S> {
             it.gfid
                 .is_some_and(|it| !is_internal(it) && !it.is_in_every_set())
         });
-        let owned = self
-            .owned_elsewhere(listed.iter().filter_map(|it| it.gfid))
-            .await?;
+        let owned = self.owned_elsewhere(listed.iter().filter_map(|it| it.gfid))?;
         for found in listed {
             let gfid = found.gfid.unwrap_or_default();
+            let is_dir = found.is_dir();
             let entry = Entry {
                 parent,
                 standing,
@@ -83,21 +83,17 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 visits.push(Visit::Remove(entry, Box::new(*current)));
                 Standing::Superseded
             } else {
-                self.link_claims(&entry).await?;
+                self.link_claims(&entry)?;
                 Standing::Live
             };
-            if found.r#type << 12 == libc::S_IFDIR {
+            if is_dir {
                 visits.push(Visit::Enter(gfid, own_standing));
             }
         }
         Ok(())
     }
 
-    async fn remove_superseded(
-        &mut self,
-        entry: &Entry,
-        current: &Object,
-    ) -> Result<(), SkipReason> {
+    fn remove_superseded(&mut self, entry: &Entry, current: &Object) -> Result<(), SkipReason> {
         let (
             Entry {
                 parent, name, gfid, ..
@@ -105,38 +101,38 @@ impl<S: LocalSet> Reconciler<'_, S> {
             old,
         ) = (entry, self.set.store().object(entry.gfid)?);
         if entry.standing == Standing::Live {
-            self.adopt_link(*parent, name, *gfid).await?;
+            self.adopt_link(*parent, name, *gfid)?;
         }
-        self.superseded += u64::from(is_dir(&old) || old.nlink <= 1);
-        if is_dir(&old) {
+        self.superseded += u64::from(old.is_dir() || old.nlink <= 1);
+        if old.is_dir() {
             // Unlike an rmdir, a rename can leave the parent's times unchanged.
             let away = self.unreferenced_name(entry);
-            self.rename_to_link(&old, entry, &away).await?;
-            return self
-                .order(Step::Rmdir(RmDirStep {
-                    parent: Some(Gfid::link_dir_of(&away)),
-                    name: away,
-                    gfid: old.gfid,
-                }))
-                .await;
+            self.rename_to_link(&old, entry, &away)?;
+            return self.order(Step::Rmdir(RmDirStep {
+                parent: Some(Gfid::link_dir_of(&away)),
+                name: away,
+                gfid: old.gfid,
+            }));
         }
-        let has_data = old.mode & libc::S_IFMT == libc::S_IFREG && old.size > 0;
-        if has_data && old.nlink <= 1 && !self.is_redundant(&old, current).await? {
+        let has_data = old.is_file() && old.size > 0;
+        if has_data && old.nlink <= 1 && !self.is_redundant(&old, current)? {
             self.changed += 1;
-            return self.set_aside(&old, (*parent, name)).await;
+            return self.set_aside(&old, (*parent, name));
         }
-        self.order(unlink_step(*parent, name, *gfid, false)).await
+        let is_behind = generation::is_behind(self.set);
+        confirm(self.set, Site::SupersededObject, is_behind, *gfid)?;
+        self.order(unlink_step(*parent, name, *gfid, false))
     }
 
     /// Returns whether the superseded file `old` has the content of its `current` version. Size and
     /// mtime can only disprove that: an application may overwrite a file and restore its mtime.
-    async fn is_redundant(&self, old: &Object, current: &Object) -> Result<bool, SkipReason> {
+    fn is_redundant(&self, old: &Object, current: &Object) -> Result<bool, SkipReason> {
         // An unlinked file ends with its last close.
         if current.nlink == 0 || (old.size, old.mtime) != (current.size, current.mtime) {
             return Ok(false);
         }
         for other in &self.authorities {
-            if has_same_data(self.set, *other, old.gfid.unwrap_or_default(), old.size).await? {
+            if has_same_data(self.set, *other, old.gfid.unwrap_or_default(), old.size)? {
                 return Ok(true);
             }
         }
@@ -145,7 +141,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
 
     /// Gives the object of `entry`, which stays in this set, the links that pointers claim. `entry`
     /// becomes one of them if it cannot stay beside them.
-    async fn link_claims(&mut self, entry: &Entry) -> Result<(), SkipReason> {
+    fn link_claims(&mut self, entry: &Entry) -> Result<(), SkipReason> {
         let Entry {
             parent,
             standing,
@@ -162,23 +158,23 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 .lookup(Gfid::link_dir_of(&claim.link), &claim.link)
                 .is_err()
         };
-        if is_dir(&object) {
+        if object.is_dir() {
             let link = claims
                 .first()
                 .map_or_else(|| self.unreferenced_name(entry), |it| it.link.clone());
             if store.lookup(Gfid::link_dir_of(&link), &link).is_err() {
-                self.rename_to_link(&object, entry, &link).await?;
+                self.rename_to_link(&object, entry, &link)?;
             }
         } else {
             for claim in claims.iter().filter(is_missing) {
-                ensure_link_dir(self.set, &claim.link).await?;
+                ensure_link_dir(self.set, &claim.link)?;
                 let link = LinkStep {
                     gfid: Some(*gfid),
                     parent: Some(Gfid::link_dir_of(&claim.link)),
                     name: claim.link.clone(),
                     ..LinkStep::default()
                 };
-                self.order(Step::Link(link)).await?;
+                self.order(Step::Link(link))?;
             }
             let id = pointer::pointer_to(*gfid, name).map(|(id, _)| id);
             let is_replaced = claims
@@ -187,22 +183,22 @@ impl<S: LocalSet> Reconciler<'_, S> {
             match standing {
                 Standing::Superseded if store.object(*gfid)?.nlink <= 1 => {
                     let away = self.unreferenced_name(entry);
-                    self.rename_to_link(&object, entry, &away).await?;
+                    self.rename_to_link(&object, entry, &away)?;
                 }
                 Standing::Links if !is_replaced => {}
                 Standing::Superseded | Standing::Links => {
-                    self.order(unlink_step(*parent, name, *gfid, false)).await?
+                    self.order(unlink_step(*parent, name, *gfid, false))?
                 }
                 Standing::Live => {}
             }
         }
         for claim in claims {
-            self.redirect(claim).await?;
+            self.redirect(claim)?;
         }
         Ok(())
     }
 
-    async fn rename_to_link(
+    fn rename_to_link(
         &self,
         object: &Object,
         entry: &Entry,
@@ -216,24 +212,21 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 (it.ensure_link_dir(link)?, link),
             )])
         })
-        .await
     }
 
     /// Redirects a pointer whose object had migrated to a set that has lost it.
-    async fn redirect(&self, claim: &Claim) -> Result<(), SkipReason> {
+    fn redirect(&self, claim: &Claim) -> Result<(), SkipReason> {
         let Some(to) = claim.to_redirect else {
             return Ok(());
         };
-        make_durable(self.set, Gfid::link_dir_of(&claim.link)).await?;
+        make_durable(self.set, Gfid::link_dir_of(&claim.link))?;
         let pointers = vec![Repoint {
             pointer: Some(claim.pointer_id),
             home: SetIndex::to_home(Some(self.set.index())),
             away: claim.link.clone(),
         }];
         let message = (Action::Redirect(Redirects { pointers }), &[][..]);
-        migration::send(self.set, (to, Gfid::SUPERSEDED), message, REMOTE_TIMEOUT)
-            .await
-            .map(drop)
+        migration::send(self.set, (to, Gfid::SUPERSEDED), message, REMOTE_TIMEOUT).map(drop)
     }
 
     /// Returns a name under [`Gfid::REMOTE`] that no pointer leads to. The quarantine collects such links.

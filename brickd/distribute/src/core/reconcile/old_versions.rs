@@ -3,6 +3,7 @@
 //! Two objects must not share a gfid, so the data moves to a new file without a pointer, which the
 //! quarantine collects. The original waits in [`Gfid::SUPERSEDED`], named after the new file's gfid.
 
+use brickd_namespace::plan::unseen_rename;
 use bytes::Bytes;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::{Gfid, pointer};
@@ -10,18 +11,17 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{CopyRangeStep, CreateStep, Object, SetAttrStep};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::super::make_durable;
 use super::super::migration::{SkipReason, unlink_step};
 use super::super::recovery::gfids_named_in;
-use super::super::{LocalSet, make_durable};
 use super::Reconciler;
-use crate::replica::primary::plan::unseen_rename;
 
 /// The size of the pieces in which data is moved. Two fit into the reserve of a full brick.
 const PIECE_BYTES: u64 = 4 << 20;
 
-impl<S: LocalSet> Reconciler<'_, S> {
+impl Reconciler<'_> {
     /// Takes the superseded file `old` out of the namespace, and creates the file for its data.
-    pub(super) async fn set_aside(
+    pub(super) fn set_aside(
         &self,
         old: &Object,
         (parent, name): (Gfid, &Bytes),
@@ -61,32 +61,30 @@ impl<S: LocalSet> Reconciler<'_, S> {
             context.ensure_link_dir(&create.name)?;
             context.ensure_pointers_subdir("superseded", Gfid::SUPERSEDED)?;
             Ok(vec![Step::Create(create.clone()), rename.clone()])
-        })
-        .await?;
-        self.keep_old_versions().await
+        })?;
+        self.keep_old_versions()
     }
 
     /// Moves the data of the files that are set aside, and frees them.
-    pub(super) async fn keep_old_versions(&self) -> Result<(), SkipReason> {
+    pub(super) fn keep_old_versions(&self) -> Result<(), SkipReason> {
         for new in gfids_named_in(self.set, Gfid::SUPERSEDED)? {
             let name = Bytes::from(new.to_string());
             let old = self.set.store().lookup(Gfid::SUPERSEDED, &name)?;
             let gfid = old.gfid.unwrap_or_default();
-            self.move_data(gfid, new, old.size).await?;
+            self.move_data(gfid, new, old.size)?;
             let times = SetAttrStep {
                 gfid: Some(new),
                 mtime: old.mtime,
                 ..SetAttrStep::default()
             };
-            self.order(Step::Setattr(times)).await?;
-            self.order(unlink_step(Gfid::SUPERSEDED, &name, gfid, false))
-                .await?;
+            self.order(Step::Setattr(times))?;
+            self.order(unlink_step(Gfid::SUPERSEDED, &name, gfid, false))?;
         }
         Ok(())
     }
 
     /// Copies from the end, and truncates the original after each piece. So it resumes after a crash.
-    async fn move_data(&self, from: Gfid, to: Gfid, size: u64) -> Result<(), SkipReason> {
+    fn move_data(&self, from: Gfid, to: Gfid, size: u64) -> Result<(), SkipReason> {
         let store = self.set.store();
         let resize = |file, size| {
             Step::Setattr(SetAttrStep {
@@ -96,7 +94,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
             })
         };
         if store.object(to)?.size < size {
-            self.order(resize(to, size)).await?;
+            self.order(resize(to, size))?;
         }
         let (mut pieces, mut offset) = (Vec::new(), 0);
         while let Some((start, len, is_hole)) = store.next_extent(from, offset)? {
@@ -114,14 +112,14 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 len,
                 ..CopyRangeStep::default()
             };
-            self.order(Step::CopyRange(copy)).await?;
+            self.order(Step::CopyRange(copy))?;
             unsynced += len;
             if unsynced >= PIECE_BYTES {
-                make_durable(self.set, to).await?;
-                self.order(resize(from, start)).await?;
+                make_durable(self.set, to)?;
+                self.order(resize(from, start))?;
                 unsynced = 0;
             }
         }
-        Ok(make_durable(self.set, to).await?)
+        Ok(make_durable(self.set, to)?)
     }
 }

@@ -4,10 +4,10 @@
 //! Such renames soon cease, because a lookup of their objects waits for the restored set.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_proto::data::Object;
+use mortar_sys::{Mutex, MutexGuard};
 
 /// By the replica set that the pointers lead to: how many this brick has renamed as primary.
 #[derive(Default)]
@@ -28,6 +28,6 @@ impl PointerRenames {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -1,16 +1,16 @@
 //! Repairs the pointers of a restored set. Removing one never unlinks its target.
 
+use brickd_namespace::plan::{RemoteObject, pointer_dir_of, read_pointer};
 use bytes::Bytes;
 use mortar_common::{Gfid, Pointer, pointer};
 use mortar_proto::data::SetXattrStep;
 use mortar_proto::data::change::Step;
 
+use super::super::list_entries;
 use super::super::migration::{SkipReason, unlink_step};
 use super::super::recovery::gfids_named_in;
-use super::super::{LocalSet, list_entries};
 use super::Reconciler;
 use super::holdings::{has_root, top_of};
-use crate::replica::primary::plan::{RemoteObject, pointer_dir_of, read_pointer};
 
 struct LocalPointer {
     name: Bytes,
@@ -18,10 +18,10 @@ struct LocalPointer {
     pointer: Pointer,
 }
 
-impl<S: LocalSet> Reconciler<'_, S> {
+impl Reconciler<'_> {
     /// Forgets the renames that were in progress at the backup. Repeating one could unlink a link that a
     /// current name needs.
-    pub(super) async fn forget_renames(&self) -> Result<(), SkipReason> {
+    pub(super) fn forget_renames(&self) -> Result<(), SkipReason> {
         for directory in [Gfid::RENAME_INTENTS, Gfid::STAGED_POINTERS] {
             for entry in list_entries(self.set, directory, directory)? {
                 self.order(unlink_step(
@@ -29,45 +29,40 @@ impl<S: LocalSet> Reconciler<'_, S> {
                     &entry.name,
                     entry.gfid.unwrap_or_default(),
                     false,
-                ))
-                .await?;
+                ))?;
             }
         }
         Ok(())
     }
 
-    pub(super) async fn repair_pointers(&mut self) -> Result<(), SkipReason> {
+    pub(super) fn repair_pointers(&mut self) -> Result<(), SkipReason> {
         let mut directories = Vec::from_iter(gfids_named_in(self.set, Gfid::POINTERS)?);
-        let owned = self.owned_elsewhere(directories.clone()).await?;
+        let owned = self.owned_elsewhere(directories.clone())?;
         let is_superseded =
             |it: &mut Gfid| owned.contains_key(it) || *it == Gfid::ROOT && !has_root(self.set);
         for directory in Vec::from_iter(directories.extract_if(.., is_superseded)) {
             for entry in list_entries(self.set, pointer_dir_of(directory), directory)? {
-                self.remove_pointer(directory, &entry.name, entry.gfid.unwrap_or_default())
-                    .await?;
+                self.remove_pointer(directory, &entry.name, entry.gfid.unwrap_or_default())?;
             }
-            self.order_planned(|it| Ok(Vec::from_iter(it.pointer_dir_removal(directory)?)))
-                .await?;
+            self.order_planned(|it| Ok(Vec::from_iter(it.pointer_dir_removal(directory)?)))?;
         }
         for directory in directories {
             let mut unmatched = Vec::new();
             for local in self.pointers_of(directory)? {
-                if !self.follow_link(&local).await? {
+                if !self.follow_link(&local)? {
                     unmatched.push(local);
                 }
             }
-            let owned = self
-                .owned_elsewhere(unmatched.iter().map(|it| it.pointer.object))
-                .await?;
+            let owned = self.owned_elsewhere(unmatched.iter().map(|it| it.pointer.object))?;
             for LocalPointer { name, id, pointer } in unmatched {
                 let object = pointer.object;
                 let is_renamed = self.inventory.moved_pointers.contains(&id)
                     || pointer.file_type == libc::S_IFDIR
                         && self.inventory.claims.contains_key(&object);
                 if is_renamed || owned.contains_key(&object) {
-                    self.remove_pointer(directory, &name, id).await?;
+                    self.remove_pointer(directory, &name, id)?;
                     if self.set.store().lookup(directory, &name).is_err() {
-                        self.adopt_link(directory, &name, object).await?;
+                        self.adopt_link(directory, &name, object)?;
                     }
                 } else if self.set.store().lookup(directory, &name).is_err() {
                     self.inventory.add_claim(
@@ -83,7 +78,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
     }
 
     /// Makes `local` lead to its link, and returns whether an authority has that link.
-    async fn follow_link(&self, local: &LocalPointer) -> Result<bool, SkipReason> {
+    fn follow_link(&self, local: &LocalPointer) -> Result<bool, SkipReason> {
         let mut links = self
             .inventory
             .links
@@ -102,14 +97,14 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 value: Pointer::home_xattr_value(home, name).into(),
                 new_mode: None,
             };
-            self.order(Step::Setxattr(redirect)).await?;
+            self.order(Step::Setxattr(redirect))?;
         }
         Ok(true)
     }
 
     /// Creates the pointer `name` for a link of `object` that has lost its pointer. Without such a link,
     /// all current names of the object are in other sets.
-    pub(super) async fn adopt_link(
+    pub(super) fn adopt_link(
         &self,
         directory: Gfid,
         name: &Bytes,
@@ -117,8 +112,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
     ) -> Result<(), SkipReason> {
         let store = self.set.store();
         if let Ok(hidden) = store.lookup(pointer_dir_of(directory), name) {
-            self.remove_pointer(directory, name, hidden.gfid.unwrap_or_default())
-                .await?;
+            self.remove_pointer(directory, name, hidden.gfid.unwrap_or_default())?;
         }
         // Such a link may belong to the rename, which removes it if it is refused.
         if self.inventory.renamed.contains(&object) {
@@ -126,14 +120,13 @@ impl<S: LocalSet> Reconciler<'_, S> {
         }
         for link in self.inventory.links.get(&object).into_iter().flatten() {
             if store.object(link.pointer_id).is_err()
-                && link.has_lost_pointer(self.set, &self.authorities).await?
+                && link.has_lost_pointer(self.set, &self.authorities)?
             {
-                let created = self.order_planned(|it| {
+                return self.order_planned(|it| {
                     let step =
                         it.pointer_step((directory, name), link.pointer_id, &link.pointer)?;
                     Ok(vec![Step::Create(step)])
                 });
-                return created.await;
             }
         }
         Ok(())
@@ -141,7 +134,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
 
     /// Removes each pointer that makes a directory its own ancestor. Old and current entries can
     /// combine to such a cycle, which nothing would reach.
-    pub(super) async fn break_cycles(&mut self) -> Result<(), SkipReason> {
+    pub(super) fn break_cycles(&mut self) -> Result<(), SkipReason> {
         let mut parents = std::mem::take(&mut self.inventory.parents);
         for directory in gfids_named_in(self.set, Gfid::POINTERS)? {
             if self.set.store().object(directory).is_err() {
@@ -155,8 +148,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
                 }
                 let ancestors = std::iter::successors(Some(top), |it| parents.get(it).copied());
                 if ancestors.take(parents.len() + 1).any(|it| it == target) {
-                    self.remove_pointer(directory, &local.name, local.id)
-                        .await?;
+                    self.remove_pointer(directory, &local.name, local.id)?;
                 } else {
                     parents.entry(target).or_insert(top);
                 }
@@ -175,13 +167,7 @@ impl<S: LocalSet> Reconciler<'_, S> {
         Ok(pointers)
     }
 
-    async fn remove_pointer(
-        &self,
-        directory: Gfid,
-        name: &Bytes,
-        id: Gfid,
-    ) -> Result<(), SkipReason> {
+    fn remove_pointer(&self, directory: Gfid, name: &Bytes, id: Gfid) -> Result<(), SkipReason> {
         self.order(unlink_step(pointer_dir_of(directory), name, id, false))
-            .await
     }
 }

@@ -1,6 +1,9 @@
 //! Handles a backup from before the migration of the root directory. The root returns to its former
 //! set if both sets were restored.
 
+use brickd_namespace::plan::{is_internal, pointer_dir_of, unseen_rename};
+use brickd_repair::heal::query::if_exists;
+use brickd_store::brick::BrickError;
 use mortar_common::link_dir::LinkDir;
 use mortar_common::name::SPLIT_DIR;
 use mortar_common::placement::{Layout, name_hash};
@@ -9,14 +12,12 @@ use mortar_proto::data::RmDirStep;
 use mortar_proto::data::change::Step;
 
 use super::super::migration::{SkipReason, list_records};
-use super::super::{LocalSet, list_entries, list_objects};
+use super::super::{list_entries, list_objects};
 use super::{Reconciler, holdings};
-use crate::brick::BrickError;
-use crate::heal::query::if_exists;
-use crate::replica::primary::plan::{is_internal, pointer_dir_of, unseen_rename};
+use crate::Distributor;
 
 /// Returns whether the local root directory, or its stand-in, has entries of users.
-pub(super) fn has_entries(set: &impl LocalSet) -> Result<bool, BrickError> {
+pub(super) fn has_entries(set: &Distributor) -> Result<bool, BrickError> {
     let local = list_entries(set, Gfid::ROOT, Gfid::ROOT)?;
     Ok(local.iter().any(|it| !it.gfid.is_some_and(is_internal))
         || !list_entries(set, pointer_dir_of(Gfid::ROOT), Gfid::ROOT)?.is_empty())
@@ -26,13 +27,13 @@ pub(super) fn has_entries(set: &impl LocalSet) -> Result<bool, BrickError> {
 ///
 /// Only the root's set decides, and only while it serves nothing and its root is empty. So no entry is
 /// given up.
-pub(super) async fn settle(set: &impl LocalSet, layout: &Layout) -> Result<(), SkipReason> {
+pub(super) fn settle(set: &Distributor, layout: &Layout) -> Result<(), SkipReason> {
     let home = layout.home_of(Gfid::ROOT);
     let must_wait = match (home == set.index(), has_entries(set)?) {
         (true, true) | (false, false) => false,
-        (true, false) => !list_records(set)?.is_empty() || hand_back(set, layout).await?,
+        (true, false) => !list_records(set)?.is_empty() || hand_back(set, layout)?,
         (false, true) => {
-            let state = holdings::query(set, home, &[Gfid::ROOT]).await?;
+            let state = holdings::query(set, home, &[Gfid::ROOT])?;
             state.held.is_empty() || state.is_behind && !state.has_root_entries
         }
     };
@@ -43,10 +44,10 @@ pub(super) async fn settle(set: &impl LocalSet, layout: &Layout) -> Result<(), S
 }
 
 /// Assigns the root to the latest backup that has one. Returns whether there is such a backup.
-async fn hand_back(set: &impl LocalSet, layout: &Layout) -> Result<bool, SkipReason> {
+fn hand_back(set: &Distributor, layout: &Layout) -> Result<bool, SkipReason> {
     let mut latest = None;
     for other in layout.sets().filter(|it| *it != set.index()) {
-        let state = holdings::query(set, other, &[]).await?;
+        let state = holdings::query(set, other, &[])?;
         if state.has_root_entries {
             latest = latest.max(Some((
                 state.generation,
@@ -57,15 +58,15 @@ async fn hand_back(set: &impl LocalSet, layout: &Layout) -> Result<bool, SkipRea
     }
     // The recovery of a migration may still remove those entries.
     if let Some((_, former, true)) = latest {
-        set.move_root(former).await;
+        set.move_root(former);
     }
     Ok(latest.is_some())
 }
 
-impl<S: LocalSet> Reconciler<'_, S> {
+impl Reconciler<'_> {
     /// Removes the versions directory from a stand-in for the root, where no client or command reaches
     /// it. Its entries become links without a pointer, which the quarantine collects.
-    pub(super) async fn dissolve_versions_dir(&self) -> Result<(), SkipReason> {
+    pub(super) fn dissolve_versions_dir(&self) -> Result<(), SkipReason> {
         let found = if_exists(self.set.store().lookup(Gfid::ROOT, SPLIT_DIR.as_bytes()))?;
         if holdings::has_root(self.set) || found.and_then(|it| it.gfid) != Some(Gfid::SPLIT) {
             return Ok(());
@@ -80,14 +81,12 @@ impl<S: LocalSet> Reconciler<'_, S> {
             self.order_planned(|it| {
                 let to = (it.ensure_link_dir(&link)?, &link);
                 Ok(vec![unseen_rename(&version, (Gfid::SPLIT, &name), to)])
-            })
-            .await?;
+            })?;
         }
         self.order(Step::Rmdir(RmDirStep {
             parent: Some(Gfid::ROOT),
             name: SPLIT_DIR.into(),
             gfid: Some(Gfid::SPLIT),
         }))
-        .await
     }
 }

@@ -11,10 +11,19 @@
 //! | unlink target | a deleted pointer, kept as an orphan | unlinking its target |
 //! | generation | an xattr of [`Gfid::POINTERS`] | reconciling the set, or raising the generation |
 
+use brickd_namespace::keys::{Keys, keys_of};
+use brickd_namespace::plan::{
+    Decision, ForwardingAction, PlanError, Redirect, RemoteObject, hidden_pointer_removal,
+    pointer_dir_of,
+};
+use brickd_replica::NotServed;
+use brickd_store::brick::BrickError;
+use brickd_store::steps::step_info;
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::migration::Record;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, Gfid, Pointer, SessionId};
+use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, FreeStep, Object, Op, Unlink};
@@ -24,18 +33,11 @@ use tracing::{debug, warn};
 use super::super::invalidation::load_pointer;
 use super::super::operation::complete_rename;
 use super::super::{
-    LocalSet, generation, getattr_op, has_migrated, inspect, key_of, list_entries, make_durable,
-    migration, op, order_if, order_planned, reconcile, request_one,
+    confirm, generation, has_migrated, inspect, key_of, list_entries, make_durable, migration, op,
+    order_if, order_planned, reconcile, request_one,
 };
 use super::{IntentKind, REMOTE_TIMEOUT};
-use crate::brick::BrickError;
-use crate::replica::NotServed;
-use crate::replica::keys::{Keys, keys_of};
-use crate::replica::primary::plan::{
-    Decision, ForwardingAction, PlanError, Redirect, RemoteObject, hidden_pointer_removal,
-    pointer_dir_of,
-};
-use crate::steps::step_info;
+use crate::Distributor;
 
 /// The durable record of unfinished work that involves another replica set.
 #[derive(Clone, Debug)]
@@ -88,10 +90,7 @@ enum RemoteChange {
 
 impl Intent {
     /// Lists this set's intents of `kind`.
-    pub(super) async fn list(
-        set: &impl LocalSet,
-        kind: IntentKind,
-    ) -> Result<Vec<Intent>, NotServed> {
+    pub(super) fn list(set: &Distributor, kind: IntentKind) -> Result<Vec<Intent>, NotServed> {
         let named_in = |directory, intent: fn(Gfid) -> Intent| {
             Ok(gfids_named_in(set, directory)?.map(intent).collect())
         };
@@ -115,7 +114,7 @@ impl Intent {
                 // replaced the entry.
                 let exists = |id: &&Gfid| set.store().object(**id).is_ok();
                 if let Some(any) = deleted.iter().find(exists) {
-                    make_durable(set, *any).await?;
+                    make_durable(set, *any)?;
                 }
                 Ok(deleted.into_iter().map(Intent::UnlinkTarget).collect())
             }
@@ -124,9 +123,9 @@ impl Intent {
     }
 
     /// Does all that this set can do to settle the intent.
-    pub(super) async fn advance(&self, set: &impl LocalSet) -> Result<Progress, NotServed> {
+    pub(super) fn advance(&self, set: &Distributor) -> Result<Progress, NotServed> {
         match self {
-            Intent::Rename(object) => complete_rename(set, *object).await?,
+            Intent::Rename(object) => complete_rename(set, *object)?,
             Intent::Decision(decision) => {
                 return Ok(Progress::Notify(Notice {
                     to: decision.source,
@@ -141,31 +140,29 @@ impl Intent {
                         *directory, name, it,
                     )?))
                 });
-                return Ok(progress_of(removal.await));
+                return Ok(progress_of(removal));
             }
             Intent::LocalPointer {
                 directory,
                 name,
                 object,
             } => {
-                return Ok(progress_of(
-                    collapse(set, (*directory, name), *object).await,
-                ));
+                return Ok(progress_of(collapse(set, (*directory, name), *object)));
             }
-            Intent::Migration(record) => match migration::recover(set, *record).await {
+            Intent::Migration(record) => match migration::recover(set, *record) {
                 Ok(true) => {}
                 Ok(false) => return Ok(Progress::Postponed),
                 Err(reason) => return Err(NotServed::not_ready(reason.to_string())),
             },
             Intent::Generation => {
                 let settled = match generation::is_behind(set) {
-                    true => reconcile::run(set).await,
-                    false => generation::raise(set).await,
+                    true => reconcile::run(set),
+                    false => generation::raise(set),
                 };
                 settled.map_err(|reason| NotServed::not_ready(reason.to_string()))?;
             }
-            Intent::Forward(file) => return advance_forward(set, *file).await,
-            Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id).await,
+            Intent::Forward(file) => return advance_forward(set, *file),
+            Intent::UnlinkTarget(pointer_id) => return advance_unlink(set, *pointer_id),
         }
         Ok(Progress::Settled)
     }
@@ -181,7 +178,7 @@ impl Notice {
                 gfid: Some(pointer.object),
             }),
             RemoteChange::Redirect(redirect) => OpKind::Repoint(redirect.repoint.clone()),
-            RemoteChange::EndRename(decision) => return getattr_op(decision.intent),
+            RemoteChange::EndRename(decision) => return OpKind::getattr(decision.intent).into(),
         })
     }
 
@@ -209,14 +206,14 @@ impl Notice {
     }
 
     /// Removes the intent if the other set's durable `result` allows it.
-    pub(super) async fn conclude(
+    pub(super) fn conclude(
         &self,
-        set: &impl LocalSet,
+        set: &Distributor,
         result: &data::Result,
     ) -> Result<Progress, NotServed> {
         let removal = match (&self.change, result.errno) {
             (RemoteChange::EndRename(decision), libc::ESTALE) => {
-                return forget_decision(set, *decision).await;
+                return forget_decision(set, *decision);
             }
             (RemoteChange::EndRename(_), _) => return Ok(Progress::Postponed),
             // The target has migrated again. This set will soon learn its new home.
@@ -232,11 +229,9 @@ impl Notice {
                 let is_gone = |it: &Object| it.gfid == Some(sent.object) && it.nlink == 0;
                 if !result.objects.iter().any(is_gone) {
                     // In a backup, this pointer is a name that the link count lacks.
-                    set.generation().outdate();
+                    set.generation.outdate();
                 }
-                return free_pointer(set, *pointer_id)
-                    .await
-                    .map(|()| Progress::Settled);
+                return free_pointer(set, *pointer_id).map(|()| Progress::Settled);
             }
             (RemoteChange::Unlink(_, pointer), errno) => {
                 let name = String::from_utf8_lossy(&pointer.remote_name);
@@ -257,15 +252,13 @@ impl Notice {
                 return Ok(Progress::Postponed);
             }
         };
-        remove_record(set, removal.clone())
-            .await
-            .map(|()| Progress::Settled)
+        remove_record(set, removal.clone()).map(|()| Progress::Settled)
     }
 }
 
 /// Returns the gfids after which the entries of an internal `directory` are named.
 pub fn gfids_named_in(
-    set: &impl LocalSet,
+    set: &Distributor,
     directory: Gfid,
 ) -> Result<impl Iterator<Item = Gfid>, BrickError> {
     let entries = list_entries(set, directory, directory)?.into_iter();
@@ -273,7 +266,7 @@ pub fn gfids_named_in(
 }
 
 /// Finds every pointer that is behind a local object, or leads to one.
-fn needless_pointers(set: &impl LocalSet) -> Result<Vec<Intent>, BrickError> {
+fn needless_pointers(set: &Distributor) -> Result<Vec<Intent>, BrickError> {
     let (mut found, store, layout) = (Vec::new(), set.store(), set.layout());
     let is_local = |it: &Pointer| {
         layout
@@ -299,8 +292,8 @@ fn needless_pointers(set: &impl LocalSet) -> Result<Vec<Intent>, BrickError> {
 }
 
 /// Turns the pointer `name` to the local `object` into an ordinary entry of `directory`.
-async fn collapse(
-    set: &impl LocalSet,
+fn collapse(
+    set: &Distributor,
     (directory, name): (Gfid, &Bytes),
     object: Gfid,
 ) -> Result<(), PlanError> {
@@ -308,7 +301,7 @@ async fn collapse(
         return Ok(());
     }
     let keys = Keys::for_entry(directory, name).union(&key_of(object));
-    let collapsed = order_planned(set, None, keys, |context| {
+    order_planned(set, None, keys, |context| {
         // A migration may have just detached it.
         if set.writes().is_tracked(object) || set.writes().is_tracked(directory) {
             return Err(FsError::Again.into());
@@ -317,17 +310,15 @@ async fn collapse(
         let pointer = found.and_then(|it| load_pointer(set, it.gfid?));
         if pointer.is_none_or(|it| it.object != object) {
             // It may have been renamed since the listing.
-            set.recovery().request(IntentKind::Pointer);
+            set.recovery.request(IntentKind::Pointer);
         }
         context.collapse(directory, name)
-    });
-    collapsed.await?;
+    })?;
     // The directory's link count is exact again without its pointer directory.
-    let removal = order_planned(set, None, key_of(directory), |context| {
+    order_planned(set, None, key_of(directory), |context| {
         context.check_not_migrating(directory)?;
         Ok(Vec::from_iter(context.pointer_dir_removal(directory)?))
-    });
-    removal.await
+    })
 }
 
 /// An entry that has changed or migrated needs nothing more.
@@ -338,31 +329,31 @@ fn progress_of(result: Result<(), PlanError>) -> Progress {
     }
 }
 
-async fn forget_decision(set: &impl LocalSet, decision: Decision) -> Result<Progress, NotServed> {
+fn forget_decision(set: &Distributor, decision: Decision) -> Result<Progress, NotServed> {
     // A duplicate of the request holds this lock from its own check of the intent until it is decided.
-    let _lock = set.lock_objects(key_of(decision.intent)).await;
-    let get = getattr_op(decision.intent);
-    let intent = request_one(set, decision.source, get, REMOTE_TIMEOUT).await;
+    let _lock = set.lock_objects(key_of(decision.intent));
+    let get = OpKind::getattr(decision.intent).into();
+    let intent = request_one(set, decision.source, get, REMOTE_TIMEOUT);
     if intent.is_none_or(|it| it.errno != libc::ESTALE) {
         return Ok(Progress::Postponed);
     }
     let removal = order_planned(set, None, Keys::none(), |it| {
         Ok(Vec::from_iter(decision.removal(it)?))
     });
-    Ok(progress_of(removal.await))
+    Ok(progress_of(removal))
 }
 
-async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, NotServed> {
+fn advance_forward(set: &Distributor, file: Gfid) -> Result<Progress, NotServed> {
     let action = || inspect(set, &Keys::none(), |it| it.forwarding_action(file));
     match action().map_err(|error| NotServed::not_ready(error.to_string()))? {
         None => Ok(Progress::Settled),
         Some(ForwardingAction::Abort(removal)) => {
-            let keys = keys_of(&removal, SessionId(0)).union(&key_of(file));
-            let guard = set.lock_keys(keys).await;
+            let keys = keys_of(&removal).union(&key_of(file));
+            let guard = set.lock_keys(keys);
             if !matches!(action(), Ok(Some(ForwardingAction::Abort(now))) if now == removal) {
                 return Ok(Progress::Postponed);
             }
-            set.order(*removal, Some(guard)).await?;
+            set.order(*removal, Some(guard))?;
             Ok(Progress::Settled)
         }
         Some(ForwardingAction::Redirect(redirect)) => Ok(Progress::Notify(Notice {
@@ -373,37 +364,42 @@ async fn advance_forward(set: &impl LocalSet, file: Gfid) -> Result<Progress, No
 }
 
 /// Orders the `removal` of a forwarding record, unless a rename has removed the record meanwhile.
-async fn remove_record(set: &impl LocalSet, removal: Step) -> Result<(), NotServed> {
+fn remove_record(set: &Distributor, removal: Step) -> Result<(), NotServed> {
     let record = step_info(&removal).outcome.and_then(|outcome| outcome.gfid);
     let is_linked = || record.is_some_and(|id| set.store().object(id).is_ok_and(|it| it.nlink > 0));
-    order_if(set, removal, is_linked).await
+    order_if(set, removal, is_linked)
 }
 
-async fn advance_unlink(set: &impl LocalSet, pointer_id: Gfid) -> Result<Progress, NotServed> {
+fn advance_unlink(set: &Distributor, pointer_id: Gfid) -> Result<Progress, NotServed> {
     if set.store().object(pointer_id).is_ok_and(|it| it.nlink > 0) {
         // The pointer is still linked, so this only removes its orphan record.
-        free_pointer(set, pointer_id).await?;
+        free_pointer(set, pointer_id)?;
         return Ok(Progress::Settled);
     }
     let (Some(pointer), Some(layout)) = (load_pointer(set, pointer_id), set.layout()) else {
         return Ok(Progress::Postponed);
     };
     // The pointer is redirected when the migration ends.
-    if set.migrations().record_of(pointer.object).is_some() {
+    if set.migrations.record_of(pointer.object).is_some() {
         return Ok(Progress::Postponed);
     }
     let target = RemoteObject::of(&pointer);
-    let home = target.home_set(&layout);
+    let (home, mut site) = (target.home_set(&layout), Site::PointerTarget);
     if pointer.home.is_some_and(|home| home != set.index())
         && let Ok(original) = set.store().object(pointer.object)
     {
         // Release 0.2.0 aborted a migration. Or it succeeded, and this set was then restored from a backup.
-        let copy = remote_copy(set, target).await?;
+        let copy = remote_copy(set, target)?;
         if copy.is_some_and(|copy| may_differ(&copy, &original)) {
             // Keep the copy. The quarantine of its set reports it.
-            free_pointer(set, pointer_id).await?;
+            free_pointer(set, pointer_id)?;
             return Ok(Progress::Settled);
         }
+        site = Site::ForwardedCopy;
+    }
+    let is_deleted = set.store().object(pointer_id).is_ok_and(|it| it.nlink == 0);
+    if confirm(set, site, is_deleted, pointer.object).is_err() {
+        return Ok(Progress::Postponed);
     }
     Ok(Progress::Notify(Notice {
         to: home,
@@ -416,9 +412,14 @@ fn no_reply() -> NotServed {
 }
 
 /// Returns the attributes of a file's `copy` in another set, or `None` if that set has no such file.
-async fn remote_copy(set: &impl LocalSet, copy: RemoteObject) -> Result<Option<Object>, NotServed> {
+fn remote_copy(set: &Distributor, copy: RemoteObject) -> Result<Option<Object>, NotServed> {
     let home = copy.home_set(&*set.layout().ok_or_else(no_reply)?);
-    let result = request_one(set, home, getattr_op(copy.object), REMOTE_TIMEOUT).await;
+    let result = request_one(
+        set,
+        home,
+        OpKind::getattr(copy.object).into(),
+        REMOTE_TIMEOUT,
+    );
     match result.ok_or_else(no_reply)? {
         found if found.errno == 0 => Ok(found.objects.first().copied()),
         missing if missing.errno == libc::ESTALE => Ok(None),
@@ -432,11 +433,11 @@ fn may_differ(copy: &Object, original: &Object) -> bool {
     copy.ctime.is_none() || copy.ctime != original.ctime
 }
 
-async fn free_pointer(set: &impl LocalSet, pointer_id: Gfid) -> Result<(), NotServed> {
+fn free_pointer(set: &Distributor, pointer_id: Gfid) -> Result<(), NotServed> {
     let free = Step::Free(FreeStep {
         gfid: Some(pointer_id),
     });
-    order_if(set, free, || set.sessions(|it| it.may_free(pointer_id))).await
+    order_if(set, free, || set.sessions(|it| it.may_free(pointer_id)))
 }
 
 #[cfg(test)]

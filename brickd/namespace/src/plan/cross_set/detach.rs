@@ -10,10 +10,10 @@ use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Object, RenameStep, RmDirStep, UnlinkStep};
 
-use super::context::{S_IFMT, gfid_of, is_dir, lookup};
 use super::remote::{Dentry, PointerEntry, has_pointers, pointer_dir_of};
-use super::rename::is_in_subtree;
-use super::{Context, PlanError};
+use crate::plan::context::{S_IFMT, gfid_of, lookup};
+use crate::plan::rename::is_in_subtree;
+use crate::plan::{Context, PlanError};
 
 /// Returns the step that moves the link of `object` to another directory, unseen by clients.
 pub fn unseen_rename(object: &Object, from: (Gfid, &Bytes), to: (Gfid, &Bytes)) -> Step {
@@ -23,7 +23,7 @@ pub fn unseen_rename(object: &Object, from: (Gfid, &Bytes), to: (Gfid, &Bytes)) 
         gfid: object.gfid,
         to_parent: Some(to.0),
         to_name: to.1.clone(),
-        moves_directory: is_dir(object) && from.0 != to.0,
+        moves_directory: object.is_dir() && from.0 != to.0,
         unseen: true,
         ..RenameStep::default()
     })
@@ -51,7 +51,7 @@ impl Context<'_> {
 
     /// Returns the steps that detach the `entry` of the local `object` for a rename, and the pointer
     /// that they create.
-    pub(super) fn detach_for_rename(
+    pub(in crate::plan) fn detach_for_rename(
         &self,
         entry: (Gfid, &Bytes),
         object: &Object,
@@ -141,7 +141,7 @@ impl Context<'_> {
         if self.forwarding_record(gfid)?.is_some() {
             return Err(FsError::Again.into());
         }
-        if is_dir(&object)
+        if object.is_dir()
             && (is_in_subtree(parent, gfid_of(&object)?, self)?
                 || self.check_links(&self.directory(parent)?).is_err())
         {

@@ -15,15 +15,19 @@ use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{self, Arrive, FsyncStep, Object, RenameMode, RenameStep, result};
 
-use super::context::{METADATA_BYTES, gfid_of, lookup};
 use super::remote::{Dentry, PointerEntry, Prerequisite, read_pointer};
 use super::remote_request::RemoteObject;
 use super::rename_decision::{Decision, Verdict, refusal_for, symlink};
-use super::{Context, PlanError, Planned, PlannedReply};
+use crate::plan::context::{METADATA_BYTES, gfid_of, lookup};
+use crate::plan::{Context, PlanError, Planned, PlannedReply};
 
 impl Context<'_> {
     /// Returns the pointer `name` in `parent`. Detaching a local entry is a `Prerequisite`.
-    pub(super) fn detached(&self, parent: Gfid, name: &Bytes) -> Result<PointerEntry, PlanError> {
+    pub(in crate::plan) fn detached(
+        &self,
+        parent: Gfid,
+        name: &Bytes,
+    ) -> Result<PointerEntry, PlanError> {
         match self.dentry(parent, name)? {
             Dentry::Absent => Err(FsError::NotFound.into()),
             Dentry::Remote(at) if at.is_last_link => Ok(at),
@@ -36,7 +40,7 @@ impl Context<'_> {
 }
 
 /// Plans the destination's part of an exchange.
-pub(super) fn decide(op: &Arrive, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(in crate::plan) fn decide(op: &Arrive, context: &Context<'_>) -> Result<Planned, PlanError> {
     let decision = Decision::of(op).ok_or(FsError::Invalid)?;
     let incoming = op.pointer.ok_or(FsError::Invalid)?;
     let found = lookup(context.store, Gfid::DECISIONS, &decision.name())?;
@@ -127,7 +131,7 @@ fn exchanged(mut planned: Planned, id: Gfid, pointer: &Pointer) -> Planned {
 
 /// Plans the source's last part: replaces its pointer `own`, the entry `name` in `parent`, with the
 /// one in the destination's `reply`.
-pub(super) fn install(
+pub(in crate::plan) fn install(
     (parent, name): (Gfid, &Bytes),
     own: &PointerEntry,
     reply: &data::Result,
@@ -179,7 +183,7 @@ pub(super) fn install(
 
 /// Returns the step that makes an installed pointer durable. It must precede the intent's removal,
 /// after which the destination forgets its decision.
-pub(super) fn sync_step() -> Step {
+pub(in crate::plan) fn sync_step() -> Step {
     Step::Fsync(FsyncStep {
         gfid: Some(Gfid::STAGED_POINTERS),
         ..FsyncStep::default()

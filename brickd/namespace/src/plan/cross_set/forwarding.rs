@@ -11,7 +11,7 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{Repoint, SetXattrStep, UnlinkStep};
 
 use super::remote::{PointerEntry, read_pointer};
-use super::{Context, PlanError, Planned};
+use crate::plan::{Context, PlanError, Planned};
 
 /// The action that resolves a forwarding record.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,7 +38,7 @@ impl Context<'_> {
     /// Returns the record that names the replica set to which `object` is migrating or has
     /// migrated, or `None` if there is none. Only objects whose directory entry is in another set
     /// get such a record.
-    pub(super) fn forwarding_record(
+    pub(in crate::plan) fn forwarding_record(
         &self,
         object: Gfid,
     ) -> Result<Option<PointerEntry>, PlanError> {
@@ -87,7 +87,7 @@ impl Context<'_> {
 /// Plans updating a local directory entry whose object has migrated from one remote replica set to
 /// another, so that the entry names the new set. Plans no change if the entry already reflects this
 /// or a later migration.
-pub(super) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(in crate::plan) fn repoint(op: &Repoint, context: &Context<'_>) -> Result<Planned, PlanError> {
     let pointer_id = context.gfid_or_previous(op.pointer)?;
     context.object(pointer_id)?;
     let home = SetIndex::from_home(op.home).ok_or(FsError::Invalid)?;

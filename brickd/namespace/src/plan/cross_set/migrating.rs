@@ -6,21 +6,21 @@
 //! | staging, sealed | gets ESTALE: the copy does not exist for anyone but its migration |
 //! | sent | gets ESTALE and the new home |
 //!
-//! The table is in the primary's memory. `distribute/core/migration` restricts an object before it
+//! The table is in the primary's memory. `brickd/distribute/src/core/migration` restricts an object before it
 //! changes the brick, and loads the table from the records in each new epoch.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mortar_client::session::Requester;
 use mortar_common::migration::{Phase, Record};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid};
+use mortar_proto::Requester;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Object, Op};
+use mortar_sys::{Mutex, MutexGuard};
 
-use super::{Context, PlanError};
+use crate::plan::{Context, PlanError};
 
 /// Maximum number of departed objects remembered. At the limit all are forgotten, and clients that
 /// expect them here search the other sets.
@@ -218,7 +218,7 @@ impl Migrations {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 
@@ -263,7 +263,7 @@ impl Context<'_> {
 
     /// Returns whether the opens of `file` are being handed over, so that both sets must accept a
     /// mount that reopens it.
-    pub(super) fn is_handed_over(&self, file: Gfid) -> bool {
+    pub(in crate::plan) fn is_handed_over(&self, file: Gfid) -> bool {
         let record = self.others.and_then(|it| it.migrations.record_of(file));
         record.is_some_and(|record| match record.phase {
             Phase::Committed | Phase::Sealed | Phase::Active => true,
@@ -273,7 +273,7 @@ impl Context<'_> {
 
     /// Fails with [`PlanError::Frozen`] while a pointer of this set may be a migration's copy, whose
     /// existence says nothing about the pointer that clients see.
-    pub(super) fn check_no_copied_pointers(&self) -> Result<(), PlanError> {
+    pub(in crate::plan) fn check_no_copied_pointers(&self) -> Result<(), PlanError> {
         match self.others.and_then(|it| it.migrations.copying_pointers()) {
             Some(migration) => Err(PlanError::Frozen(migration)),
             None => Ok(()),
@@ -290,7 +290,7 @@ impl Context<'_> {
             OpKind::Arrive(arrive) => expected_here(arrive.gfid, arrive.home),
             OpKind::Unlink(unlink) if unlink.parent.is_some_and(Gfid::is_link_dir) => unlink.gfid,
             OpKind::Rmdir(rmdir) if rmdir.parent.is_some_and(Gfid::is_link_dir) => rmdir.gfid,
-            op => mortar_client::routing_target(op),
+            op => mortar_proto::routing_target(op),
         }?;
         let migrations = self.others?.migrations;
         let mut found = migrations.sent_to(object);
@@ -314,12 +314,15 @@ impl Context<'_> {
 
 /// Fails like [`Context::check_not_migrating`] if `op` closes or unlocks a migrating file. The target
 /// set has the file's opens and locks, so the operation must take effect there.
-pub(super) fn check_not_releasing(op: &OpKind, context: &Context<'_>) -> Result<(), PlanError> {
+pub(in crate::plan) fn check_not_releasing(
+    op: &OpKind,
+    context: &Context<'_>,
+) -> Result<(), PlanError> {
     let releases = matches!(
         op,
         OpKind::Release(_) | OpKind::Setlock(_) | OpKind::ReleaseOwner(_)
     );
-    match mortar_client::routing_target(op).or(context.previous) {
+    match mortar_proto::routing_target(op).or(context.previous) {
         Some(file) if releases => context.check_not_migrating(file),
         Some(_) | None => Ok(()),
     }

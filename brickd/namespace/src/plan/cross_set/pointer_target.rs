@@ -5,14 +5,14 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, MakeAway};
 
-use super::context::{DIRECTORY_OBJECTS, METADATA_BYTES, lookup};
-use super::{Context, PlanError, Planned};
+use crate::plan::context::{DIRECTORY_OBJECTS, METADATA_BYTES, lookup};
+use crate::plan::{Context, PlanError, Planned};
 
 /// Plans creating an object on behalf of another replica set, which holds its directory entry and
 /// has validated the operation. Here the object is linked into a hidden directory. Idempotent,
 /// since an earlier reply may have been lost. Fails if the layout maps the object elsewhere, unless
 /// it is migrating here.
-pub(super) fn create_pointer_target(
+pub(in crate::plan) fn create_pointer_target(
     op: &MakeAway,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
@@ -29,7 +29,7 @@ pub(super) fn create_pointer_target(
         // The parent was tagged since the first transmission, and its scan finds no pointer yet.
         Some(there) if there.gfid == Some(gfid) && ![0, there.project].contains(&step.project) => {
             return Ok(Planned::disk(
-                super::project::tag_step(gfid, step.project),
+                crate::plan::project::tag_step(gfid, step.project),
                 vec![gfid],
             ));
         }

@@ -10,7 +10,7 @@
 //! conflict key is held while waiting. The part that a crash may leave behind (the object and its
 //! link in `REMOTE`) comes first. Creating the pointer is the commit point, after which the new file
 //! exists. Links and `rmdir` work the same way. The target of a removed pointer is unlinked in the
-//! background (`distribute/core/recovery.rs`).
+//! background (`brickd/distribute/src/core/recovery.rs`).
 //!
 //! Invariants, each with the failure that it prevents:
 //! - Each pointer has a unique id, which is part of the object's name in `REMOTE`. Otherwise a
@@ -30,22 +30,19 @@
 //! - The old entry's removal is durable before `rename` returns. Otherwise a power loss could
 //!   restore the entry and the rename intent.
 
+use brickd_store::brick::store::Store;
 use bytes::Bytes;
-use mortar_common::link_dir::LinkDir;
-use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
 use mortar_common::placement::{Layout, SetIndex};
 use mortar_common::{FsError, Gfid, Pointer, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, CreateStep, MakeAway, Object, Op, Presence, UnlinkStep};
+use mortar_proto::wire::LEVEL_OPEN_FILES;
 
-use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_OPEN_FILES};
-
-use super::context::{S_IFDIR, S_IFLNK, gfid_of, has_xattr_kind, lookup};
 use super::remote_request::{RemoteRequest, RemoteResult};
-use super::{Context, Migrations, PlanError, Planned};
-use crate::brick::store::Store;
-use crate::replica::primary::order::Origin;
+use crate::Origin;
+use crate::plan::context::{S_IFLNK, gfid_of, has_xattr_kind, lookup};
+use crate::plan::{Context, Migrations, PlanError, Planned};
 
 /// The mode of the internal directories. It is restrictive because their contents are no longer
 /// protected from users of the brick's host by the original parent directories.
@@ -84,7 +81,7 @@ pub struct OtherSets<'a> {
 }
 
 /// The result of looking up a name in a directory, including its pointers.
-pub(super) enum Dentry {
+pub(in crate::plan) enum Dentry {
     Absent,
     /// An object in this replica set.
     Local(Gfid, Object),
@@ -104,7 +101,7 @@ impl Dentry {
 }
 
 /// A pointer and its location on the local brick.
-pub(super) struct PointerEntry {
+pub(in crate::plan) struct PointerEntry {
     /// The gfid of the pointer itself, not of its target.
     pub pointer_id: Gfid,
     /// The internal directory that contains the pointer.
@@ -175,7 +172,7 @@ impl PointerEntry {
     }
 }
 
-pub(super) fn is_dir_mode(mode: u32) -> bool {
+pub(in crate::plan) fn is_dir_mode(mode: u32) -> bool {
     mode & libc::S_IFMT == libc::S_IFDIR
 }
 
@@ -216,7 +213,7 @@ pub fn addresses_internal_object(op: &Op) -> bool {
     let named = match op {
         OpKind::Rename(op) => [op.to_parent, op.gfid],
         OpKind::Link(op) => [op.parent, op.gfid],
-        _ => [mortar_client::routing_target(op), None],
+        _ => [mortar_proto::routing_target(op), None],
     };
     named.into_iter().flatten().any(is_internal)
 }
@@ -224,7 +221,7 @@ pub fn addresses_internal_object(op: &Op) -> bool {
 impl Context<'_> {
     /// Returns whether the layout assigns `gfid` to this replica set. Always true for internal
     /// objects and in single-set volumes.
-    pub(super) fn is_placed_here(&self, gfid: Gfid) -> bool {
+    pub(in crate::plan) fn is_placed_here(&self, gfid: Gfid) -> bool {
         let others = self.others.as_ref();
         others.is_none_or(|others| {
             is_internal(gfid) || others.layout.home_of(gfid) == SetIndex(others.this)
@@ -234,7 +231,7 @@ impl Context<'_> {
     /// Returns whether this replica set is responsible for the object `gfid`; always `true` in a
     /// single-set volume. `home` is the client's statement of which set stores the object, in wire
     /// encoding. If it is 0 (not stated), the volume's layout decides.
-    pub(super) fn has_home_here(&self, gfid: Gfid, home: u32) -> bool {
+    pub(in crate::plan) fn has_home_here(&self, gfid: Gfid, home: u32) -> bool {
         let this = self.others.as_ref().map(|others| SetIndex(others.this));
         match SetIndex::from_home(home) {
             Some(home) => this.is_none_or(|this| this == home),
@@ -244,13 +241,13 @@ impl Context<'_> {
 
     /// Returns the home that a new pointer to `gfid` records, if the layout assigns the right one.
     /// Once directories migrate, every pointer names its set, so that layouts need not be kept.
-    pub(super) fn pointer_home(&self, gfid: Gfid) -> Option<SetIndex> {
+    pub(in crate::plan) fn pointer_home(&self, gfid: Gfid) -> Option<SetIndex> {
         let layout = self.others?.layout;
         layout.moves_directories().then(|| layout.home_of(gfid))
     }
 
     /// Returns the home that a new pointer to the local object `gfid` records.
-    pub(super) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
+    pub(in crate::plan) fn home_override(&self, gfid: Gfid) -> Option<SetIndex> {
         match self.is_placed_here(gfid) {
             true => self.pointer_home(gfid),
             false => Some(SetIndex(self.others?.this)),
@@ -259,7 +256,7 @@ impl Context<'_> {
 
     /// Looks up `name` in the directory `parent`, including entries that point to other replica
     /// sets. A local object takes precedence over such an entry. Internal objects count as absent.
-    pub(super) fn dentry(&self, parent: Gfid, name: &[u8]) -> Result<Dentry, PlanError> {
+    pub(in crate::plan) fn dentry(&self, parent: Gfid, name: &[u8]) -> Result<Dentry, PlanError> {
         self.check_not_migrating(parent)?;
         let local = lookup(self.store, parent, name)?;
         let is_visible = |it: &Object| self.others.is_none() || !it.gfid.is_some_and(is_internal);
@@ -275,7 +272,7 @@ impl Context<'_> {
     /// Returns the entry `name` of directory `parent` whose object is in another replica set, even
     /// if a local object of the same name hides it from clients. Returns `None` if there is none,
     /// as in a single-set volume or an internal directory.
-    pub(super) fn pointer_at(
+    pub(in crate::plan) fn pointer_at(
         &self,
         parent: Gfid,
         name: &[u8],
@@ -293,7 +290,7 @@ impl Context<'_> {
     /// Reads the pointer (a symlink that locates an object in another replica set) named `name` in
     /// the internal directory `dir`. Returns `None` if there is no such entry, and fails with EIO
     /// if it is malformed.
-    pub(super) fn pointer_in(
+    pub(in crate::plan) fn pointer_in(
         &self,
         dir: Gfid,
         name: &[u8],
@@ -315,7 +312,11 @@ impl Context<'_> {
     /// Checks that removing the local entry `name` will not expose a leftover entry of the same
     /// name that points to another replica set. If there is one, returns a `Prerequisite` error,
     /// which makes the caller unlink it and plan again.
-    pub(super) fn clear_hidden_pointer(&self, parent: Gfid, name: &Bytes) -> Result<(), PlanError> {
+    pub(in crate::plan) fn clear_hidden_pointer(
+        &self,
+        parent: Gfid,
+        name: &Bytes,
+    ) -> Result<(), PlanError> {
         match self.pointer_at(parent, name)? {
             Some(hidden) => Err(Prerequisite::Local(vec![hidden.hidden_unlink_step(name)]).into()),
             None => Ok(()),
@@ -325,7 +326,10 @@ impl Context<'_> {
     /// Returns another replica set's reply to `request`, or the error that it reported. If the
     /// request has not been sent yet, returns a `Prerequisite` error, which makes the caller send
     /// it and plan again. Fails with ESTALE in a single-set volume.
-    pub(super) fn remote_reply(&self, request: RemoteRequest) -> Result<data::Result, PlanError> {
+    pub(in crate::plan) fn remote_reply(
+        &self,
+        request: RemoteRequest,
+    ) -> Result<data::Result, PlanError> {
         let others = self.others.as_ref().ok_or(FsError::Stale)?;
         match others.replies.iter().find(|(sent, _)| *sent == request) {
             Some((_, reply)) => Ok(reply.clone()?),
@@ -336,7 +340,7 @@ impl Context<'_> {
     /// Checks that the directory entry `at`, named `name`, points to an object that still exists in
     /// another replica set. Returns a `Prerequisite` error if the caller must first query that set,
     /// or must unlink the entry because the object is gone. The caller then plans again.
-    pub(super) fn clear_if_dangling(
+    pub(in crate::plan) fn clear_if_dangling(
         &self,
         at: &PointerEntry,
         name: &Bytes,
@@ -349,97 +353,15 @@ impl Context<'_> {
         }
     }
 
-    /// Returns the gfid of the internal directory for those entries of `directory` that point to
-    /// other replica sets. If it is missing, returns a `Prerequisite` error, which makes the caller
-    /// create it and plan again.
-    ///
-    /// # Errors
-    /// That `Prerequisite`, or any error from the brick.
-    pub fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
-        super::versions_dir::check_takes_pointers(directory)?;
-        let dir = pointer_dir_of(directory);
-        self.ensure_pointers_subdir(&directory.to_string(), dir)?;
-        Ok(dir)
-    }
-
-    /// Checks that the internal directory with gfid `dir` exists. If not, returns a `Prerequisite`
-    /// error, which makes the caller create it as `.mortar-pointers/NAME` and plan again. A missing
-    /// `.mortar-pointers` is created first in the same way.
-    ///
-    /// # Errors
-    /// That `Prerequisite`, or any error from the brick.
-    pub fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
-        self.ensure_pointers_root()?;
-        self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
-    }
-
-    /// Checks that [`Gfid::POINTERS`] exists.
-    ///
-    /// # Errors
-    /// A `Prerequisite` that creates it, or any error from the brick.
-    pub fn ensure_pointers_root(&self) -> Result<(), PlanError> {
-        let name = Bytes::from_static(POINTERS_DIR.as_bytes());
-        self.ensure_internal_dir(Gfid::ROOT, name, Gfid::POINTERS)
-    }
-
-    /// Returns the gfid of the directory for the link that has the name `link`.
-    ///
-    /// # Errors
-    /// A `Prerequisite` that creates the directory, or any error from the brick.
-    pub fn ensure_link_dir(&self, link: &[u8]) -> Result<Gfid, PlanError> {
-        let dir = LinkDir::of(link);
-        if self.store.object(dir.gfid()).is_err() {
-            let this = self.others.as_ref().map_or(0, |others| others.this);
-            self.ensure_internal_dir(
-                Gfid::ROOT,
-                format!("{REMOTE_DIR}{this}").into(),
-                Gfid::REMOTE,
-            )?;
-            if let Some(group) = dir.group_name() {
-                self.ensure_internal_dir(Gfid::REMOTE, group.into(), dir.gfid())?;
-            }
-        }
-        Ok(dir.gfid())
-    }
-
-    /// Returns the directory for a new link whose pointer is an entry of `parent`.
-    pub(super) fn link_dir_for(&self, parent: Gfid) -> LinkDir {
-        match self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS) {
-            true => LinkDir::for_entry_of(parent),
-            false => LinkDir::Top,
-        }
-    }
-
-    fn ensure_internal_dir(&self, parent: Gfid, name: Bytes, gfid: Gfid) -> Result<(), PlanError> {
-        match self.object(gfid) {
-            Ok(_) => return Ok(()),
-            Err(PlanError::Refused(FsError::Stale)) => {}
-            Err(error) => return Err(error),
-        }
-        // A user may have taken the name while the volume had one set. The directory is accessed by
-        // gfid, so any name will do.
-        let mut name = name;
-        while parent == Gfid::ROOT
-            && (lookup(self.store, parent, &name)?.is_some()
-                || self.pointer_at(parent, &name)?.is_some())
-        {
-            name = [&name[..], b"~"].concat().into();
-            check_entry_name(&name)?;
-        }
-        let dir = CreateStep {
-            parent: Some(parent),
-            name,
-            gfid: Some(gfid),
-            mode: S_IFDIR | INTERNAL_DIR_MODE,
-            ..CreateStep::default()
-        };
-        Err(Prerequisite::Local(vec![Step::Create(dir)]).into())
-    }
-
     /// Generates the identifiers for a new entry `name` that points to `object` in another replica
     /// set. Returns the entry's own gfid and the object's internal name in that set. A
     /// retransmitted request gets the same identifiers.
-    pub(super) fn new_pointer_ids(&self, object: Gfid, parent: Gfid, name: &[u8]) -> (Gfid, Bytes) {
+    pub(in crate::plan) fn new_pointer_ids(
+        &self,
+        object: Gfid,
+        parent: Gfid,
+        name: &[u8],
+    ) -> (Gfid, Bytes) {
         let (request, this) = match &self.others {
             Some(others) => (others.origin.stable_hash(), others.this),
             None => (0, 0),
@@ -455,14 +377,14 @@ impl Context<'_> {
     /// Returns `Some(directory)` if adding or removing a cross-set entry (one whose object is in
     /// another replica set) must update the timestamps of `directory`. Returns `None` in a
     /// single-set volume, or while a peer may run a release too old for such updates.
-    pub(super) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
+    pub(in crate::plan) fn directory_to_timestamp(&self, directory: Gfid) -> Option<Gfid> {
         let others = self.others.as_ref()?;
         (others.level >= LEVEL_OPEN_FILES).then_some(directory)
     }
 
     /// Plans creating an entry in `parent`, under the unused `name`, that points to an object in
     /// another replica set. `pointer_id` is the entry's own gfid.
-    pub(super) fn plan_pointer(
+    pub(in crate::plan) fn plan_pointer(
         &self,
         (parent, name): (Gfid, &Bytes),
         pointer_id: Gfid,
@@ -501,7 +423,7 @@ impl Context<'_> {
     ///
     /// `step` describes the create as if it were local. `remote_session` is the client's session
     /// with the other set, used if the create also opens the file.
-    pub(super) fn create_remote(
+    pub(in crate::plan) fn create_remote(
         &self,
         step: CreateStep,
         remote_session: u64,
@@ -580,7 +502,10 @@ fn pointer_of(
 
 /// Returns whether the local directory `directory` has any entries that point to other replica
 /// sets.
-pub(super) fn has_pointers(directory: Gfid, context: &Context<'_>) -> Result<bool, PlanError> {
+pub(in crate::plan) fn has_pointers(
+    directory: Gfid,
+    context: &Context<'_>,
+) -> Result<bool, PlanError> {
     if context.others.is_none() {
         return Ok(false);
     }

@@ -11,17 +11,17 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Arrive, CreateStep, ReadDir, UnlinkStep};
 
-use super::context::{S_IFLNK, gfid_of, lookup};
 use super::remote::Prerequisite;
 use super::remote_request::{RemoteObject, RemoteRequest};
-use super::{Context, PlanError};
+use crate::plan::context::{S_IFLNK, gfid_of, lookup};
+use crate::plan::{Context, PlanError};
 
 const ACCEPTED: &str = "accepted";
 const SAME_OBJECT: &str = "same";
 
 /// The content of a decision. A completed exchange stores the displaced pointer instead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(in crate::plan) enum Verdict {
     /// Recorded just before the commit. It is final once the prepared link has moved to the new name.
     Accepted,
     /// Both names link to the same object, so POSIX requires a no-op.
@@ -31,7 +31,7 @@ pub(super) enum Verdict {
 
 /// Returns the errno with which a destination set refuses a rename after `error`. Passes on an error
 /// that is no refusal.
-pub(super) fn refusal_for(error: PlanError) -> Result<FsError, PlanError> {
+pub(in crate::plan) fn refusal_for(error: PlanError) -> Result<FsError, PlanError> {
     match error {
         PlanError::Refused(error) => Ok(error),
         // Two opposing renames would deadlock, so the source set retries.
@@ -61,7 +61,7 @@ impl Decision {
         })
     }
 
-    pub(super) fn name(self) -> Bytes {
+    pub(in crate::plan) fn name(self) -> Bytes {
         format!("{}.{}", self.intent, self.source.0).into()
     }
 
@@ -82,13 +82,16 @@ impl Decision {
     }
 
     /// Returns the decision that `op` requests. Peers below `LEVEL_MIGRATIONS` request none.
-    pub(super) fn of(op: &Arrive) -> Option<Self> {
+    pub(in crate::plan) fn of(op: &Arrive) -> Option<Self> {
         let source = SetIndex(op.intent_set);
         op.intent.map(|intent| Decision { intent, source })
     }
 
     /// Returns the recorded verdict, if any.
-    pub(super) fn verdict(self, context: &Context<'_>) -> Result<Option<Verdict>, PlanError> {
+    pub(in crate::plan) fn verdict(
+        self,
+        context: &Context<'_>,
+    ) -> Result<Option<Verdict>, PlanError> {
         let Some(entry) = lookup(context.store, Gfid::DECISIONS, &self.name())? else {
             return Ok(None);
         };
@@ -101,7 +104,11 @@ impl Decision {
     }
 
     /// Returns the `Prerequisite` that records `verdict` in place of any earlier entry.
-    pub(super) fn record<T>(self, verdict: Verdict, context: &Context<'_>) -> Result<T, PlanError> {
+    pub(in crate::plan) fn record<T>(
+        self,
+        verdict: Verdict,
+        context: &Context<'_>,
+    ) -> Result<T, PlanError> {
         let text = match verdict {
             Verdict::Accepted => ACCEPTED.to_owned(),
             Verdict::SameObject => SAME_OBJECT.to_owned(),
@@ -119,7 +126,7 @@ impl Decision {
 
     /// Must precede any work on an undecided request. Fails with ESTALE for a late duplicate, whose
     /// intent is gone.
-    pub(super) fn begin(self, context: &Context<'_>) -> Result<(), PlanError> {
+    pub(in crate::plan) fn begin(self, context: &Context<'_>) -> Result<(), PlanError> {
         match self.has_intent(context)? {
             true => context.ensure_pointers_subdir("decisions", Gfid::DECISIONS),
             false => Err(FsError::Stale.into()),
@@ -141,35 +148,28 @@ impl Decision {
 impl Context<'_> {
     /// Returns whether this set has the pointer `id`. An obsolete decision that holds it is
     /// a `Prerequisite` to remove, and a current one fails with EAGAIN.
-    pub(super) fn has_pointer(&self, id: Gfid) -> Result<bool, PlanError> {
+    pub(in crate::plan) fn has_pointer(&self, id: Gfid) -> Result<bool, PlanError> {
         if self.store.object(id).is_err() {
             return Ok(false);
         }
-        let mut page = ReadDir {
-            gfid: Some(Gfid::DECISIONS),
-            max_bytes: u32::MAX,
-            ..ReadDir::default()
-        };
-        while self.store.object(Gfid::DECISIONS).is_ok() {
-            let listed = self.store.read_dir(&page)?;
-            let holder = listed.entries.iter().find(|it| it.gfid == Some(id));
-            if let Some(decision) = holder.and_then(|it| Decision::from_name(&it.name)) {
-                return Err(match decision.has_intent(self)? {
-                    true => FsError::Again.into(),
-                    false => Prerequisite::Local(Vec::from_iter(decision.removal(self)?)).into(),
-                });
+        let name = ReadDir::first(Gfid::DECISIONS).name_of(id, |page| {
+            match self.store.object(Gfid::DECISIONS) {
+                Ok(_) => self.store.read_dir(page),
+                Err(_) => Ok(Default::default()),
             }
-            match listed.entries.last().filter(|_| !listed.end) {
-                Some(last) => (page.after_hash, page.after_name) = (last.hash, last.name.clone()),
-                None => break,
-            }
+        })?;
+        if let Some(decision) = name.and_then(|it| Decision::from_name(&it)) {
+            return Err(match decision.has_intent(self)? {
+                true => FsError::Again.into(),
+                false => Prerequisite::Local(Vec::from_iter(decision.removal(self)?)).into(),
+            });
         }
         self.check_no_copied_pointers()?;
         Ok(true)
     }
 }
 
-pub(super) fn symlink(parent: Gfid, name: Bytes, gfid: Gfid, text: Vec<u8>) -> Step {
+pub(in crate::plan) fn symlink(parent: Gfid, name: Bytes, gfid: Gfid, text: Vec<u8>) -> Step {
     Step::Create(CreateStep {
         parent: Some(parent),
         name,

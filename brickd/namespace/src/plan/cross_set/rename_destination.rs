@@ -6,19 +6,20 @@
 //! commits by moving the prepared link to the new name.
 
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Arrive, Object, Rename, RenameMode, UnlinkStep};
 
-use super::context::{METADATA_BYTES, lookup};
 use super::remote::{
     Dentry, PointerEntry, Prerequisite, hidden_pointer_removal, is_dir_mode, is_internal,
 };
 use super::remote_request::{RemoteObject, RemoteRequest};
 use super::rename_decision::{Decision, Verdict, refusal_for, symlink};
 use super::rename_pointer::move_pointer;
-use super::{Context, Plan, PlanError, Planned, PlannedReply, Work};
+use crate::plan::context::{METADATA_BYTES, lookup};
+use crate::plan::{Context, Plan, PlanError, Planned, PlannedReply, Work};
 
 /// One request for a new entry, and what earlier attempts have prepared.
 struct Arrival<'a> {
@@ -35,7 +36,10 @@ struct Arrival<'a> {
 /// Plans the destination half of a rename between replica sets: creates the new directory entry in
 /// this set. If the rename is refused, undoes its preparation. Fails with EAGAIN instead of waiting
 /// for another unfinished rename, which could deadlock.
-pub(super) fn plan_destination(op: &Arrive, context: &Context<'_>) -> Result<Plan, PlanError> {
+pub(in crate::plan) fn plan_destination(
+    op: &Arrive,
+    context: &Context<'_>,
+) -> Result<Plan, PlanError> {
     let object = context.gfid_or_previous(op.gfid)?;
     let (pointer_id, decision) = (context.gfid_or_previous(op.pointer)?, Decision::of(op));
     let staged_name = decision.map_or_else(|| pointer_id.to_string().into(), Decision::name);
@@ -205,7 +209,7 @@ impl Arrival<'_> {
             to_home: SetIndex::to_home(context.others.map(|it| SetIndex(it.this))),
             ..Rename::default()
         };
-        super::rename::rename(&rename, context)
+        crate::plan::rename::rename(&rename, context)
     }
 
     /// Staging the pointer is a `Prerequisite`.
@@ -350,6 +354,9 @@ fn has_unlinked(staged: &PointerEntry, context: &Context<'_>) -> bool {
 /// `existing` is the renamed object itself, if `op.replaces` is unset, or if the rename mode is not
 /// a plain replace.
 fn check_replaced_object(op: &Arrive, existing: Option<Gfid>) -> Result<(), FsError> {
+    if let Some(target) = existing.filter(|_| existing == op.replaces) {
+        Site::RenameTarget.record(target);
+    }
     let is_other = existing.is_some() && existing != op.gfid && existing != op.replaces;
     match is_other && op.replaces.is_some() && op.how() == RenameMode::RenameReplace {
         true => Err(FsError::Stale),

@@ -8,15 +8,15 @@ use mortar_common::{FsError, Gfid, pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{CreateStep, Rename, RenameMode, UnlinkStep};
 
-use super::context::{S_IFLNK, lookup};
 use super::remote::Prerequisite;
-use super::whiteout::Whiteout;
-use super::{Context, PlanError};
-use crate::replica::primary::order::Origin;
+use crate::Origin;
+use crate::plan::context::{S_IFLNK, lookup};
+use crate::plan::whiteout::Whiteout;
+use crate::plan::{Context, PlanError};
 
 /// The persistent record of a cross-set rename that is in progress.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct RenameIntent {
+pub(in crate::plan) struct RenameIntent {
     /// Identifies the client operation that started the rename.
     pub origin: Origin,
     /// Distinguishes the intents of one operation. It is `None` below `LEVEL_MIGRATIONS`, and the
@@ -155,7 +155,10 @@ impl RenameIntent {
 impl Context<'_> {
     /// Returns the on-disk intent record of an unfinished rename of `object` into another replica
     /// set, if there is one.
-    pub(super) fn rename_intent(&self, object: Gfid) -> Result<Option<RenameIntent>, PlanError> {
+    pub(in crate::plan) fn rename_intent(
+        &self,
+        object: Gfid,
+    ) -> Result<Option<RenameIntent>, PlanError> {
         if self.others.is_none() {
             return Ok(None);
         }
@@ -188,7 +191,7 @@ impl Context<'_> {
 
     /// Checks that `object` has no unfinished rename into another replica set. If it has, returns a
     /// `Prerequisite` error, which makes the caller complete that rename and plan again.
-    pub(super) fn check_no_pending_rename(&self, object: Gfid) -> Result<(), PlanError> {
+    pub(in crate::plan) fn check_no_pending_rename(&self, object: Gfid) -> Result<(), PlanError> {
         match self.rename_intent(object)? {
             Some(_) => Err(Prerequisite::CompleteRename(object).into()),
             None => Ok(()),

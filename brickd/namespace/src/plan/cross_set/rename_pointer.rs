@@ -6,17 +6,16 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::{LinkStep, Object, Rename, RenameMode, RenameStep, UnlinkStep};
 use mortar_proto::wire::{LEVEL_MIGRATIONS, LEVEL_REMOTE_ENTRIES};
 
-use super::context::is_dir;
 use super::remote::{Dentry, PointerEntry, Prerequisite};
 use super::remote_request::RemoteObject;
-use super::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local, without_links};
-use super::whiteout::Whiteout;
-use super::{Context, Plan, PlanError, Planned, Work};
+use crate::plan::unlink::{check_empty, rmdir_local, rmdir_remote, unlink_local, without_links};
+use crate::plan::whiteout::Whiteout;
+use crate::plan::{Context, Plan, PlanError, Planned, Work};
 
 /// Plans renaming the entry `at`. The entry and both directories are in this replica set; the
 /// object is in another. Replaces an existing destination if `how` allows it, and changes nothing
 /// if both names link to the same object.
-pub(super) fn move_pointer(
+pub(in crate::plan) fn move_pointer(
     op: &Rename,
     how: RenameMode,
     (from_parent, to_parent): (Gfid, Gfid),
@@ -76,7 +75,10 @@ pub(super) fn move_pointer(
 }
 
 /// Fails with EXDEV for an exchange or a whiteout rename of a pointer, until all peers support them.
-pub(super) fn check_mode_supported(how: RenameMode, context: &Context<'_>) -> Result<(), FsError> {
+pub(in crate::plan) fn check_mode_supported(
+    how: RenameMode,
+    context: &Context<'_>,
+) -> Result<(), FsError> {
     let has_level = context
         .others
         .is_some_and(|it| it.level >= LEVEL_REMOTE_ENTRIES);
@@ -87,7 +89,7 @@ pub(super) fn check_mode_supported(how: RenameMode, context: &Context<'_>) -> Re
 }
 
 /// Returns whether a rename in mode `how` leaves nothing at the old name.
-pub(super) fn is_plain(how: RenameMode) -> bool {
+pub(in crate::plan) fn is_plain(how: RenameMode) -> bool {
     match how {
         RenameMode::RenameReplace | RenameMode::RenameNoreplace => true,
         RenameMode::RenameExchange
@@ -96,7 +98,7 @@ pub(super) fn is_plain(how: RenameMode) -> bool {
     }
 }
 
-pub(super) fn is_noreplace(how: RenameMode) -> bool {
+pub(in crate::plan) fn is_noreplace(how: RenameMode) -> bool {
     match how {
         RenameMode::RenameNoreplace | RenameMode::RenameWhiteoutNoreplace => true,
         RenameMode::RenameReplace | RenameMode::RenameExchange | RenameMode::RenameWhiteout => {
@@ -111,7 +113,7 @@ pub(super) fn is_noreplace(how: RenameMode) -> bool {
 ///
 /// With `RENAME_NOREPLACE`, fails with EEXIST. If the destination's object no longer exists, the
 /// error instead tells the caller to unlink `old` and retry.
-pub(super) fn check_replaced(
+pub(in crate::plan) fn check_replaced(
     op: &Rename,
     how: RenameMode,
     old: &PointerEntry,
@@ -197,8 +199,8 @@ fn replace_local(
     whiteout: Option<&Whiteout>,
     context: &Context<'_>,
 ) -> Result<Planned, PlanError> {
-    check_types(at.is_dir(), is_dir(&object))?;
-    let (mut steps, replaced) = match is_dir(&object) {
+    check_types(at.is_dir(), object.is_dir())?;
+    let (mut steps, replaced) = match object.is_dir() {
         true => {
             check_empty(gfid, context)?;
             context.clear_hidden_pointer(to_parent, &op.to_name)?;
@@ -250,7 +252,7 @@ fn replace_without_detaching(
 impl Context<'_> {
     /// Returns the step that links the pointer `at` behind the local object `name` in `parent`, or
     /// `None` if that link exists. Another pointer in its place is a `Prerequisite` to remove.
-    pub(super) fn missing_hidden_link(
+    pub(in crate::plan) fn missing_hidden_link(
         &self,
         at: &PointerEntry,
         parent: Gfid,

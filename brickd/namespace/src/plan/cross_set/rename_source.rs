@@ -11,33 +11,34 @@
 //! retrying client or a later primary can resume at any step.
 //!
 //! Two opposing renames between two sets would deadlock, so one of them is aborted and retried
-//! (`distribute/core/operation.rs`).
+//! (`brickd/distribute/src/core/operation.rs`).
 //!
 //! A whiteout takes the old name in step 3. `exchange_between_sets.rs` describes an exchange.
 
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid, Pointer};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Arrive, EndMove, Rename, RenameMode, RenameStep, Result as Answered};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
 
-use super::context::{METADATA_BYTES, is_dir, lookup};
 use super::exchange_between_sets::{install, sync_step};
 use super::remote::{Dentry, PointerEntry, Prerequisite, is_dir_mode, is_internal};
 use super::remote_request::{RemoteObject, RemoteRequest};
 use super::rename_intent::RenameIntent;
 use super::rename_pointer::{is_noreplace, is_plain};
-use super::unlink::unlink_local;
-use super::whiteout::Whiteout;
-use super::{Context, Plan, PlanError, Planned, PlannedReply};
+use crate::plan::context::{METADATA_BYTES, lookup};
+use crate::plan::unlink::unlink_local;
+use crate::plan::whiteout::Whiteout;
+use crate::plan::{Context, Plan, PlanError, Planned, PlannedReply};
 
 /// Plans the source side of a rename into a directory of another replica set.
 ///
 /// Returns a `Prerequisite` error if the caller must do one of these first and then plan again:
 /// - complete an earlier, unfinished rename of the same object;
 /// - write the intent record, which allows this rename to be completed after an interruption.
-pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
+pub(in crate::plan) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, PlanError> {
     let how = RenameMode::try_from(op.how).map_err(|_| FsError::Invalid)?;
     let others = context.others.as_ref().ok_or(FsError::CrossDevice)?;
     let is_exchange = how == RenameMode::RenameExchange;
@@ -95,7 +96,10 @@ pub(super) fn plan_source(op: &Rename, context: &Context<'_>) -> Result<Plan, Pl
 
 /// Plans completing an unfinished rename into another replica set that a different request started.
 /// Does nothing if the object has no such rename.
-pub(super) fn complete_rename(op: &EndMove, context: &Context<'_>) -> Result<Plan, PlanError> {
+pub(in crate::plan) fn complete_rename(
+    op: &EndMove,
+    context: &Context<'_>,
+) -> Result<Plan, PlanError> {
     let object = context.gfid_or_previous(op.gfid)?;
     match context.rename_intent(object)? {
         None => Ok(Planned::nothing(Vec::new()).into()),
@@ -136,7 +140,13 @@ fn resume_rename(intent: &RenameIntent, context: &Context<'_>) -> Result<Plan, P
     let adds_link = arrive.pointer == Some(intent.new_pointer()) && !is_dir_mode(arrive.file_type);
     let arrived = match context.remote_reply(RemoteRequest::Rename(to_set, Box::new(arrive))) {
         Err(PlanError::Refused(error)) => {
-            if adds_link && (intent.attempt.is_some() || error == FsError::Stale) {
+            let is_old_name = matches!(&dentry, Dentry::Remote(at) if at.pointer.remote_name == new_link.remote_name);
+            if adds_link
+                && (intent.attempt.is_some() || error == FsError::Stale)
+                && Site::RefusedRenameLink
+                    .confirm(!is_old_name, object)
+                    .is_ok()
+            {
                 // An interrupted attempt may have added the link without staging its pointer.
                 match context.remote_reply(RemoteRequest::Unlink(new_link)) {
                     Ok(_) | Err(PlanError::Refused(_)) => {}
@@ -291,7 +301,7 @@ fn remove_source_entry(
                 planned
             }
             // The directory stays in this set as the target of the destination set's pointer.
-            (Dentry::Local(_, found), whiteout) if is_dir(&found) => {
+            (Dentry::Local(_, found), whiteout) if found.is_dir() => {
                 let mut step = rename(
                     old_entry,
                     object,
@@ -347,7 +357,7 @@ impl Context<'_> {
     /// Checks that the staging directory exists. If not, returns a `Prerequisite` error, which
     /// makes the caller create it and plan again. A rename from another replica set prepares its
     /// new entry there.
-    pub(super) fn ensure_staging_dir(&self) -> Result<(), PlanError> {
+    pub(in crate::plan) fn ensure_staging_dir(&self) -> Result<(), PlanError> {
         self.ensure_pointers_subdir("arriving", Gfid::STAGED_POINTERS)
     }
 }

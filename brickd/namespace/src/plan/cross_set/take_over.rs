@@ -4,14 +4,17 @@ use mortar_common::{FsError, Gfid, SessionId};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{LockStep, OpenStep, ReleaseStep, TakeOver};
 
-use super::context::S_IFMT;
-use super::{Context, PlanError, Planned};
-use crate::replica::clients::session_state::SessionStatus;
+use crate::plan::context::S_IFMT;
+use crate::plan::{Context, PlanError, Planned};
+use crate::session_state::SessionStatus;
 
 /// Plans setting the metadata of a copy that already has its data, and replacing all its opens and
 /// locks with those in `op`. Fails with EAGAIN if a session in `op` is unknown here, and with ENOSPC
 /// if the preallocated ranges do not fit.
-pub(super) fn take_over(op: &TakeOver, context: &Context<'_>) -> Result<Planned, PlanError> {
+pub(in crate::plan) fn take_over(
+    op: &TakeOver,
+    context: &Context<'_>,
+) -> Result<Planned, PlanError> {
     let step = op.object.as_ref().ok_or(FsError::Invalid)?;
     let wanted = step.object.ok_or(FsError::Invalid)?;
     let gfid = context.gfid_or_previous(wanted.gfid)?;

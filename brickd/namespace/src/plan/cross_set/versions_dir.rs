@@ -7,12 +7,12 @@ use mortar_common::name::SPLIT_DIR;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Rename, RenameMode};
 
-use super::context::lookup;
-use super::rename::is_same_entry;
-use super::{Context, PlanError};
+use crate::plan::context::lookup;
+use crate::plan::rename::is_same_entry;
+use crate::plan::{Context, PlanError};
 
 /// Fails with EXDEV if `directory` cannot have entries whose objects are in other replica sets.
-pub(super) fn check_takes_pointers(directory: Gfid) -> Result<(), FsError> {
+pub(in crate::plan) fn check_takes_pointers(directory: Gfid) -> Result<(), FsError> {
     match directory == Gfid::SPLIT {
         true => Err(FsError::CrossDevice),
         false => Ok(()),
@@ -22,7 +22,7 @@ pub(super) fn check_takes_pointers(directory: Gfid) -> Result<(), FsError> {
 impl Context<'_> {
     /// Fails with EPERM if `op` would rename the versions directory. Under another name or parent, no
     /// merge or scrub could find it or create it again.
-    pub(super) fn check_versions_dir_stays(&self, op: &Rename) -> Result<(), PlanError> {
+    pub(in crate::plan) fn check_versions_dir_stays(&self, op: &Rename) -> Result<(), PlanError> {
         let is_versions_dir = |parent: Option<Gfid>, name: &[u8]| {
             let is_named =
                 parent.or(self.previous) == Some(Gfid::ROOT) && name == SPLIT_DIR.as_bytes();

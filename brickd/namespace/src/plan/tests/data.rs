@@ -47,7 +47,7 @@ fn append_writes_at_eof_and_returns_the_offset() {
     let reply = set.try_with(OpKind::Write(append), b"def").unwrap();
     assert_eq!(reply.ok, Some(result::Ok::Offset(3)));
     assert_eq!(bytes_of(&set, file), b"abcdef");
-    set.store.make_sparse(file, (1 << 20) - 2);
+    set.make_sparse(file, (1 << 20) - 2);
     assert_eq!(
         set.try_with(OpKind::Write(append), b"def"),
         Err(FsError::FileTooLarge)
@@ -107,7 +107,7 @@ fn writes_respect_size_and_space_limits() {
     assert_eq!(grows, Err(FsError::NoSpace));
     set.try_with(OpKind::Write(write_op(file, 1, 2)), b"xy")
         .expect("an overwrite needs no free space");
-    set.store.make_sparse(file, 3);
+    set.make_sparse(file, 3);
     let fills = set.try_with(OpKind::Write(write_op(file, 1, 2)), b"xy");
     assert_eq!(fills, Err(FsError::NoSpace));
 }
@@ -120,7 +120,7 @@ fn setuid_file(set: &mut TestSet, name: &'static str) -> Gfid {
         "security.capability",
         "\x01\0\0\x02capability masks",
     )));
-    set.store.edit(file, |object| object.mode = FILE | 0o6777);
+    set.edit(file, |object| object.mode = FILE | 0o6777);
     file
 }
 
@@ -222,7 +222,7 @@ fn privileges_are_kept_where_linux_keeps_them() {
     let mut set = TestSet::new();
     // Setgid without group execute indicates mandatory locking and is preserved.
     let file = setuid_file(&mut set, "9");
-    set.store.edit(file, |object| object.mode = FILE | 0o2666);
+    set.edit(file, |object| object.mode = FILE | 0o2666);
     let kill = Write {
         kill_suidgid: true,
         ..write_op(file, 0, 1)
@@ -372,6 +372,7 @@ fn ranges() {
     };
     set.run_err(OpKind::Fallocate(far), FsError::FileTooLarge);
 
+    let file = set.file("source", b"abcdef");
     let copy = |from, from_offset, to, to_offset, len| {
         let (from, to) = (Some(from), Some(to));
         OpKind::CopyRange(CopyRange {
@@ -471,7 +472,7 @@ fn xattrs() {
 fn acls_change_the_mode() {
     let mut set = TestSet::new();
     let file = set.file("f", b"");
-    set.store.edit(file, |object| object.mode = FILE | 0o2644);
+    set.edit(file, |object| object.mode = FILE | 0o2644);
     let access = |value: Vec<u8>| set_xattr(file, "system.posix_acl_access", value);
     set.run_ok(OpKind::Setxattr(SetXattr {
         kill_sgid: true,
@@ -568,7 +569,7 @@ fn more_free_space_does_not_lift_volume_limits() {
     set.space.bytes_left = 0;
     let would_help = |op| {
         let op = Op { op: Some(op) };
-        let held = keys_of_op(&op, set.session, None);
+        let held = keys_of_op(&op, Some(set.session), None);
         let context = set.context(&held, None);
         let refusal = plan(&op, &context).map(|_| ()).map_err(errno);
         assert_eq!(refusal, Err(FsError::NoSpace), "{op:?}");

@@ -4,7 +4,7 @@ use mortar_proto::data::{Link, Lookup, Open, Release, Rename, RenameMode, RmDir,
 
 use super::super::acl::tests::with_a_named_user;
 use super::*;
-use crate::replica::clients::session_state::CacheLookup;
+use crate::session_state::CacheLookup;
 
 fn rename_op(
     (from_parent, from_name): (Gfid, &'static str),
@@ -181,7 +181,7 @@ fn invalid_creates_are_rejected() {
 fn new_object_inherits_group_and_acls_from_its_parent() {
     let mut set = TestSet::new();
     let setgid = set.create(Gfid::ROOT, "g", DIR | 0o755);
-    set.store.edit(setgid, |object| {
+    set.edit(setgid, |object| {
         (object.mode, object.gid) = (DIR | 0o2775, 50)
     });
     let below = set.create(setgid, "d", DIR | 0o777);
@@ -239,9 +239,9 @@ fn links() {
     set.run_err(link(file, "g"), FsError::Exists);
     set.run_err(link(directory, "f"), FsError::Exists);
     set.run_err(link(directory, "h"), FsError::NotPermitted);
-    set.store.edit(file, |object| object.nlink = 5);
+    set.edit(file, |object| object.nlink = 5);
     set.run_err(link(file, "h"), FsError::TooManyLinks);
-    set.store.edit(file, |object| object.nlink = 0);
+    set.edit(file, |object| object.nlink = 0);
     set.run_err(link(file, "h"), FsError::NotFound);
 }
 
@@ -413,7 +413,7 @@ fn omitted_gfid_refers_to_the_previous_result() {
     let op = Op {
         op: Some(OpKind::Open(Open::default())),
     };
-    let held = keys_of_op(&op, set.session, Some(file));
+    let held = keys_of_op(&op, Some(set.session), Some(file));
     let Ok(Plan::Ready(planned)) = plan(&op, &set.context(&held, Some(file))) else {
         panic!("refused")
     };

@@ -10,14 +10,14 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::replica::keys::{KeyQueue, keys_of_step};
+use crate::keys::{KeyQueue, keys_of_step};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The maximum number of changes that the backup has received but not applied.
 const WINDOW: usize = 12;
 
 fn random_op(random: &mut StdRng, set: &TestSet) -> OpKind {
-    let gfids = set.store.gfids();
+    let gfids = Vec::from_iter(set.store.tree.lock().nodes.keys().copied());
     let directories: Vec<Gfid> = gfids
         .iter()
         .copied()
@@ -169,7 +169,7 @@ fn backup_that_respects_conflict_keys_reaches_the_same_state() {
     for seed in 0..150 {
         let mut random = StdRng::seed_from_u64(seed);
         let primary = primary(&mut random);
-        let (store, mut memory) = (FakeStore::new(), SessionTable::new());
+        let (store, mut memory) = (MemBrick::new(Tree::new()), SessionTable::new());
         let mut queue = KeyQueue::new();
         let mut running: Vec<usize> = Vec::new();
         // A client waits for the reply to its SessionOpen, so every replica applies that change
@@ -187,13 +187,19 @@ fn backup_that_respects_conflict_keys_reaches_the_same_state() {
             let at = running.swap_remove(random.random_range(0..running.len()));
             overtaken += running.iter().filter(|other| **other < at).count();
             let (change, payload) = &primary.log[at];
-            store.apply(change, payload).unwrap_or_else(|error| {
-                panic!("seed {seed}: {change:?} fails on the backup: {error}")
-            });
+            if !primary.memory_changes.contains(&change.number) {
+                store.apply(change, payload).unwrap_or_else(|error| {
+                    panic!("seed {seed}: {change:?} fails on the backup: {error}")
+                });
+            }
             memory.apply(change);
             running.extend(queue.done(&at));
         }
-        assert_eq!(store.dump(), primary.store.dump(), "seed {seed}");
+        assert_eq!(
+            *store.tree.lock(),
+            *primary.store.tree.lock(),
+            "seed {seed}"
+        );
         assert_eq!(memory.export(), primary.memory.export(), "seed {seed}");
         assert_eq!(memory.freeable(), primary.memory.freeable(), "seed {seed}");
     }

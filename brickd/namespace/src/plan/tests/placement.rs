@@ -33,7 +33,7 @@ fn only_directories_accept_a_policy_and_only_a_known_one() {
     let op = Op {
         op: Some(set_policy(file, "anything")),
     };
-    let held = keys_of_op(&op, set.session, None);
+    let held = keys_of_op(&op, Some(set.session), None);
     let context = Context {
         split: SplitWork::SplitMerge,
         ..set.context(&held, None)
@@ -80,7 +80,7 @@ fn subdirectories_inherit_the_policy_in_multi_set_volumes() {
     let op = Op {
         op: Some(OpKind::Create(create)),
     };
-    let held = keys_of_op(&op, set.session, None);
+    let held = keys_of_op(&op, Some(set.session), None);
     let Ok(Plan::Prerequisite(Prerequisite::Remote(RemoteRequest::Create(make)))) =
         plan(&op, &set.context(&held, None))
     else {

@@ -1,12 +1,14 @@
 //! Planner tests for sessions, opens and locks.
 
+use LockKind::{LockFlock as Flock, LockPosix as Posix};
+use LockType::{LockRead as Shared, LockUnlock as Unlock, LockWrite as Exclusive};
 use mortar_proto::data::{
     Fsync, GetLock, KeepAlive, Lock, LockKind, LockType, Open, Release, ReleaseOwner, SessionClose,
     SetLock, result,
 };
 
 use super::*;
-use crate::replica::clients::session_state::CacheLookup;
+use crate::session_state::CacheLookup;
 
 fn lock(kind: LockKind, lock_type: LockType, owner: u64, start: u64, end: u64) -> Lock {
     let mut lock = Lock {
@@ -28,9 +30,6 @@ fn set_lock(gfid: Gfid, lock: Lock, wait_ms: u32) -> OpKind {
         wait_ms,
     })
 }
-
-use LockKind::{LockFlock as Flock, LockPosix as Posix};
-use LockType::{LockRead as Shared, LockUnlock as Unlock, LockWrite as Exclusive};
 
 #[test]
 fn posix_locks() {

@@ -2,6 +2,10 @@
 //! another replica set) must have a target, and every such object must be reachable from the root
 //! directory.
 
+use brickd_repair::check::{
+    NestedPointer, NestingGraph, PointerKey, PointerMatcher, PointerSums, enclosing_remote_dir,
+    split_at_link,
+};
 use mortar_common::link_dir::LinkDir;
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
 use mortar_common::placement::{Layout, SetIndex};
@@ -12,10 +16,6 @@ use mortar_proto::control::{
 use mortar_proto::registry::Peer;
 
 use super::{AdminService, BrickScan, Findings, RECHECK_INTERVAL, Refusal};
-use crate::check::{
-    NestedPointer, NestingGraph, PointerKey, PointerMatcher, PointerSums, enclosing_remote_dir,
-    split_at_link,
-};
 
 /// Number of passes that match pointers to objects individually. An entry that is unmatched in
 /// every pass and in the final recheck is reported.

@@ -6,17 +6,18 @@
 //! A rollback of the registry can revive a cancelled order. So the directory must also carry a mark,
 //! which is replicated with its files. A cancellation removes it from every replica, or fails.
 
+use brickd_options::{Access, Options};
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::control::{BrickState, CopyReason, CopyRole};
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{GetXattr, RemoveXattr, RmDir, SetXattr, Unlink};
+use mortar_proto::data::{RemoveXattr, RmDir, SetXattr, Unlink};
 use mortar_proto::registry::{Quota, View, Volume, VolumeStatus};
 
 use super::tree::{Node, Tree};
-use super::walks::{is_directory, unless_removed};
+use super::walks::unless_removed;
 use crate::admin::{AdminService, Refusal};
-use crate::options::{Access, Options};
 
 /// A deletion notices its cancellation within this many entries.
 const ENTRIES_PER_CHECK: usize = 32;
@@ -169,12 +170,8 @@ impl Tree {
     }
 
     fn project_if_marked(&self, root: Node) -> Result<Option<u32>, FsError> {
-        let read = GetXattr {
-            gfid: Some(root.gfid),
-            name: CLAIM_XATTR,
-        };
-        match self.call_for_object(root, &Op::Getxattr(read)) {
-            Ok(root) => Ok(Some(root.project)),
+        match self.call(root, &Op::getxattr(root.gfid, &CLAIM_XATTR)) {
+            Ok(found) => Ok(Some(found.object()?.project)),
             Err(FsError::NoAttribute) => Ok(None),
             Err(error) => Err(error),
         }
@@ -226,10 +223,11 @@ impl Tree {
             if self.has_other_quota(directory, quota)? {
                 return Ok(None);
             }
+            Site::ClaimDirectory.record(directory.gfid);
             let before = pending.len();
             unless_removed(self.each_entry(directory, |entry| {
                 self.check_wanted(quota)?;
-                if is_directory(entry) {
+                if entry.is_dir() {
                     pending.push((directory, entry.name.clone(), Node::of_entry(entry)));
                     return Ok(());
                 }

@@ -1,16 +1,15 @@
 //! A volume's directory tree, as an admin command sees it through the primaries. All calls block.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::ids::{GfidGenerator, random_id};
 use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{FsError, Gfid, VolumeId};
+use mortar_proto::Client;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{
-    self, Create, DirEntry, Fsync, GetAttr, Lookup, Object, ReadDir, Search, result, search,
-};
+use mortar_proto::data::{self, Create, DirEntry, Object, ReadDir, result};
 use mortar_proto::registry::Volume;
 
 use crate::admin::{AdminService, Registry};
@@ -19,7 +18,6 @@ use crate::registry::LocalBricks;
 /// How long one operation may wait for a primary.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-const PAGE_BYTES: u32 = 32 << 10;
 /// Maximum number of components in a path that is reconstructed.
 const DEPTH_MAX: usize = 2_048;
 /// How many placements a new directory tries.
@@ -84,18 +82,15 @@ impl Tree {
     }
 
     pub fn call_set(&self, set: SetIndex, op: &Op) -> Result<data::Result, FsError> {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         loop {
-            let op = data::Op {
-                op: Some(op.clone()),
-            };
             let result = self
                 .local
-                .call_set((self.id, &self.name), set, op, TIMEOUT)
+                .call_set((self.id, &self.name), set, op.clone().into(), TIMEOUT)
                 .ok_or(FsError::TimedOut)?;
             match result.errno {
                 0 => return Ok(result),
-                libc::EAGAIN if began.elapsed() < TIMEOUT => std::thread::sleep(RETRY_PAUSE),
+                libc::EAGAIN if began.elapsed() < TIMEOUT => mortar_sys::sleep(RETRY_PAUSE),
                 errno => return Err(FsError::from_errno(errno)),
             }
         }
@@ -125,34 +120,17 @@ impl Tree {
         Err(error)
     }
 
-    /// Like [`Self::call`], for an operation that returns its object.
-    pub fn call_for_object(&self, node: Node, op: &Op) -> Result<Object, FsError> {
-        self.call(node, op)?
-            .objects
-            .first()
-            .copied()
-            .ok_or(FsError::Io)
+    /// Returns a client of the set that stores `node`.
+    pub fn at(&self, node: Node) -> impl Client {
+        move |op: Op| self.call(node, &op)
     }
 
     pub fn attributes(&self, node: Node) -> Result<Object, FsError> {
-        self.call_for_object(
-            node,
-            &Op::Getattr(GetAttr {
-                gfid: Some(node.gfid),
-                ..GetAttr::default()
-            }),
-        )
+        self.at(node).attributes(node.gfid)
     }
 
     pub fn fsync(&self, node: Node) -> Result<(), FsError> {
-        self.call(
-            node,
-            &Op::Fsync(Fsync {
-                gfid: Some(node.gfid),
-                data_only: false,
-            }),
-        )
-        .map(drop)
+        self.at(node).fsync(node.gfid)
     }
 
     /// Returns the directory at `path`. Does not follow symlinks.
@@ -163,12 +141,9 @@ impl Tree {
     }
 
     fn subdirectory(&self, parent: Node, name: &str) -> Result<Node, FsError> {
-        let lookup = Lookup {
-            parent: Some(parent.gfid),
-            name: name.to_owned().into(),
-        };
-        let found = self.call_for_object(parent, &Op::Lookup(lookup))?;
-        (found.mode & libc::S_IFMT == libc::S_IFDIR)
+        let found = self.at(parent).child(parent.gfid, name.as_bytes())?;
+        found
+            .is_dir()
             .then(|| Node::of(&found))
             .ok_or(FsError::NotDirectory)
     }
@@ -216,24 +191,10 @@ impl Tree {
         directory: Node,
         mut visit: impl FnMut(&DirEntry) -> Result<(), FsError>,
     ) -> Result<(), FsError> {
-        let mut page = ReadDir {
-            gfid: Some(directory.gfid),
-            max_bytes: PAGE_BYTES,
-            plus: true,
-            ..ReadDir::default()
-        };
-        loop {
-            let Some(result::Ok::Readdir(listed)) =
-                self.call(directory, &Op::Readdir(page.clone()))?.ok
-            else {
-                return Err(FsError::Io);
-            };
-            listed.entries.iter().try_for_each(&mut visit)?;
-            match listed.entries.last().filter(|_| !listed.end) {
-                Some(last) => (page.after_hash, page.after_name) = (last.hash, last.name.clone()),
-                None => return Ok(()),
-            }
-        }
+        let first = ReadDir::first(directory.gfid).with_attributes();
+        self.at(directory)
+            .entries(first)
+            .try_for_each(|it| visit(&it?))
     }
 
     pub fn is_empty(&self, directory: Node) -> Result<bool, FsError> {
@@ -266,33 +227,14 @@ impl Tree {
 
     fn entry_of(&self, directory: Node) -> Result<(Node, Bytes), FsError> {
         let parent_of = |node: Node, link_group| {
-            let search = Some(Search {
-                what: Some(search::What::ParentOf(node.gfid)),
-                link_group,
-            });
-            let found = self.call(
-                node,
-                &Op::Getattr(GetAttr {
-                    search,
-                    ..GetAttr::default()
-                }),
-            )?;
-            Ok::<_, FsError>((
-                Node::of(found.objects.first().ok_or(FsError::Io)?),
-                found.ok,
-            ))
+            let found = self.call(node, &Op::parent_of(node.gfid, link_group))?;
+            Ok::<_, FsError>((Node::of(&found.object()?), found.ok))
         };
         let parent = match parent_of(directory, 0)? {
             (pointer, Some(result::Ok::Count(link_group))) => parent_of(pointer, link_group)?.0,
             (parent, _) => parent,
         };
-        let mut name = None;
-        self.each_entry(parent, |entry| {
-            if entry.gfid == Some(directory.gfid) {
-                name = Some(entry.name.clone());
-            }
-            Ok(())
-        })?;
+        let name = self.at(parent).name_of(parent.gfid, directory.gfid)?;
         Ok((parent, name.ok_or(FsError::Again)?))
     }
 }

@@ -4,7 +4,7 @@
 
 use mortar_common::FsError;
 use mortar_proto::data::op::Op;
-use mortar_proto::data::{DirEntry, Object, SetProject, SyncBricks};
+use mortar_proto::data::{Object, SetProject, SyncBricks};
 use mortar_proto::registry::{Quota, VolumeStatus};
 
 use super::tree::{Node, Tree};
@@ -13,10 +13,6 @@ use super::tree::{Node, Tree};
 const PASSES_MAX: usize = 4;
 /// Maximum number of untagged objects that a verification reports.
 const UNTAGGED_MAX: usize = 20;
-
-pub(super) fn is_directory(entry: &DirEntry) -> bool {
-    entry.r#type << 12 == libc::S_IFDIR
-}
 
 /// Applications may remove an object during a walk.
 pub(super) fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<T, FsError> {
@@ -40,7 +36,7 @@ impl Tree {
                     gfid: Some(node.gfid),
                     project: quota.id,
                 });
-                let is_tagged = self.call_for_object(node, &tag)?.project == quota.id;
+                let is_tagged = self.call(node, &tag)?.object()?.project == quota.id;
                 has_tagged |= is_tagged;
                 Ok(is_tagged)
             })?;
@@ -67,8 +63,7 @@ impl Tree {
                     .iter()
                     .any(|it| it.projects.contains_key(&object.project))
             })?;
-            let is_shared =
-                has_other && object.mode & libc::S_IFMT != libc::S_IFDIR && object.nlink > 1;
+            let is_shared = has_other && !object.is_dir() && object.nlink > 1;
             paths.extend((!is_shared && paths.len() < UNTAGGED_MAX).then(|| path.to_owned()));
             Ok(false)
         })?;
@@ -99,7 +94,7 @@ impl Tree {
                     path.trim_end_matches('/'),
                     String::from_utf8_lossy(&entry.name)
                 );
-                match is_directory(entry) {
+                match entry.is_dir() {
                     true => pending.push((Node::of_entry(entry), path)),
                     false => _ = examine(Node::of_entry(entry), entry.object, &path)?,
                 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use brickd_options::Options;
 use mortar_proto::control::CopyReason;
 use mortar_proto::registry::{Brick, BrickStatus, Copy, View};
 
@@ -10,7 +11,6 @@ use super::{OutgoingBrick, set_of};
 use crate::admin::state_reason::reason_of;
 use crate::admin::volumes::POLL_INTERVAL;
 use crate::admin::{AdminService, Refusal};
-use crate::options::Options;
 
 /// Maximum wait, beyond the ping timeout, for a stopped brick to be evicted from its set's epoch.
 /// Its host may have failed silently, and the registry may need to elect a leader.

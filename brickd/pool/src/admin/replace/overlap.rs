@@ -2,8 +2,9 @@
 //! extra replica, and the old one leaves once self-heal has filled it.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_options::{Options, SelfHeal};
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{BrickStatus, Limits, MoveSet, ReplicaSet, Volume};
 use mortar_proto::wire::LEVEL_MIGRATIONS;
@@ -11,7 +12,6 @@ use mortar_proto::wire::LEVEL_MIGRATIONS;
 use super::{IncomingBrick, OutgoingBrick};
 use crate::admin::volumes::POLL_INTERVAL;
 use crate::admin::{AdminService, ProposeError, Refusal};
-use crate::options::{Options, SelfHeal};
 
 /// How long the command waits for the new brick. The replacement then finishes in the background.
 const COMMAND_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -84,7 +84,7 @@ impl AdminService {
             }
             Err(ProposeError::Unknown(why)) => return Err(Refusal(why)),
         }
-        let began = Instant::now();
+        let began = mortar_sys::now();
         let heals = Options::of(&outgoing.volume).self_heal == SelfHeal::On;
         while heals && began.elapsed() < COMMAND_WAIT_MAX {
             let volume = self.volume(name)?;

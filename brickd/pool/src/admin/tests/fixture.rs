@@ -5,7 +5,7 @@ mod bricks;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
@@ -20,14 +20,16 @@ use mortar_proto::registry::{
     Brick, BrickStatus, Command, Copy, Epoch, Limits, Outcome, Peer, ReplicaSet, View, Volume,
     VolumeStatus,
 };
+use mortar_sys::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint};
 
 use self::bricks::FakePeer;
-pub use self::bricks::{FakeBricks, FakeDisk};
 use crate::admin::{
     AdminService, BoxFuture, DirectPeers, ProbeOutcome, ProposeError, Refusal, Registry,
 };
+
+pub use self::bricks::{FakeBricks, FakeDisk};
 
 /// Timeout for a polled condition.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -121,7 +123,7 @@ impl Pool {
     /// Sets the in-sync replicas of the first replica set of volume `name`, as if the set had
     /// changed its epoch. `indexes` are indexes into the volume's brick list.
     pub fn set_in_sync(&self, name: &str, indexes: &[usize]) {
-        let mut state = self.registry.state.lock().unwrap();
+        let mut state = self.registry.state.lock();
         let volume = state.volumes.get_mut(name).unwrap();
         let copy = |index: &usize| epoch_member(volume.bricks[*index].id);
         let in_sync: Vec<Copy> = indexes.iter().map(copy).collect();
@@ -130,7 +132,7 @@ impl Pool {
 
     /// Makes each brick of volume `name` a replica set of its own.
     pub fn split_into_single_brick_sets(&self, name: &str) {
-        let mut state = self.registry.state.lock().unwrap();
+        let mut state = self.registry.state.lock();
         let volume = state.volumes.get_mut(name).unwrap();
         let whole = volume.sets[0].clone();
         let set = |(index, brick): (u32, &u64)| ReplicaSet {
@@ -180,7 +182,6 @@ impl Pool {
         self.registry
             .state
             .lock()
-            .unwrap()
             .volumes
             .insert(name.to_owned(), volume);
     }
@@ -250,29 +251,29 @@ pub struct FakeRegistry {
 impl FakeRegistry {
     /// Makes the next registry proposal fail with `error` without being applied.
     pub fn fail_next(&self, error: ProposeError) {
-        *self.fail.lock().unwrap() = Some(error);
+        *self.fail.lock() = Some(error);
     }
 
     /// Simulates loss of quorum: from now on `current_view` fails with the message `why`.
     pub fn lose_quorum(&self, why: &str) {
-        *self.no_quorum.lock().unwrap() = Some(why.to_owned());
+        *self.no_quorum.lock() = Some(why.to_owned());
     }
 
     pub fn last_epoch_change(&self) -> Option<What> {
-        self.epoch_change.lock().unwrap().clone()
+        self.epoch_change.lock().clone()
     }
 
     /// Clears the peer list, to simulate a brickd that has never been in a pool.
     pub fn leave_pool(&self) {
-        self.state.lock().unwrap().peers.clear();
+        self.state.lock().peers.clear();
     }
 
     fn put_peer(&self, peer: Peer) {
-        self.state.lock().unwrap().peers.insert(peer.id, peer);
+        self.state.lock().peers.insert(peer.id, peer);
     }
 
     fn apply(&self, what: What) -> String {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         match what {
             What::CreateVolume(command) => {
                 let volume = command.volume.unwrap();
@@ -330,7 +331,7 @@ impl FakeRegistry {
                 }
             }
             change @ What::ChangeEpoch(_) => {
-                *self.epoch_change.lock().unwrap() = Some(change);
+                *self.epoch_change.lock() = Some(change);
             }
             other => return format!("command not supported by the fake registry: {other:?}"),
         }
@@ -340,11 +341,11 @@ impl FakeRegistry {
 
 impl Registry for FakeRegistry {
     fn view(&self) -> Arc<View> {
-        Arc::new(self.state.lock().unwrap().clone())
+        Arc::new(self.state.lock().clone())
     }
 
     fn current_view(&self) -> BoxFuture<'_, Result<Arc<View>, String>> {
-        let outcome = match self.no_quorum.lock().unwrap().clone() {
+        let outcome = match self.no_quorum.lock().clone() {
             Some(why) => Err(why),
             None => Ok(self.view()),
         };
@@ -352,11 +353,11 @@ impl Registry for FakeRegistry {
     }
 
     fn peers_in_other_generation(&self) -> BTreeSet<u64> {
-        self.apart.lock().unwrap().clone()
+        self.apart.lock().clone()
     }
 
     fn local(&self) -> Peer {
-        let known = self.state.lock().unwrap().peers.get(&1).cloned();
+        let known = self.state.lock().peers.get(&1).cloned();
         known.unwrap_or_else(|| Peer {
             id: 1,
             host: "gfs01".to_owned(),
@@ -366,7 +367,7 @@ impl Registry for FakeRegistry {
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         Box::pin(async move {
-            if let Some(error) = self.fail.lock().unwrap().take() {
+            if let Some(error) = self.fail.lock().take() {
                 return Err(error);
             }
             Ok(Outcome {
@@ -410,7 +411,7 @@ impl Registry for FakeRegistry {
 
     fn remove(&self, peer: PeerId, _force: bool) -> BoxFuture<'_, Result<(), Refusal>> {
         Box::pin(async move {
-            self.state.lock().unwrap().peers.remove(&peer.0);
+            self.state.lock().peers.remove(&peer.0);
             Ok(())
         })
     }

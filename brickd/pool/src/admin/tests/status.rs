@@ -46,7 +46,7 @@ async fn peer_of_another_generation_is_reported_as_needing_a_probe() {
     let pool = Pool::new().await;
     let bricks = [("gfs01", "/b"), ("gfs02", "/b")];
     pool.add_volume("v", &bricks, VolumeStatus::VolumeStarted);
-    pool.registry.apart.lock().unwrap().insert(2);
+    pool.registry.apart.lock().insert(2);
     let status = pool.admin.volume_status("v").await;
     let [here, apart] = &status.bricks[..] else {
         panic!("{status:?}")

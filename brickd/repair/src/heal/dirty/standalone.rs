@@ -2,14 +2,14 @@
 //! A split-brain merge must not overwrite those changes. The replica also sends this log to the
 //! replica that heals it.
 
+use brickd_store::brick::store::handle_bucket;
+use brickd_store::steps::{Effect, step_info};
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 
 use super::super::footprint::{Footprint, StaleMetadata};
 use super::super::record::{DirtyBatch, DirtyEntry, DirtyRange};
 use super::{CompareScope, DirtyRecords, EntryBinding, RECORDS_PER_BATCH, Span};
-use crate::brick::store::handle_bucket;
-use crate::steps::{Effect, step_info};
 
 /// A directory with more dirty entries than this is exported as dirty as a whole.
 const ENTRIES_EXPORTED_MAX: usize = 16_384;

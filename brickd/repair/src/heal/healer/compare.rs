@@ -12,6 +12,8 @@
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
 
+use brickd_store::brick::store::handle_bucket;
+use brickd_store::brick::{BrickError, HealSource};
 use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_proto::data::result::Ok as Answer;
@@ -26,11 +28,8 @@ use super::super::query::{
     dirty_spans_query, file_type, if_exists, next_data_on_any_replica, object_sum, orphans_query,
     parse_dirty_spans, parse_seek_reply, sum_query, with_labels,
 };
-use super::entries::first_page;
 use super::small_files::SMALL_FILE_BYTES_MAX;
 use super::{Healer, STATS_PER_REQUEST, TargetObject, TargetStat, is_reusable};
-use crate::brick::store::handle_bucket;
-use crate::brick::{BrickError, HealSource};
 
 /// Maximum number of gfids (16 bytes each) held in memory at a time.
 const CHUNK_OBJECTS: usize = 262_144;
@@ -512,7 +511,7 @@ struct DirCursor {
 impl DirCursor {
     fn of(gfid: Gfid) -> Self {
         DirCursor {
-            next: first_page(gfid),
+            next: ReadDir::first(gfid),
             entries: VecDeque::new(),
             end: false,
         }

@@ -1,6 +1,7 @@
 //! Removes objects from the heal target that no longer exist on the source.
 
 use mortar_common::Gfid;
+use mortar_common::destruction::Site;
 use mortar_proto::data::FreeStep;
 use mortar_proto::data::change::Step;
 
@@ -8,8 +9,8 @@ use super::super::dirty::{CompareScope, DirtyState};
 use super::super::footprint::END_OF_FILE;
 use super::super::port::{HealError, Key};
 use super::super::query::file_type;
-use super::entries::first_page;
 use super::{Healer, SMALL_CHANGE, STATS_PER_REQUEST, TargetStat, with_keys};
+use mortar_proto::data::ReadDir;
 
 impl Healer<'_> {
     /// Heals an object that was deleted on the source, by queueing it for deletion on the heal
@@ -70,7 +71,7 @@ impl Healer<'_> {
     /// the directory can be deleted. Marks one readdir page of them dirty, and returns whether
     /// there were any.
     pub(super) fn mark_remaining_entries(&mut self, gfid: Gfid) -> Result<bool, HealError> {
-        let page = self.read_dir_on_target(&first_page(gfid))?;
+        let page = self.read_dir_on_target(&ReadDir::first(gfid))?;
         for entry in &page.entries {
             self.mark_differing_entry(gfid, &entry.name, entry.gfid, None)?;
         }
@@ -82,6 +83,7 @@ impl Healer<'_> {
         port.wait_for_window(SMALL_CHANGE)?;
         let number = with_keys(port, &[Key::Object(gfid)], || {
             let number = port.send(Step::Free(FreeStep { gfid: Some(gfid) }), Vec::new())?;
+            Site::HealTarget.record(gfid);
             dirty.record_progress(self.attempt, |dirty| {
                 dirty.set_attributes_sent(gfid, DirtyState::Sent(number))
             });

@@ -23,8 +23,6 @@ const ATTEMPTS_MAX: u32 = 4;
 const DETOURS_MAX: u32 = 16;
 /// Maximum number of ancestors followed up from a directory.
 const DEPTH_MAX: usize = 4_096;
-/// Size of one readdir page, in bytes.
-pub(super) const PAGE_BYTES: u32 = 64 * 1024;
 
 /// A snapshot of a dirty directory entry that is about to be healed.
 #[derive(Clone)]
@@ -197,7 +195,7 @@ impl Healer<'_> {
         for some in created.chunks(STATS_PER_REQUEST) {
             let page = |gfid: &Gfid| ReadDir {
                 max_bytes: 1,
-                ..first_page(*gfid)
+                ..ReadDir::first(*gfid)
             };
             let queries = some
                 .iter()
@@ -320,18 +318,8 @@ impl Healer<'_> {
         parent: Gfid,
         child: Gfid,
     ) -> Result<Option<Vec<u8>>, HealError> {
-        let mut page = first_page(parent);
-        loop {
-            let reply = self.read_dir_on_target(&page)?;
-            let hit = reply.entries.iter().find(|entry| entry.gfid == Some(child));
-            if let Some(entry) = hit {
-                return Ok(Some(entry.name.to_vec()));
-            }
-            let Some(last) = reply.entries.last().filter(|_| !reply.end) else {
-                return Ok(None);
-            };
-            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
-        }
+        let name = ReadDir::first(parent).name_of(child, |it| self.read_dir_on_target(it))?;
+        Ok(name.map(Vec::from))
     }
 
     /// Reads one page of a directory from the heal target. Returns an empty final page if the
@@ -400,14 +388,5 @@ impl Healer<'_> {
             }
         })?;
         Ok(())
-    }
-}
-
-/// Builds the readdir request for the first page of directory `gfid`.
-pub(super) fn first_page(gfid: Gfid) -> ReadDir {
-    ReadDir {
-        gfid: Some(gfid),
-        max_bytes: PAGE_BYTES,
-        ..Default::default()
     }
 }

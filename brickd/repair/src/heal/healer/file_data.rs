@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use brickd_store::brick::BrickError;
+use brickd_store::steps;
 use mortar_common::Gfid;
 use mortar_proto::data::HealDataStep;
 use mortar_proto::data::change::Step;
@@ -10,8 +12,6 @@ use super::super::dirty::DirtyState;
 use super::super::port::{HealError, HealPort, Key};
 use super::super::query::if_exists;
 use super::{Healer, TransferOutcome, with_keys};
-use crate::brick::BrickError;
-use crate::steps;
 
 /// Maximum payload of one heal change. Other changes to the file wait while it is read.
 const BLOCK_BYTES: u64 = 256 * 1024;

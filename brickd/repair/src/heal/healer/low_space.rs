@@ -4,13 +4,13 @@
 //! Directory entries and object attributes are sent even to a full disk. The objects that they
 //! replace are thus unlinked and can be freed before the new data arrives.
 
+use brickd_store::steps::INODES_PER_OBJECT;
 use mortar_common::Gfid;
 
 use super::super::port::HealError;
 use super::super::query::{file_type, if_exists};
 use super::deleted::is_linked;
 use super::{Healer, STATS_PER_REQUEST};
-use crate::steps::INODES_PER_OBJECT;
 
 impl Healer<'_> {
     /// Moves an object to the back of the heal queue and records that the target is short of space.

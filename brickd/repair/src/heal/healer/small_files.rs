@@ -1,6 +1,8 @@
 //! Sends a small file that the target lacks in one step, together with its directory entry. Separate
 //! steps would cost the target more than the file's creation did.
 
+use brickd_store::brick::BrickError;
+use brickd_store::steps::{BLOCK_BYTES, INODES_PER_OBJECT};
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{HealFileStep, HealNameStep, Object};
@@ -11,8 +13,6 @@ use super::super::port::{HealError, Key};
 use super::super::query::{file_type, if_exists};
 use super::entries::PendingEntry;
 use super::{Healer, TargetObject, with_keys};
-use crate::brick::BrickError;
-use crate::steps::{BLOCK_BYTES, INODES_PER_OBJECT};
 
 /// Maximum size of a file that is sent, or compared, as a whole.
 pub(super) const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;

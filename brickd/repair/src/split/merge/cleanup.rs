@@ -1,36 +1,31 @@
 //! Handles leftovers of earlier merge attempts, and replays the fenced replica's deletions.
 
 use mortar_common::Gfid;
+use mortar_common::destruction::Site;
 use mortar_common::name::SPLIT_TEMP_SUFFIX;
-use mortar_proto::data::{DirEntry, ReadDir};
+use mortar_proto::Client;
+use mortar_proto::data::ReadDir;
 
 use super::super::survivor::Dentry;
 use super::super::version::PARKED_SUFFIX;
-use super::{MergeError, Merger, PAGE_BYTES, is_directory, was_applied};
+use super::{MergeError, Merger, was_applied};
 
 impl Merger<'_> {
     /// Unlinks all temporary (`.part`) files in `/.split-brain` on the surviving replica, including
     /// those of interrupted merges. Every copy that remains is complete.
     pub(super) fn remove_temporary_files(&self) -> Result<(), MergeError> {
-        let mut page = ReadDir {
-            gfid: Some(Gfid::SPLIT),
-            max_bytes: PAGE_BYTES,
-            ..Default::default()
-        };
-        loop {
-            let listed = self.survivor.read_dir(&page)?;
-            for entry in &listed.entries {
-                let is_temporary = entry.name.ends_with(SPLIT_TEMP_SUFFIX);
-                if let Some(gfid) = entry.gfid.filter(|_| is_temporary) {
-                    let dentry = Dentry::in_versions_dir(entry.name.to_vec());
-                    self.survivor.for_resolution().unlink(&dentry, gfid)?;
-                }
+        for entry in self.survivor.entries(ReadDir::first(Gfid::SPLIT)) {
+            let entry = entry?;
+            if let Some(gfid) = entry
+                .gfid
+                .filter(|_| entry.name.ends_with(SPLIT_TEMP_SUFFIX))
+            {
+                let dentry = Dentry::in_versions_dir(entry.name.to_vec());
+                Site::StagedCopy.record(gfid);
+                self.survivor.for_resolution().unlink(&dentry, gfid)?;
             }
-            let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
-                return Ok(());
-            };
-            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
         }
+        Ok(())
     }
 
     /// Lets a split-brain merge resume by finding the directories that an earlier attempt left in
@@ -38,32 +33,19 @@ impl Merger<'_> {
     /// recorded so that the rename can finish. The rest are saved conflicting versions, and are
     /// recorded so that none of the surviving replica's own objects are moved into them.
     pub(super) fn find_leftover_directories(&mut self) -> Result<(), MergeError> {
-        let mut remaining = vec![Gfid::SPLIT];
+        let (survivor, mut remaining) = (self.survivor, vec![Gfid::SPLIT]);
         while let Some(gfid) = remaining.pop() {
-            let mut page = ReadDir {
-                gfid: Some(gfid),
-                max_bytes: PAGE_BYTES,
-                ..Default::default()
-            };
-            loop {
-                let listed = self.survivor.read_dir(&page)?;
-                for entry in listed
-                    .entries
-                    .iter()
-                    .filter(|entry| is_listed_directory(entry))
-                {
-                    let Some(found) = entry.gfid else { continue };
-                    if gfid == Gfid::SPLIT && entry.name.ends_with(PARKED_SUFFIX) {
-                        let dentry = Dentry::in_versions_dir(entry.name.to_vec());
-                        self.old_dentries.insert(found, dentry);
-                    } else if self.conflict_directories.insert(found) {
-                        remaining.push(found);
-                    }
-                }
-                let Some(last) = listed.entries.last().filter(|_| !listed.end) else {
-                    break;
+            for entry in survivor.entries(ReadDir::first(gfid)) {
+                let entry = entry?;
+                let Some(found) = entry.gfid.filter(|_| entry.is_dir()) else {
+                    continue;
                 };
-                (page.after_hash, page.after_name) = (last.hash, last.name.clone());
+                if gfid == Gfid::SPLIT && entry.name.ends_with(PARKED_SUFFIX) {
+                    let dentry = Dentry::in_versions_dir(entry.name.to_vec());
+                    self.old_dentries.insert(found, dentry);
+                } else if self.conflict_directories.insert(found) {
+                    remaining.push(found);
+                }
             }
         }
         Ok(())
@@ -85,14 +67,19 @@ impl Merger<'_> {
             // An orphan that exists only because it is open counts as deleted.
             let known = self.source.object(gfid);
             let is_still_linked = known.is_ok_and(|known| known.nlink > 0);
-            if is_directory(&existing) {
+            if existing.is_dir() {
                 if !is_still_linked && !self.merged_directories.contains_key(&gfid) {
                     directories.push((dentry, gfid));
                 }
-            } else if self.lookup_all_fenced(&dentry)?.iter().all(is_directory)
+            } else if self
+                .lookup_all_fenced(&dentry)?
+                .iter()
+                .all(|it| it.is_dir())
                 && (!is_still_linked || existing.nlink > 1 || self.is_copied(gfid))
+                && was_applied(self.survivor.unlink(&dentry, gfid))?
             {
-                self.report.removed += u64::from(was_applied(self.survivor.unlink(&dentry, gfid))?);
+                Site::MergedRemoval.record(gfid);
+                self.report.removed += 1;
             }
         }
         // Repeat until no progress is made, so that children go before their parents in any order.
@@ -112,8 +99,4 @@ impl Merger<'_> {
             directories = remaining;
         }
     }
-}
-
-fn is_listed_directory(entry: &DirEntry) -> bool {
-    entry.r#type << 12 == libc::S_IFDIR
 }

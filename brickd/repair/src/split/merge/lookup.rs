@@ -1,12 +1,12 @@
 //! Lookups on the fenced replica, and derivation of gfids and version names for a merge.
 
+use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, ReadDir};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{MergeError, Merger, PAGE_BYTES};
-use crate::brick::BrickError;
+use super::{MergeError, Merger};
 use crate::split::survivor::Dentry;
 use crate::split::version::Version;
 
@@ -72,20 +72,8 @@ impl Merger<'_> {
     }
 
     pub(super) fn name_of(&self, parent: Gfid, gfid: Gfid) -> Result<Bytes, MergeError> {
-        let mut page = ReadDir {
-            gfid: Some(parent),
-            max_bytes: PAGE_BYTES,
-            ..Default::default()
-        };
-        loop {
-            let listed = self.source.read_dir(&page)?;
-            if let Some(entry) = listed.entries.iter().find(|it| it.gfid == Some(gfid)) {
-                return Ok(entry.name.clone());
-            }
-            let last = listed.entries.last().filter(|_| !listed.end);
-            let last = last.ok_or(FsError::Stale)?;
-            (page.after_hash, page.after_name) = (last.hash, last.name.clone());
-        }
+        let name = ReadDir::first(parent).name_of(gfid, |page| self.source.read_dir(page))?;
+        Ok(name.ok_or(FsError::Stale)?)
     }
 
     /// Derives the gfid for the copy of an object whose original gfid is already in use on the

@@ -1,10 +1,10 @@
 //! Tests of conflict resolution after a merge, by favorite-child policy or by command.
 
+use brickd_options::FavoriteChildPolicy;
 use mortar_common::BrickId;
 
 use super::test_replica::{Random, TestSide};
 use super::{FENCED_BRICK, merge, seeds, versions};
-use crate::split::decide::FavoriteChildPolicy;
 use crate::split::resolve::resolve_all;
 
 #[test_macros::needs_root]

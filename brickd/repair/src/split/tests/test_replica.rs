@@ -2,8 +2,14 @@
 //! without peers.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use brickd_namespace::keys::{Keys, keys_of_op};
+use brickd_namespace::plan::{Context, Plan, PlanError, Space, build_reply, is_read, plan, read};
+use brickd_namespace::session_state::SessionTable;
+use brickd_repair::heal::DirtyRecords;
+use brickd_repair::heal::dirty::Link as Taken;
+use brickd_repair::split::survivor::{OpReply, Survivor};
+use brickd_store::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
 use bytes::Bytes;
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
@@ -14,16 +20,7 @@ use mortar_proto::data::{
     Write,
 };
 use mortar_proto::registry::Limits;
-
-use super::super::survivor::{OpReply, Survivor};
-use crate::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
-use crate::heal::DirtyRecords;
-use crate::heal::dirty::Link as Taken;
-use crate::replica::clients::session_state::SessionTable;
-use crate::replica::keys::{Keys, keys_of_op};
-use crate::replica::primary::plan::{
-    Context, Plan, PlanError, Space, build_reply, is_read, plan, read,
-};
+use mortar_sys::Mutex;
 
 /// Session used for all operations.
 const SESSION: SessionId = SessionId(7);
@@ -90,13 +87,12 @@ impl TestSide {
 
     /// Makes the replica standalone: subsequent changes are recorded in a new log for the merge.
     pub fn enter_standalone(&self) {
-        self.inner.lock().unwrap().standalone_changes = Some(DirtyRecords::new());
+        self.inner.lock().standalone_changes = Some(DirtyRecords::new());
     }
 
     pub fn standalone_changes(&self) -> DirtyRecords {
         self.inner
             .lock()
-            .unwrap()
             .standalone_changes
             .clone()
             .unwrap_or_default()
@@ -105,7 +101,7 @@ impl TestSide {
     /// Applies a change that the other replica ordered, simulating replication before the
     /// split-brain.
     pub fn apply(&self, change: &Change, payload: &[u8]) {
-        let mut inner = self.inner.lock().unwrap();
+        let mut inner = self.inner.lock();
         inner.number = inner.number.max(change.number);
         self.brick.apply(change, payload).unwrap();
     }
@@ -126,7 +122,7 @@ impl TestSide {
             confined_to: Default::default(),
             quotas: Default::default(),
             caller: &ROOT,
-            session: SESSION,
+            requester: Some(SESSION),
             previous: None,
             store: &self.brick,
             session_state: &inner.memory,
@@ -149,9 +145,9 @@ impl TestSide {
         op: OpKind,
         payload: &[u8],
     ) -> Result<(OpReply, Option<Change>), FsError> {
-        let mut inner = self.inner.lock().unwrap();
+        let mut inner = self.inner.lock();
         let op = Op { op: Some(op) };
-        let mut held = keys_of_op(&op, SESSION, None);
+        let mut held = keys_of_op(&op, Some(SESSION), None);
         if is_read(&op) {
             let mut output = Vec::new();
             let result =
@@ -310,18 +306,17 @@ impl TestSide {
 
     /// Sets whether the merge treats all files of this replica as open by applications.
     pub fn set_files_open(&self, are_open: bool) {
-        self.inner.lock().unwrap().files_are_open = are_open;
+        self.inner.lock().files_are_open = are_open;
     }
 
     pub fn files_are_open(&self) -> bool {
-        self.inner.lock().unwrap().files_are_open
+        self.inner.lock().files_are_open
     }
 
     fn create(&self, parent: Gfid, name: &str, mode: u32) -> OpKind {
         let gfid = self
             .inner
             .lock()
-            .unwrap()
             .maker
             .generate(name_slot(parent, name.as_bytes()));
         OpKind::Create(Create {
@@ -455,7 +450,7 @@ impl TestSide {
         while let Some((path, gfid)) = left.pop() {
             let object = self.brick.object(gfid).unwrap();
             let mut content = None;
-            if object.mode & libc::S_IFMT == libc::S_IFDIR {
+            if object.is_dir() {
                 let page = ReadDir {
                     gfid: Some(gfid),
                     max_bytes: 1 << 20,
@@ -465,7 +460,7 @@ impl TestSide {
                     let name = String::from_utf8(entry.name.to_vec()).unwrap();
                     left.push((format!("{path}/{name}"), entry.gfid.unwrap()));
                 }
-            } else if object.mode & libc::S_IFMT != libc::S_IFREG {
+            } else if !object.is_file() {
                 let target = self.brick.heal_object(gfid).unwrap().target;
                 content = Some(target.to_vec());
             } else {

@@ -3,8 +3,8 @@
 use mortar_common::{BrickId, Incarnation};
 use mortar_proto::registry::Copy;
 
-use crate::replica::core::history::{self, epoch_ref, extended};
-use crate::replica::core::{Command, Core, Role, StoringEpoch, VotingMode};
+use crate::core::history::{self, epoch_ref, extended};
+use crate::core::{Command, Core, Role, StoringEpoch, VotingMode};
 
 impl Core {
     /// Returns whether this replica may start serving alone, without registry quorum. This is
@@ -66,7 +66,7 @@ impl Core {
     }
 
     /// Returns how long a primary must be silent before its backup takes over without quorum.
-    pub(in crate::replica::core) fn takeover_timeout_ms(&self) -> u64 {
+    pub(in crate::core) fn takeover_timeout_ms(&self) -> u64 {
         self.primary_timeout_ms() + self.timing.client_activity_ms
     }
 
@@ -86,7 +86,7 @@ impl Core {
     /// commit from looking like a split-brain, the proposed epoch is added to the new epoch's
     /// history. If the proposed epoch already lists only this replica, it is used as the new epoch
     /// instead.
-    pub(in crate::replica::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
+    pub(in crate::core) fn go_standalone(&mut self, out: &mut Vec<Command>) {
         let me = Copy {
             brick: self.me.0,
             incarnation: self.incarnation.0,

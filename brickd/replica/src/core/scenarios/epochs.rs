@@ -233,11 +233,14 @@ fn accessors_report_proposal_pending_changes_and_partner_state() {
 
 #[test]
 fn lease_is_shortened_for_a_short_ping_timeout() {
-    let timing = Timing::with_timeouts(10_000, 60_000);
+    let timing = Timing::default().with_timeouts(10_000, 60_000);
     assert_eq!(
         (timing.ping_timeout_ms, timing.stall_timeout_ms),
         (10_000, 60_000)
     );
     assert_eq!(timing.lease_ms, 3_000);
-    assert_eq!(Timing::with_timeouts(2_000, 60_000).lease_ms, 1_200);
+    assert_eq!(
+        Timing::default().with_timeouts(2_000, 60_000).lease_ms,
+        1_200
+    );
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::replica::core::{Core, Pairing, RegistryView, Siblings, StandaloneChanges};
+use crate::core::{Core, Pairing, RegistryView, Siblings, StandaloneChanges};
 
 const SETS: usize = 3;
 const SEEDS: u64 = 30;

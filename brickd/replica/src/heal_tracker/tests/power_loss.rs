@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::super::*;
-use crate::heal::fixture::mem_brick::MemBrick;
-use crate::heal::fixture::tree::Tree;
+use brickd_store::memory::mem_brick::MemBrick;
+use brickd_store::memory::tree::Tree;
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{FsyncStep, WriteStep};
+
+use super::super::*;
 
 const PARTNER: BrickId = BrickId(2);
 const EPOCH: EpochRef = EpochRef { number: 3, id: 33 };

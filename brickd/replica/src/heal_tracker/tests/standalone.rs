@@ -1,9 +1,10 @@
 //! Tests that the standalone log survives any failure of the replica. A change that is missing from
 //! the log is missing from the volume after a merge.
 
+use brickd_repair::heal::dirty::Link;
+use brickd_repair::heal::journal::EvictionInfo;
+
 use super::*;
-use crate::heal::dirty::Link;
-use crate::heal::journal::EvictionInfo;
 
 const PARTNER_INCARNATION: Incarnation = Incarnation(22);
 

@@ -1,7 +1,8 @@
 //! Tests which changes are tracked for a partner replica, and for how long.
 
+use brickd_repair::heal::unsynced::SYNC_THRESHOLD;
+
 use super::*;
-use crate::heal::unsynced::SYNC_THRESHOLD;
 
 fn is_dirty(absent: &HealTracker, brick: BrickId, id: u64) -> bool {
     let dirty = absent.heal_log(brick).expect("marks");
@@ -129,7 +130,7 @@ fn recorded_sync_points_survive_a_restart() {
     let (absent, store) = new_tracker();
     in_sync(&absent);
     absent.confirm_recorded_sync(OTHER, 9);
-    store.state.lock().unwrap().recorded = absent.recorded_syncs();
+    store.state.lock().recorded = absent.recorded_syncs();
     let writer = absent.page_cache_id().clone();
     let again = HealTracker::with_page_cache(store, ME, writer);
     assert_eq!(again.recorded_syncs(), absent.recorded_syncs());

@@ -3,9 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use brickd_namespace::Origin;
+use brickd_namespace::keys::{Key, Keys, Mode};
+use brickd_repair::heal::record::DirtyBatch;
+use brickd_repair::heal::{HealError, HealLog, HealPort, TargetLost};
+use brickd_store::brick::{BrickError, HealSource};
 use bytes::Bytes;
 use mortar_common::placement::name_hash;
 use mortar_common::{BrickId, Gfid};
@@ -13,20 +18,16 @@ use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::result::Ok as Answer;
 use mortar_proto::data::{self, AloneMarks, Op, SyncStep};
+use mortar_sys::{Mutex, now_ms};
 use prost::Message;
 use tracing::{debug, info};
 
 use super::HealRun;
-use crate::brick::{BrickError, HealSource};
-use crate::heal::record::DirtyBatch;
-use crate::heal::{HealError, HealLog, HealPort, TargetLost};
-use crate::replica::core::WaitFor;
-use crate::replica::keys::{Key, Keys, Mode};
-use crate::replica::primary::order::Origin;
-use crate::replica::primary::replica_client::{REPLY_TIMEOUT, ReplicaClient};
-use crate::replica::primary::scrub::{ScrubError, Verifier};
-use crate::replica::primary::streams::{OrderedChange, lock_unacked};
-use crate::replica::{Replica, lock, now_ms};
+use crate::Replica;
+use crate::core::WaitFor;
+use crate::primary::replica_client::{REPLY_TIMEOUT, ReplicaClient};
+use crate::primary::scrub::{ScrubError, Verifier};
+use crate::primary::streams::{OrderedChange, lock_unacked};
 
 /// Maximum payload bytes in flight to one heal target.
 const WINDOW_BYTES: usize = 8 << 20;
@@ -81,7 +82,7 @@ impl DriverPort {
             verifier: Mutex::default(),
             last_sent: AtomicU64::new(0),
             window: Mutex::default(),
-            paused_at: Mutex::new(Instant::now()),
+            paused_at: Mutex::new(mortar_sys::now()),
         }
     }
 
@@ -115,7 +116,7 @@ impl DriverPort {
                 let streams = replica.streams.lock();
                 Arc::clone(&streams.get(&self.target).ok_or(TargetLost)?.unacked)
             };
-            let synced = lock(&replica.heal_driver.record_sync);
+            let synced = replica.heal_driver.record_sync.lock();
             let confirmed = synced.get(&self.target).copied().unwrap_or(0);
             if done(confirmed, &lock_unacked(&unacked)) {
                 return Ok(());
@@ -130,17 +131,17 @@ impl DriverPort {
     /// are not throttled. Fails if the heal has stopped.
     fn throttle_if_moving(&self) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
-        let brick_move = lock(&replica.heal_driver.brick_move).clone();
+        let brick_move = replica.heal_driver.brick_move.lock().clone();
         let Some(brick_move) = brick_move.filter(|brick_move| brick_move.to.contains(&self.target))
         else {
             return Ok(());
         };
-        let worked = lock(&self.paused_at).elapsed();
+        let worked = self.paused_at.lock().elapsed();
         if worked >= WORK_MIN {
             let activity = replica.usage.activity();
             let rest = brick_move.pace.pause_after(worked.min(WORK_MAX), activity);
             replica.stop.sleep(rest);
-            *lock(&self.paused_at) = Instant::now();
+            *self.paused_at.lock() = mortar_sys::now();
         }
         Ok(())
     }
@@ -198,15 +199,17 @@ impl HealPort for DriverPort {
 
     fn with_keys(
         &self,
-        keys: &[crate::heal::Key],
+        keys: &[brickd_repair::heal::Key],
         work: &mut dyn FnMut(),
     ) -> Result<(), TargetLost> {
         let replica = self.check_running()?;
         let mut wanted = Keys::none();
         for key in keys {
             match key {
-                crate::heal::Key::Object(gfid) => wanted.add(Key::Object(*gfid), Mode::Remove),
-                crate::heal::Key::Name(dir, name) => {
+                brickd_repair::heal::Key::Object(gfid) => {
+                    wanted.add(Key::Object(*gfid), Mode::Remove)
+                }
+                brickd_repair::heal::Key::Name(dir, name) => {
                     wanted.add(Key::Name(*dir, name_hash(*dir, name)), Mode::Change);
                 }
             }
@@ -219,7 +222,7 @@ impl HealPort for DriverPort {
 
     fn send(&self, step: Step, payload: Vec<u8>) -> Result<u64, TargetLost> {
         let replica = self.check_running()?;
-        let mut window = lock(&self.window);
+        let mut window = self.window.lock();
         window.changes += 1;
         window.bytes += payload.len();
         drop(window);
@@ -240,11 +243,11 @@ impl HealPort for DriverPort {
 
     fn wait_for_window(&self, _bytes: u64) -> Result<(), TargetLost> {
         self.throttle_if_moving()?;
-        let sent = *lock(&self.window);
+        let sent = *self.window.lock();
         if sent.changes < WINDOW_CHANGES / 2 && sent.bytes < WINDOW_BYTES / 2 {
             return Ok(());
         }
-        *lock(&self.window) = Window::default();
+        *self.window.lock() = Window::default();
         self.wait_for(|_, unacked| {
             unacked.len() <= WINDOW_CHANGES / 2
                 && unacked.values().map(|it| it.payload.len()).sum::<usize>() <= WINDOW_BYTES / 2
@@ -310,9 +313,9 @@ impl HealPort for DriverPort {
 
     fn verify(&self, gfid: Gfid, range: Range<u64>) -> Result<(), HealError> {
         let replica = self.check_running()?;
-        let mut verifier = std::mem::take(&mut *lock(&self.verifier));
+        let mut verifier = std::mem::take(&mut *self.verifier.lock());
         let verified = verifier.verify(&replica, gfid, range, Some(&self.client));
-        *lock(&self.verifier) = verifier;
+        *self.verifier.lock() = verifier;
         match verified {
             // The heal detects a bad block itself when it reads it.
             Ok(()) | Err(ScrubError::Unreadable) => Ok(()),

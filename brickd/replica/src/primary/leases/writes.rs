@@ -1,18 +1,17 @@
 //! Decides which files may have a write lease, and makes requests wait for its recall.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use foldhash::HashSet;
+use brickd_namespace::lease_table::Stamp;
+use brickd_namespace::session_state::SessionTable;
+use brickd_options::WriteBehind;
 use mortar_common::{Gfid, ProjectId, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Presence, Request};
+use mortar_sys::{MutexGuard, now_ms};
 
-use crate::options::WriteBehind;
-use crate::replica::clients::lease_table::{Author, Stamp};
-use crate::replica::clients::session_state::SessionTable;
-use crate::replica::{Replica, lock, now_ms};
+use crate::Replica;
 
 /// With less free space, writes are not buffered, so that write(2) itself reports ENOSPC.
 const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -29,19 +28,11 @@ const OVERSLEEP_MAX_MS: u64 = 200;
 pub(super) struct WriteLeases {
     is_enabled: AtomicBool,
     was_enabled: AtomicBool,
-    /// When this primary last checked for an outage.
-    checked_ms: AtomicU64,
-    /// The projects whose files may have a write lease.
-    projects: Mutex<HashSet<ProjectId>>,
 }
 
 impl WriteLeases {
     pub fn may_exist(&self) -> bool {
         self.was_enabled.load(Ordering::SeqCst)
-    }
-
-    pub fn start_tenure(&self, now_ms: u64) {
-        self.checked_ms.store(now_ms, Ordering::Relaxed);
     }
 }
 
@@ -56,10 +47,10 @@ impl Replica {
     }
 
     /// Ends write-behind before a clean stop. No replica may be left to accept the buffers afterwards.
-    pub(in crate::replica) fn drain_write_leases(&self) {
+    pub(crate) fn drain_write_leases(&self) {
         self.leases.writes.is_enabled.store(false, Ordering::SeqCst);
-        let files = self.lock_leases().leases.buffered_files();
-        self.recall_writes(&files, Author::default().session);
+        let files = self.lock_session_state().leases.buffered_files();
+        self.recall_writes(&files, None);
     }
 
     /// Returns the file that `request` has changed, and whether its further changes can be buffered.
@@ -104,9 +95,12 @@ impl Replica {
     /// Returns whether the disk and the quota of `project` have space for buffered writes. When that
     /// ends, revokes the leases: each file that kept its own could add a buffer beyond the limit.
     fn check_space_for_buffers(&self, project: ProjectId) -> bool {
+        let Some(tenure) = self.tenure() else {
+            return false;
+        };
         let bytes_left = self.space_left().bytes_left;
         let has_space = bytes_left.min(self.quota_bytes_left(project)) >= FREE_BYTES_MIN;
-        let mut projects = lock(&self.leases.writes.projects);
+        let mut projects = tenure.buffered_projects.lock();
         let must_revoke =
             projects.len() > PROJECTS_MAX || !has_space && projects.contains(&project);
         if must_revoke {
@@ -123,16 +117,20 @@ impl Replica {
     }
 
     /// Returns the lease table's time before a read, or `None` if there are no write leases.
-    pub(in crate::replica) fn write_lease_stamp(&self) -> Option<Stamp> {
+    pub(crate) fn write_lease_stamp(&self) -> Option<Stamp> {
         self.leases
             .writes
             .may_exist()
-            .then(|| self.lock_leases().leases.stamp())
+            .then(|| self.lock_session_state().leases.stamp())
     }
 
     /// Returns whether a session other than `session` may have buffered changes to one of `files`.
-    pub(in crate::replica) fn has_other_writer(&self, files: &[Gfid], session: SessionId) -> bool {
-        let state = self.leases.writes.may_exist().then(|| self.lock_leases());
+    pub(crate) fn has_other_writer(&self, files: &[Gfid], session: Option<SessionId>) -> bool {
+        let state = self
+            .leases
+            .writes
+            .may_exist()
+            .then(|| self.lock_session_state());
         state.is_some_and(|state| {
             files
                 .iter()
@@ -140,19 +138,17 @@ impl Replica {
         })
     }
 
-    /// Like [`Replica::lock_leases`], but records an outage if this primary is cut off or was stalled.
+    /// Locks the session state, and records an outage if this primary is cut off or was stalled.
     /// `due_ms` is when the caller should have woken up. Also returns the time of the check.
     pub(super) fn lock_leases_checked(
         &self,
         due_ms: Option<u64>,
     ) -> (MutexGuard<'_, SessionTable>, u64) {
         let is_cut_off = self.lock_core().may_be_cut_off(now_ms());
-        let (mut state, now_ms) = (self.lock_leases(), now_ms());
-        let checked_ms = self
-            .leases
-            .writes
-            .checked_ms
-            .swap(now_ms, Ordering::Relaxed);
+        let tenure = self.tenure();
+        let (mut state, now_ms) = (self.lock_session_state(), now_ms());
+        let checked_ms =
+            tenure.map_or(0, |it| it.outage_checked_ms.swap(now_ms, Ordering::Relaxed));
         let was_stalled = now_ms > checked_ms + CHECK_GAP_MAX_MS
             || due_ms.is_some_and(|it| now_ms > it + OVERSLEEP_MAX_MS);
         if is_cut_off || was_stalled {
@@ -163,7 +159,7 @@ impl Replica {
 
     /// Blocks until all sessions but `session` have flushed `files`, or are passed over.
     /// The caller must not hold the files' conflict keys.
-    pub(in crate::replica) fn recall_writes(&self, files: &[Gfid], session: SessionId) {
+    pub(crate) fn recall_writes(&self, files: &[Gfid], session: Option<SessionId>) {
         let mut due_ms = None;
         while !self.is_stopped() {
             let (mut state, now_ms) = self.lock_leases_checked(due_ms);

@@ -4,18 +4,19 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use brickd_repair::heal::query::if_exists;
+use brickd_repair::heal::scrub::{Scrub, ScrubScope};
+use brickd_store::brick::BrickError;
+use brickd_store::steps::BLOCK_BYTES;
 use bytes::Bytes;
+use mortar_common::destruction::Site;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::wire::LEVEL_INTEGRITY;
 use tracing::warn;
 
 use super::damaged::Damage;
 use super::{Mismatch, ScrubError, Scrubber, pieces};
-use crate::brick::BrickError;
-use crate::heal::query::if_exists;
-use crate::heal::scrub::{Scrub, ScrubScope};
-use crate::replica::Replica;
-use crate::steps::BLOCK_BYTES;
+use crate::Replica;
 
 /// A disk with more bad blocks than this counts as failed, even if its cache returns the rewritten
 /// data.
@@ -44,7 +45,7 @@ impl Replica {
     /// # Errors
     /// Fails if the epoch changes or a replica does not reply. A local disk failure also takes the
     /// brick offline.
-    pub(in crate::replica) fn read_and_repair(
+    pub(crate) fn read_and_repair(
         self: &Arc<Self>,
         gfid: Gfid,
         range: Range<u64>,
@@ -98,6 +99,7 @@ impl Scrubber<'_> {
                 Some(good)
                     if has_bad_replica && (takes_partial || good.len() as u64 == BLOCK_BYTES) =>
                 {
+                    Site::BadBlock.record(gfid);
                     self.repair(gfid, &block, good.clone())?;
                     rewritten.push(block.start);
                 }

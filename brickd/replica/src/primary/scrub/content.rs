@@ -2,8 +2,13 @@
 
 use std::ops::Range;
 
+use brickd_repair::heal::checksums::{self, Checksums, Version};
+use brickd_repair::heal::query::{if_exists, scrub_stat_query};
+use brickd_repair::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
+use brickd_store::brick::store::handle_bucket;
 use bytes::Bytes;
 use mortar_common::Gfid;
+use mortar_common::destruction::Site;
 use mortar_proto::data::StoreSums;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -14,11 +19,7 @@ use super::{
     Compared, FINE_SUM_BYTES, KeepVersions, ObjectFindings, PIECES_MAX, SUM_BYTES, ScrubError,
     Scrubber, pieces,
 };
-use crate::brick::store::handle_bucket;
-use crate::heal::checksums::{self, Checksums, Version};
-use crate::heal::query::{if_exists, scrub_stat_query};
-use crate::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
-use crate::replica::primary::replica_client::ReplicaClient;
+use crate::primary::replica_client::ReplicaClient;
 
 impl Scrubber<'_> {
     pub(super) fn compare_content(
@@ -117,6 +118,7 @@ impl Scrubber<'_> {
         for bytes in in_sync.chain(donated) {
             let bytes = bytes?;
             if xxh3_64(&bytes) == sum {
+                Site::DifferingRange.record(gfid);
                 self.repair(gfid, piece, bytes)?;
                 findings.repaired = true;
                 // The repair has advanced the data counter, and other pieces may be corrupt too.

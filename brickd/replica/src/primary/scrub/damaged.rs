@@ -4,21 +4,21 @@
 //! [`DAMAGED_BUCKET`] of `.mortar/sums`. It therefore survives failovers and brick replacement.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
+use brickd_repair::heal::query::if_exists;
+use brickd_store::brick::BrickError;
 use mortar_common::Gfid;
 use mortar_proto::control::HealEntry;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Object, Op, StoreSums};
 use mortar_proto::wire::LEVEL_INTEGRITY;
+use mortar_sys::Mutex;
 use tracing::warn;
 
-use crate::brick::BrickError;
-use crate::heal::query::if_exists;
-use crate::replica::core::Role;
-use crate::replica::primary::replica_client::ReplicaClient;
-use crate::replica::{Replica, lock};
+use crate::Replica;
+use crate::primary::replica_client::ReplicaClient;
 
 /// The checksum bucket that stores the list. No handle directory has this number.
 pub(super) const DAMAGED_BUCKET: u32 = u32::MAX - 1;
@@ -53,11 +53,10 @@ impl Damage {
     }
 }
 
-/// One replica's in-memory list of damaged files.
+/// A primary's in-memory list of damaged files.
 #[derive(Default)]
 pub struct DamagedFiles {
-    /// The state of each file when its damage was found. `None` until loaded after this replica
-    /// becomes primary.
+    /// The state of each file when its damage was found. `None` until it is loaded.
     files: Mutex<Option<BTreeMap<Gfid, FileSums>>>,
     /// The list as last stored on the replicas, with the ID of the epoch in which it was stored.
     stored: Mutex<(u64, Vec<FileSums>)>,
@@ -78,7 +77,7 @@ fn record_of(object: &Object, damage: Damage) -> FileSums {
 impl Replica {
     /// Returns an entry for `volume heal V info` for each file that could not be repaired, with its
     /// path and the remedy.
-    pub(in crate::replica) fn damaged_files(&self) -> Vec<HealEntry> {
+    pub(crate) fn damaged_files(&self) -> Vec<HealEntry> {
         let damaged = self.still_damaged();
         if damaged.is_empty() {
             return Vec::new();
@@ -141,14 +140,16 @@ impl Replica {
     /// or the epoch has changed. Called every second, but acts only on the primary and only when
     /// the previous write has finished. Writes only to the local brick if a peer runs a release
     /// that does not support the list.
-    pub(in crate::replica) fn store_damaged_files(self: &Arc<Self>) {
+    pub(crate) fn store_damaged_files(self: &Arc<Self>) {
+        let Some(damaged) = self.tenure().map(|it| Arc::clone(&it.damaged)) else {
+            return;
+        };
         let list = (self.role().1.id, self.still_damaged());
         let is_stored = {
-            let stored = lock(&self.damaged.stored);
+            let stored = damaged.stored.lock();
             *stored == list || stored.1.is_empty() && list.1.is_empty()
         };
-        let is_primary = self.role().0 == Role::Primary;
-        if is_stored || !is_primary || self.damaged.is_storing.swap(true, Ordering::AcqRel) {
+        if is_stored || damaged.is_storing.swap(true, Ordering::AcqRel) {
             return;
         }
         self.in_background(move |replica| {
@@ -166,17 +167,16 @@ impl Replica {
                     .query(vec![Op { op: op.clone() }])
                     .is_ok()
             }) {
-                *lock(&replica.damaged.stored) = list;
+                *damaged.stored.lock() = list;
             }
-            replica.damaged.is_storing.store(false, Ordering::Release);
+            damaged.is_storing.store(false, Ordering::Release);
         });
     }
 
-    /// Returns the records of the files that could not be repaired and are still damaged. On a
-    /// replica that is not primary, returns nothing and drops the in-memory list of damaged files.
+    /// Returns the records of the files that could not be repaired and are still damaged. Only
+    /// the primary reports them.
     fn still_damaged(&self) -> Vec<FileSums> {
-        if self.role().0 != Role::Primary {
-            *lock(&self.damaged.files) = None;
+        if self.tenure().is_none() {
             return Vec::new();
         }
         let mut records: Vec<FileSums> =
@@ -186,9 +186,14 @@ impl Replica {
     }
 
     fn with_damaged<T>(&self, edit: impl FnOnce(&mut BTreeMap<Gfid, FileSums>) -> T) -> T {
-        let is_loaded = lock(&self.damaged.files).is_some();
-        let loaded = (!is_loaded).then(|| self.load_damaged());
-        let mut files = lock(&self.damaged.files);
+        // A request that has outlived its tenure gets the stored list.
+        let damaged = self
+            .tenure()
+            .map(|it| Arc::clone(&it.damaged))
+            .unwrap_or_default();
+        let is_loaded = damaged.files.lock().is_some();
+        let loaded = (!is_loaded).then(|| self.load_damaged(&damaged));
+        let mut files = damaged.files.lock();
         edit(files.get_or_insert_with(|| loaded.unwrap_or_default()))
     }
 
@@ -198,10 +203,10 @@ impl Replica {
     /// If a file's size and mtime are unchanged, updates its record to the file's current data
     /// version. Otherwise a crash, which raises that version, would make the file look rewritten
     /// and no longer damaged.
-    fn load_damaged(&self) -> BTreeMap<Gfid, FileSums> {
+    fn load_damaged(&self, damaged: &DamagedFiles) -> BTreeMap<Gfid, FileSums> {
         let records = self.store.load_checksums(DAMAGED_BUCKET);
         // Epoch 0 makes the next round store the list again, or remove it.
-        *lock(&self.damaged.stored) = (0, records.clone());
+        *damaged.stored.lock() = (0, records.clone());
         let load = |mut record: FileSums| {
             let object = self.store.object(record.gfid?).ok()?;
             if (object.size, object.mtime) == (record.size, record.mtime) {

@@ -1,11 +1,11 @@
 //! Errors that abort a scrub or a repair.
 
+use brickd_repair::heal::TargetLost;
+use brickd_repair::split::merge::MergeError;
+use brickd_store::brick::BrickError;
 use mortar_common::FsError;
 
-use crate::brick::BrickError;
-use crate::heal::TargetLost;
-use crate::replica::primary::order::ChangeError;
-use crate::split::merge::MergeError;
+use crate::primary::order::ChangeError;
 
 /// Why a scrub or a repair was aborted. `volume heal V full` restarts a scrub.
 #[derive(Debug, thiserror::Error)]

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use mortar_sys::now_ms;
+
 use super::{DRAIN_TIMEOUT_MS, ScrubError, Scrubber};
-use crate::replica::now_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -36,7 +37,7 @@ mod tests {
 
     use super::super::test_fixture::{OTHER, TestReplica, file};
     use super::*;
-    use crate::brick::Reserve;
+    use brickd_store::brick::Reserve;
 
     #[test_macros::needs_root]
     #[test]

@@ -2,8 +2,13 @@
 
 use std::ops::Range;
 
+use brickd_namespace::Origin;
+use brickd_namespace::keys::{Key, Keys, Mode, keys_of};
+use brickd_namespace::lease_table::{Author, broken_by};
+use brickd_repair::heal::query::{if_exists, parse_seek_reply, scrub_stat_query, seek_data_query};
+use brickd_repair::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid, SessionId};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
@@ -11,13 +16,8 @@ use mortar_proto::data::{
 };
 
 use super::{DataMismatch, FINE_SUM_BYTES, ORDER_TIMEOUT, ScrubError, Scrubber, add_range, pieces};
-use crate::heal::query::{if_exists, parse_seek_reply, scrub_stat_query, seek_data_query};
-use crate::heal::scrub::{Mismatch, VoteOutcome, majority_vote};
-use crate::replica::clients::lease_table::{Author, broken_by};
-use crate::replica::core::WaitFor;
-use crate::replica::keys::{Key, Keys, Mode, keys_of};
-use crate::replica::primary::conflict_scheduler::KeyGuard;
-use crate::replica::primary::order::Origin;
+use crate::core::WaitFor;
+use crate::primary::conflict_scheduler::KeyGuard;
 
 /// The unit of an object's `blocks` field.
 const BLOCK_BYTES: u64 = 512;
@@ -60,7 +60,7 @@ impl Scrubber<'_> {
     }
 
     /// Returns the offset of the first data at or after `from` in another replica's file, like
-    /// `SEEK_DATA`, or [`NO_DATA`](crate::heal::query::NO_DATA) if only holes follow. `replica_index` counts
+    /// `SEEK_DATA`, or [`NO_DATA`](brickd_repair::heal::query::NO_DATA) if only holes follow. `replica_index` counts
     /// the other replicas from 1.
     ///
     /// # Errors
@@ -216,7 +216,7 @@ impl Scrubber<'_> {
             data_only: false,
             whole_brick: false,
         });
-        let guard = self.replica.lock_keys(keys_of(&step, SessionId(0)));
+        let guard = self.replica.lock_keys(keys_of(&step));
         match self.replica.object_exists(gfid) {
             true => self.order(step, Bytes::new(), Some(guard)),
             false => Ok(()),
@@ -230,7 +230,7 @@ impl Scrubber<'_> {
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), ScrubError> {
         let everyone = WaitFor::Everyone;
-        let _recalled = self.replica.recall(broken_by([&step]), Author::default());
+        let _recalled = self.replica.recall(broken_by([&step]), Author::Server);
         let (numbered, waiter) = self.replica.order(
             &mut |_| Some(step.clone()),
             payload,

@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use brickd_repair::heal::scrub::Scrub;
+use brickd_store::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
 use bytes::Bytes;
 use mortar_common::ids::GfidGenerator;
 use mortar_common::placement::name_slot;
-use mortar_common::{BrickId, Gfid, Incarnation, VolumeId};
+use mortar_common::{BrickId, Gfid, Incarnation, StillWanted, VolumeId};
 use mortar_net::Socket;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{
@@ -17,14 +19,12 @@ use mortar_proto::data::{
 };
 use mortar_proto::frame::{self, FrameError};
 use mortar_proto::registry::{Epoch, Limits};
+use mortar_sys::Mutex;
 
 use super::Scrubber;
-use crate::brick::{Brick, BrickIdentity, HealSource, Reserve, Store};
-use crate::heal::scrub::Scrub;
-use crate::replica::clients::privilege::Privilege;
-use crate::replica::core::{ProposalOutcome, RegistryView, Role, Siblings, Timing, VotingMode};
-use crate::replica::{NotServed, Ports, Replica, ReplicaSettings, RequestHandler};
-use mortar_common::StillWanted;
+use crate::clients::privilege::Privilege;
+use crate::core::{ProposalOutcome, RegistryView, Role, Siblings, Timing, VotingMode};
+use crate::{NotServed, Ports, Replica, ReplicaSettings, RequestHandler};
 
 pub const ME: BrickId = BrickId(1);
 pub const OTHER: BrickId = BrickId(2);
@@ -43,7 +43,7 @@ impl FakePorts {
         RegistryView {
             synced: 0,
             last_in_sync: Vec::new(),
-            epoch: self.epoch.lock().unwrap().clone(),
+            epoch: self.epoch.lock().clone(),
             history: Vec::new(),
             bricks: vec![self.me],
             votes: VotingMode::Quorum,
@@ -54,14 +54,14 @@ impl FakePorts {
 
 impl Ports for FakePorts {
     fn propose(&self, _: EpochRef, next: &Epoch, _: &[Epoch], _: StillWanted) -> ProposalOutcome {
-        *self.epoch.lock().unwrap() = next.clone();
+        *self.epoch.lock() = next.clone();
         ProposalOutcome::Committed
     }
     fn read_registry(&self) -> Option<RegistryView> {
         Some(self.view())
     }
     fn connect(&self, to: BrickId, hello: Hello) -> Result<(Socket, Hello), FrameError> {
-        let other = self.others.lock().unwrap().get(&to).cloned();
+        let other = self.others.lock().get(&to).cloned();
         let other = other.ok_or(FrameError::Closed)?;
         assert_eq!(
             hello.role(),
@@ -197,7 +197,7 @@ impl TestReplica {
         for other in others {
             let id = other.replica.setting().me;
             let replica = Arc::clone(&other.replica);
-            self.ports.others.lock().unwrap().insert(id, replica);
+            self.ports.others.lock().insert(id, replica);
         }
         for id in [OTHER, THIRD] {
             self.replica.heal_tracker.on_partner_in_sync(id);
@@ -208,7 +208,7 @@ impl TestReplica {
 
     /// Returns a scrubber that compares this replica with the connected ones.
     pub fn scrubber(&self) -> Scrubber<'_> {
-        let mut others: Vec<BrickId> = self.ports.others.lock().unwrap().keys().copied().collect();
+        let mut others: Vec<BrickId> = self.ports.others.lock().keys().copied().collect();
         others.sort_unstable();
         Scrubber::new(
             &self.replica,
@@ -271,7 +271,7 @@ fn apply(brick: &Brick, step: Step, payload: &[u8]) {
 impl Drop for TestReplica {
     fn drop(&mut self) {
         self.replica.halt();
-        self.ports.others.lock().unwrap().clear();
+        self.ports.others.lock().clear();
         self.replica.finish_stop();
     }
 }

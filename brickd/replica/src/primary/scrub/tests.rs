@@ -1,18 +1,16 @@
 //! Tests of scrub repairs, and of their dirty records when a replica is evicted.
 
-use std::sync::Mutex;
-
+use brickd_namespace::Origin;
+use brickd_namespace::keys::keys_of;
+use brickd_store::brick::Reserve;
 use bytes::Bytes;
-use mortar_common::SessionId;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, EpochRef, HealDataStep, SetXattrStep, WriteStep};
+use mortar_sys::Mutex;
 
 use super::test_fixture::{OTHER, THIRD, TestReplica, file, wait_until};
 use super::*;
-use crate::brick::Reserve;
-use crate::replica::core::WaitFor;
-use crate::replica::keys::keys_of;
-use crate::replica::primary::order::Origin;
+use crate::core::WaitFor;
 
 fn write(gfid: Gfid, bytes: &[u8]) -> Step {
     Step::Write(WriteStep {
@@ -44,11 +42,11 @@ fn a_change_that_was_planned_in_an_earlier_tenure_is_not_ordered() {
     // The default tenure precedes the first.
     let outdated = replica
         .scheduler
-        .acquire(keys_of(&step, SessionId(7)))
+        .acquire(keys_of(&step))
         .in_tenure(Default::default());
     assert!(order().is_err(), "an outdated change was ordered");
     drop(outdated);
-    let guard = replica.lock_keys(keys_of(&step, SessionId(7)));
+    let guard = replica.lock_keys(keys_of(&step));
     let (numbered, waiter) = order().unwrap();
     replica
         .complete_change(&numbered, &waiter, Some(guard))
@@ -64,7 +62,7 @@ fn fsync_does_not_overtake_an_unapplied_write() {
     node.create_file(gfid, 5, &[(0, b"right")]);
     // A client's write is ordered, but its thread has not applied it yet.
     let step = write(gfid, b"newer");
-    let pass = replica.lock_keys(keys_of(&step, SessionId(7)));
+    let pass = replica.lock_keys(keys_of(&step));
     let (numbered, waiter) = replica
         .order(
             &mut |_| Some(step.clone()),
@@ -167,7 +165,7 @@ struct RecordingKeeper(Mutex<Vec<Vec<Range<u64>>>>);
 
 impl KeepVersions for RecordingKeeper {
     fn keep(&self, _: &Scrubber<'_>, differing: &DataMismatch) -> Result<(), ScrubError> {
-        self.0.lock().unwrap().push(differing.ranges.clone());
+        self.0.lock().push(differing.ranges.clone());
         Ok(())
     }
 }
@@ -188,7 +186,7 @@ fn fully_mismatched_file_is_handled_in_bounded_batches() {
     scrubber
         .compare(gfid, Checksums::default(), &keeper)
         .unwrap();
-    let keeper = keeper.0.into_inner().unwrap();
+    let keeper = keeper.0.into_inner();
     assert_eq!(keeper.len(), 2);
     assert_eq!(keeper.concat(), [0..PART, PART..SIZE]);
 }
@@ -242,7 +240,7 @@ fn checksum_breaks_a_tie_only_for_its_own_file_version() {
         }
         let keeper = RecordingKeeper::default();
         node.scrubber().compare_all(&keeper).unwrap();
-        let bucket = crate::brick::store::handle_bucket(gfid);
+        let bucket = brickd_store::brick::store::handle_bucket(gfid);
         let stored = [&node, &other].map(|node| node.replica.store().load_checksums(bucket));
         assert_eq!(stored[0], stored[1]);
         assert_eq!(stored[0][0].sums.len(), 3);
@@ -256,7 +254,7 @@ fn checksum_breaks_a_tie_only_for_its_own_file_version() {
             other.replica.store().apply(&change, b"c").unwrap();
         }
         node.scrubber().compare_all(&keeper).unwrap();
-        let (byte, conflicts) = (node.read(gfid, 7, 1), keeper.0.into_inner().unwrap().len());
+        let (byte, conflicts) = (node.read(gfid, 7, 1), keeper.0.into_inner().len());
         match other_has_changed {
             false => assert_eq!((&byte[..], conflicts), (&b"c"[..], 0)),
             true => assert_eq!((&byte[..], conflicts), (&b"x"[..], 1)),

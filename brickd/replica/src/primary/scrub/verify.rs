@@ -8,18 +8,17 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
 
+use brickd_repair::heal::checksums::{self, Checksums, Version};
+use brickd_repair::heal::query::{if_exists, sum_query};
+use brickd_repair::heal::scrub::{VoteOutcome, majority_vote};
+use brickd_store::brick::store::handle_bucket;
 use mortar_common::{BrickId, Gfid};
 
 use super::damaged::Damage;
 use super::{DataMismatch, KeepVersions, ObjectFindings, SUM_BYTES, ScrubError, Scrubber, sum_of};
-use crate::brick::store::handle_bucket;
-use crate::heal::checksums::{self, Checksums, Version};
-use crate::heal::query::{if_exists, sum_query};
-use crate::heal::scrub::{VoteOutcome, majority_vote};
-use crate::replica::Replica;
-use crate::replica::primary::replica_client::ReplicaClient;
+use crate::Replica;
+use crate::primary::replica_client::ReplicaClient;
 
 /// Verifies file data for one worker, reusing connections and checksums from file to file.
 #[derive(Default)]
@@ -106,7 +105,7 @@ impl Verifier {
             scrub: Arc::default(),
             epoch,
             clients: Arc::clone(&self.clients),
-            paused_at: Cell::new(Instant::now()),
+            paused_at: Cell::new(mortar_sys::now()),
         }
     }
 

@@ -4,6 +4,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant, SystemTime};
 
+use brickd_repair::heal::checksums::{self, Checksums};
+use brickd_repair::heal::healer::next_chunk;
+use brickd_repair::heal::scrub::ScrubScope;
+use brickd_store::brick::store::handle_bucket;
 use mortar_common::Gfid;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{FileSums, Op, StoreSums};
@@ -11,10 +15,6 @@ use mortar_proto::wire::LEVEL_INTEGRITY;
 
 use super::damaged::DAMAGED_BUCKET;
 use super::{Compared, KeepVersions, ScrubError, Scrubber};
-use crate::brick::store::handle_bucket;
-use crate::heal::checksums::{self, Checksums};
-use crate::heal::healer::next_chunk;
-use crate::heal::scrub::ScrubScope;
 
 /// Maximum length of one pause. A scrub pauses for as long as it has worked, so it uses at most
 /// half of a disk's time.
@@ -99,7 +99,7 @@ impl Scrubber<'_> {
         if bucket.stored_at.elapsed() >= STORE_EVERY {
             let records = std::mem::take(&mut bucket.unstored);
             self.store_sums(bucket.number, records, StoreMode::Append)?;
-            bucket.stored_at = Instant::now();
+            bucket.stored_at = mortar_sys::now();
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Scrubber<'_> {
             unvisited: checksums::by_object(self.replica.store().load_checksums(number)),
             visited: Vec::new(),
             unstored: Vec::new(),
-            stored_at: Instant::now(),
+            stored_at: mortar_sys::now(),
             has_changed: false,
         }
     }
@@ -156,8 +156,8 @@ impl Scrubber<'_> {
     }
 
     pub(super) fn throttle(&self) -> Result<(), ScrubError> {
-        std::thread::sleep(self.paused_at.get().elapsed().min(PAUSE_MAX));
-        self.paused_at.set(Instant::now());
+        mortar_sys::sleep(self.paused_at.get().elapsed().min(PAUSE_MAX));
+        self.paused_at.set(mortar_sys::now());
         self.check_running()
     }
 }

@@ -3,12 +3,12 @@
 
 use std::ops::Range;
 
+use brickd_store::brick::BrickError;
+use brickd_store::steps::{BLOCK_BYTES, partial_blocks};
 use mortar_common::Gfid;
 use mortar_proto::data::change::Step;
 
-use crate::brick::BrickError;
-use crate::replica::Replica;
-use crate::steps::{BLOCK_BYTES, partial_blocks};
+use crate::Replica;
 
 /// The source of a `copy_file_range` is checked in pieces of this size.
 const PIECE_BYTES: u64 = 1 << 20;

@@ -8,13 +8,14 @@
 //! summoned over its heartbeat stream. Clients of release 0.1.0 get no callbacks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
-use mortar_common::{Gfid, SessionId, Signal};
+use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, KeepAlive};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::{NotServed, Operation, Replica, now_ms};
 
@@ -87,7 +88,7 @@ impl CallbackChannels {
         timeout: Duration,
         keep_waiting: &dyn Fn() -> bool,
     ) -> Callback {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         let mut state = self.lock();
         if live_channel(&mut state, session).is_none() {
             state.retain(|_, channel| channel.polled_at.elapsed() < CHANNEL_EXPIRY);
@@ -132,7 +133,7 @@ impl CallbackChannels {
 
     /// Registers how to reach the client of `session` while it is not polling.
     pub fn set_summons(&self, session: SessionId, summons: Weak<dyn Summons>) {
-        let mut all = crate::replica::lock(&self.summons);
+        let mut all = self.summons.lock();
         if all.len() == all.capacity() {
             all.retain(|_, it| it.strong_count() > 0);
         }
@@ -145,16 +146,14 @@ impl CallbackChannels {
         &self,
         session: SessionId,
     ) -> Option<MutexGuard<'_, HashMap<SessionId, CallbackChannel>>> {
-        let summons = crate::replica::lock(&self.summons)
-            .get(&session)
-            .and_then(Weak::upgrade);
+        let summons = self.summons.lock().get(&session).and_then(Weak::upgrade);
         let mut state = self.lock();
         let is_polling = state.get(&session).is_some_and(|it| it.is_polling);
         if let Some(summons) = summons.filter(|_| !is_polling) {
             summons.send();
             // A client that has just polled may not do so again, but then it follows the summons.
             if let Some(channel) = live_channel(&mut state, session) {
-                channel.polled_at = Instant::now();
+                channel.polled_at = mortar_sys::now();
             }
             let is_away = |state: &mut _| live_channel(state, session).is_none();
             state = self
@@ -233,7 +232,7 @@ impl CallbackChannels {
         session: SessionId,
         is_done: impl Fn(&CallbackChannel) -> bool,
     ) -> Option<MutexGuard<'a, HashMap<SessionId, CallbackChannel>>> {
-        let began = Instant::now();
+        let began = mortar_sys::now();
         while !is_done(state.get(&session)?) {
             let left = CALLBACK_TIMEOUT.saturating_sub(began.elapsed());
             if left.is_zero() {
@@ -245,7 +244,7 @@ impl CallbackChannels {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SessionId, CallbackChannel>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -321,8 +320,7 @@ impl Replica {
         let conflicting = self.lock_session_state().conflicting_lock(gfid, &lock);
         // No conflict: the lock has been released meanwhile.
         conflicting.is_none_or(|held| {
-            held.session != operation.session().0
-                && self.callbacks.flush_closes(SessionId(held.session))
+            held.session != lock.session && self.callbacks.flush_closes(SessionId(held.session))
         })
     }
 
@@ -345,7 +343,7 @@ fn requested_lock(operation: &Operation<'_>) -> Option<(Gfid, data::Lock)> {
         return None;
     };
     let lock = data::Lock {
-        session: operation.session().0,
+        session: operation.requester()?.0,
         ..op.lock?
     };
     Some((op.gfid.or(operation.previous)?, lock))
@@ -399,7 +397,7 @@ mod tests {
                     let callback = channels.long_poll(HOLDER, acked, LONG_POLL_MAX, &is_open);
                     if callback.number > acked.0 {
                         let migration = callback.migration;
-                        notified.lock().unwrap().extend(migration);
+                        notified.lock().extend(migration);
                         acked = (callback.number, migration.map_or(0, |(gfid, _)| gfid.lo));
                     }
                 }
@@ -426,12 +424,7 @@ mod tests {
             assert!(locks.join().unwrap());
             ended.store(true, std::sync::atomic::Ordering::Relaxed);
         });
-        let mut notified: Vec<u64> = notified
-            .into_inner()
-            .unwrap()
-            .iter()
-            .map(|it| it.0.lo)
-            .collect();
+        let mut notified: Vec<u64> = notified.into_inner().iter().map(|it| it.0.lo).collect();
         notified.sort_unstable();
         assert_eq!(notified, (1..=FILES * ROUNDS).collect::<Vec<u64>>());
     }

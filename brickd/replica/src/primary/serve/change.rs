@@ -4,25 +4,27 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use brickd_namespace::Origin;
+use brickd_namespace::keys::{Keys, keys_of_op};
+use brickd_namespace::lease_table::{Author, broken_by};
+use brickd_namespace::plan::{
+    self, Context, OtherSets, Plan, PlanError, Planned, Prerequisite, RemoteRequest, Work,
+};
 use bytes::Bytes;
-use mortar_common::{FsError, Gfid, SessionId};
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{Recorded, ReplyStatus, SplitWork};
+use mortar_sys::now_ms;
 
 use super::operation::{Lease, Operation};
 use super::{NotServed, READY_TIMEOUT, brick_failed};
-use crate::replica::clients::lease_table::{Author, broken_by};
-use crate::replica::core::WaitFor;
-use crate::replica::keys::{Keys, keys_of_op};
-use crate::replica::primary::conflict_scheduler::KeyGuard;
-use crate::replica::primary::leases::{Recalled, author_of};
-use crate::replica::primary::order::{ChangeError, Origin};
-use crate::replica::primary::plan::{
-    self, Context, OtherSets, Plan, PlanError, Planned, Prerequisite, RemoteRequest, Work,
-};
-use crate::replica::primary::quota::Reservation;
-use crate::replica::{Replica, now_ms};
+use crate::Replica;
+use crate::core::WaitFor;
+use crate::primary::conflict_scheduler::KeyGuard;
+use crate::primary::leases::{Recalled, author_of};
+use crate::primary::order::ChangeError;
+use crate::primary::quota::Reservation;
 
 /// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
 /// fail repeatedly.
@@ -102,7 +104,7 @@ impl Replica {
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
     ) -> Result<Attempt, NotServed> {
-        let mut keys = keys_of_op(operation.op, operation.session(), operation.previous);
+        let mut keys = keys_of_op(operation.op, operation.requester(), operation.previous);
         let mut retries = Retries::new(operation);
         loop {
             let guard = self.lock_keys(keys.clone());
@@ -118,11 +120,11 @@ impl Replica {
                 recalled.push(self.recall_for(&next, operation));
             }
             if let Next::Order(planned) = &next
-                && self.has_other_writer(&planned.touched, operation.session())
+                && self.has_other_writer(&planned.touched, operation.requester())
             {
                 // The writer needs the conflict keys to flush.
                 drop((recalled, guard));
-                self.recall_writes(&planned.touched, operation.session());
+                self.recall_writes(&planned.touched, operation.requester());
                 continue;
             }
             match next {
@@ -161,9 +163,7 @@ impl Replica {
             Some(OpKind::SetProject(_)) if self.is_standalone() => {
                 return Err(FsError::Again.into());
             }
-            Some(op) if operation.session() != SessionId(0) => {
-                plan::growth_of(op, planned, context)?
-            }
+            Some(op) if operation.requester().is_some() => plan::growth_of(op, planned, context)?,
             Some(_) | None => None,
         };
         Ok(growth
@@ -173,18 +173,15 @@ impl Replica {
 
     /// Recalls the lease keys that the steps of `next` break.
     fn recall_for(&self, next: &Next, operation: &Operation<'_>) -> Recalled<'_> {
-        let author = match operation.session() {
-            SessionId(0) => Author::default(),
-            _ => author_of(operation.request),
+        let author = match operation.requester() {
+            None => Author::Server,
+            Some(_) => author_of(operation.request),
         };
         match next {
             Next::Order(plan) => self.recall(broken_by(plan.steps()), author),
             Next::Prepare(steps) => self.recall(
                 broken_by(steps),
-                Author {
-                    request: None,
-                    ..author
-                },
+                author.session().map_or(author, Author::Session),
             ),
             Next::Return(_) | Next::Acquire(_) | Next::Remove(_) => self.recall(Vec::new(), author),
         }
@@ -193,7 +190,7 @@ impl Replica {
     /// Acquires conflict keys, blocking until no earlier request conflicts with them.
     pub fn lock_keys(&self, keys: Keys) -> KeyGuard<'_> {
         let guard = self.scheduler.acquire(keys);
-        guard.in_tenure(self.lock_core().tenure())
+        guard.in_tenure(self.lock_core().succession())
     }
 
     fn plan_change(
@@ -362,16 +359,13 @@ impl Replica {
         origin: Origin,
         guard: Option<KeyGuard<'_>>,
     ) -> Result<(), NotServed> {
-        let _recalled = self.recall(broken_by([&step]), Author::default());
+        let _recalled = self.recall(broken_by([&step]), Author::Server);
         self.order_recalled(step, origin, guard)
     }
 
     /// Like [`Replica::order_step`], for a step of no client whose keys are held and whose leases are
     /// recalled. Returns its number.
-    pub(in crate::replica) fn order_internal(
-        self: &Arc<Self>,
-        step: Step,
-    ) -> Result<u64, ChangeError> {
+    pub(crate) fn order_internal(self: &Arc<Self>, step: Step) -> Result<u64, ChangeError> {
         let (origin, wait) = (Origin::default(), WaitFor::Everyone);
         let mut step_at = |_| Some(step.clone());
         let (numbered, waiter) =

@@ -15,6 +15,8 @@
 
 use std::sync::Arc;
 
+use brickd_namespace::Origin;
+use brickd_namespace::session_state::{CacheLookup, RequestDisposition};
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::change::Step;
@@ -22,9 +24,7 @@ use mortar_proto::data::{Recorded, ReplyStatus, Request, SettledStep};
 use tracing::debug;
 
 use super::NotServed;
-use crate::replica::Replica;
-use crate::replica::clients::session_state::{CacheLookup, RequestDisposition};
-use crate::replica::primary::order::Origin;
+use crate::Replica;
 
 impl Replica {
     /// Cancels the earlier requests that `request` lists as abandoned by the client, so that they

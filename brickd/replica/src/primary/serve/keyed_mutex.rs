@@ -1,10 +1,8 @@
 //! Mutual exclusion per key.
 
 use std::hash::Hash;
-use std::sync::{Mutex, PoisonError};
 
-use foldhash::HashSet;
-use mortar_common::Signal;
+use mortar_sys::{HashSet, Mutex, Signal};
 
 /// A mutex per key. Used for session slots, so that a retransmission on another connection waits
 /// for the result of the original.
@@ -21,7 +19,7 @@ pub(super) struct KeyedMutexGuard<'a, K: Copy + Eq + Hash> {
 
 impl<K: Copy + Eq + Hash> KeyedMutex<K> {
     pub(super) fn lock(&self, key: K) -> KeyedMutexGuard<'_, K> {
-        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy = self.busy.lock();
         while !busy.insert(key) {
             busy = self.done.wait(busy);
         }
@@ -31,11 +29,7 @@ impl<K: Copy + Eq + Hash> KeyedMutex<K> {
 
 impl<K: Copy + Eq + Hash> Drop for KeyedMutexGuard<'_, K> {
     fn drop(&mut self) {
-        self.mutex
-            .busy
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&self.key);
+        self.mutex.busy.lock().remove(&self.key);
         self.mutex.done.notify_all();
     }
 }

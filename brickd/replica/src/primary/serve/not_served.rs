@@ -1,11 +1,11 @@
 //! The status sent to a client whose request this replica could not serve.
 
+use brickd_namespace::plan::PlanError;
 use mortar_common::Gfid;
 use mortar_proto::data::ReplyStatus;
 
 use super::super::order::ChangeError;
-use super::super::plan::PlanError;
-use crate::replica::core::NotServing;
+use crate::core::NotServing;
 
 /// Why a request has no results: the status and reason sent to the client instead.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(super) enum RequestEffect {
 }
 
 impl NotServed {
-    pub(super) fn new(status: ReplyStatus, reason: impl Into<String>) -> Self {
+    pub(in crate::primary) fn new(status: ReplyStatus, reason: impl Into<String>) -> Self {
         NotServed {
             status,
             reason: reason.into(),

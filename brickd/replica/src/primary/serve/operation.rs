@@ -1,12 +1,12 @@
 //! One operation of a request, and its result, as they pass between a replica and the layer above.
 
+use brickd_namespace::Origin;
+use brickd_namespace::plan::{self, PlanError};
 use bytes::Bytes;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{self, Caller, Op, Request};
 
 use super::{NotServed, brick_failed};
-use crate::replica::primary::order::Origin;
-use crate::replica::primary::plan::{self, PlanError};
 
 /// An operation, with the context in which it runs.
 pub struct Operation<'a> {
@@ -51,9 +51,9 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Returns the session that sent the operation; 0 for an internal one.
-    pub fn session(&self) -> SessionId {
-        SessionId(self.origin.session)
+    /// Returns the session that sent the operation, unless it is internal.
+    pub fn requester(&self) -> Option<SessionId> {
+        SessionId::from_wire(self.origin.session)
     }
 }
 

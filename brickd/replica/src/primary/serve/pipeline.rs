@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_namespace::plan::Planned;
 use mortar_proto::data::change::Step;
 
 use super::{Operation, READY_TIMEOUT};
-use crate::replica::Replica;
-use crate::replica::core::WaitFor;
-use crate::replica::primary::conflict_scheduler::KeyGuard;
-use crate::replica::primary::order::ChangeError;
-use crate::replica::primary::pending::Waiter;
-use crate::replica::primary::plan::Planned;
-use crate::replica::primary::streams::OrderedChange;
+use crate::Replica;
+use crate::core::WaitFor;
+use crate::primary::conflict_scheduler::KeyGuard;
+use crate::primary::order::ChangeError;
+use crate::primary::pending::Waiter;
+use crate::primary::streams::OrderedChange;
 
 impl Replica {
     /// Blocks until all in-sync replicas have applied the steps of `planned`. Releases `guard` once the

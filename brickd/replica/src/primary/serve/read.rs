@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use mortar_common::ProjectId;
-use mortar_common::{FsError, Gfid};
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{self, OtherSets, PlanError, READ_BYTES_MAX};
+use brickd_store::brick::BrickError;
+use mortar_common::{FsError, Gfid, ProjectId};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{self, Read, ReplyStatus, result};
 
 use super::{NotServed, Operation, brick_failed, error_result};
-use crate::brick::BrickError;
-use crate::replica::Replica;
-use crate::replica::keys::Keys;
-use crate::replica::primary::plan::{self, OtherSets, PlanError, READ_BYTES_MAX};
+use crate::Replica;
 
 impl Replica {
     /// Executes a read-only operation, and appends any file data to `output`. `others` is the
@@ -36,16 +35,16 @@ impl Replica {
                 .op
                 .op
                 .as_ref()
-                .and_then(mortar_client::routing_target),
+                .and_then(mortar_proto::routing_target),
         );
         if !self
             .lock_session_state()
             .leases
-            .was_buffered(&files, operation.session(), began)
+            .was_buffered(&files, operation.requester(), began)
         {
             return Ok(result);
         }
-        self.recall_writes(&files, operation.session());
+        self.recall_writes(&files, operation.requester());
         output.truncate(before);
         self.read_once(operation, others, output)
     }

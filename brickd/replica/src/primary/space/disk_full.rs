@@ -7,18 +7,19 @@
 //! ENOSPC and releases the file for its removal. Any other change waits for free space.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_store::brick::{BrickError, SpaceClass};
 use mortar_common::FsError;
 use mortar_proto::data::change::Step;
+use mortar_sys::now_ms;
 use tracing::info;
 
-use crate::brick::{BrickError, SpaceClass};
-use crate::replica::core::Role;
-use crate::replica::primary::order::ChangeError;
-use crate::replica::primary::space::SelfFenceReason;
-use crate::replica::primary::streams::OrderedChange;
-use crate::replica::{Replica, lock, now_ms};
+use crate::Replica;
+use crate::core::Role;
+use crate::primary::order::ChangeError;
+use crate::primary::space::SelfFenceReason;
+use crate::primary::streams::OrderedChange;
 
 /// A primary that is out of space steps down after this long, if another replica has applied the
 /// change.
@@ -49,11 +50,11 @@ impl Replica {
     /// Takes the brick offline if the error is not a lack of resources, or if the disk stays full
     /// for `STEP_DOWN_AFTER` and another replica has applied the change. Returns
     /// [`ChangeError::NoSpace`] if it has discarded the change, which is then complete.
-    pub(in crate::replica) fn apply_as_primary(
+    pub(crate) fn apply_as_primary(
         self: &Arc<Self>,
         numbered: &OrderedChange,
     ) -> Result<(), ChangeError> {
-        let (number, began) = (numbered.change.number, Instant::now());
+        let (number, began) = (numbered.change.number, mortar_sys::now());
         let mut wait_guard = None;
         loop {
             let Err(failure) = self.apply_locally(numbered) else {
@@ -96,7 +97,7 @@ impl Replica {
 
     /// Discards a change that follows a discarded one of the same operation. Retries while a heal log
     /// cannot be written, unless this replica stops or is no longer primary.
-    pub(in crate::replica) fn discard_when_possible(
+    pub(crate) fn discard_when_possible(
         self: &Arc<Self>,
         numbered: &OrderedChange,
     ) -> Result<(), ChangeError> {
@@ -112,7 +113,7 @@ impl Replica {
 
     /// Runs `write`, a metadata write that this replica cannot continue without, retrying while the
     /// disk is full and the replica is not stopped.
-    pub(in crate::replica) fn retry_while_disk_full<T>(
+    pub(crate) fn retry_while_disk_full<T>(
         &self,
         mut write: impl FnMut() -> Result<T, BrickError>,
     ) -> Result<T, BrickError> {
@@ -141,7 +142,7 @@ impl Replica {
     /// Returns why this replica took itself offline, if the cause was a full disk or files missing
     /// from the brick. Only these two causes lead to an automatic restart.
     pub fn self_fence_reason(&self) -> Option<SelfFenceReason> {
-        *lock(&self.space.fence_reason)
+        *self.space.fence_reason.lock()
     }
 
     /// Returns whether this replica, having taken itself offline, is ready to restart
@@ -197,15 +198,15 @@ impl super::SpaceTracker {
 
     /// Records, for status reports, that this non-primary replica rejected a change for lack of
     /// space.
-    pub(in crate::replica) fn refused(&self, failure: &BrickError) {
-        self.lock().refused = Some((Instant::now(), failure.to_string()));
+    pub(crate) fn refused(&self, failure: &BrickError) {
+        self.lock().refused = Some((mortar_sys::now(), failure.to_string()));
     }
 
     /// Records why this replica is taking itself offline. It later restarts automatically if
     /// `failure` is a lack of resources (such as a full disk) or files missing from the brick, but
     /// not after any other failure.
-    pub(in crate::replica) fn record_fence_reason(&self, failure: &BrickError) {
-        *lock(&self.fence_reason) = match failure {
+    pub(crate) fn record_fence_reason(&self, failure: &BrickError) {
+        *self.fence_reason.lock() = match failure {
             BrickError::Emptied(_) => Some(SelfFenceReason::MissingFiles),
             failure => failure
                 .is_out_of_resources()

@@ -1,14 +1,15 @@
 //! Free space on a heal target: how the primary tracks it, and which changes the target rejects.
 
+use brickd_store::brick::{BrickError, SpaceClass};
+use brickd_store::steps::step_info;
 use mortar_common::{BrickId, FsError};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, DiskSpace};
+use mortar_sys::now_ms;
 
 use super::{SpaceTracker, subtract};
-use crate::brick::{BrickError, SpaceClass};
-use crate::replica::core::Role;
-use crate::replica::{Replica, now_ms};
-use crate::steps::step_info;
+use crate::Replica;
+use crate::core::Role;
 
 /// Interval between free space queries to a heal target while data is sent to it.
 const QUERY_INTERVAL_MS: u64 = 250;
@@ -56,12 +57,7 @@ impl Replica {
     /// Reserves `bytes` bytes and `objects` inodes for healing brick `target`. Returns `false` if
     /// the brick's last reported free space is too small. Without a recent report, reserves nothing
     /// and returns `true`. Also asks the brick for a new report when one is due.
-    pub(in crate::replica) fn reserve_heal_space(
-        &self,
-        target: BrickId,
-        bytes: u64,
-        objects: u64,
-    ) -> bool {
+    pub(crate) fn reserve_heal_space(&self, target: BrickId, bytes: u64, objects: u64) -> bool {
         let now_ms = now_ms();
         let (fits, should_query) = self.space.reserve_for_heal(target, bytes, objects, now_ms);
         if should_query {
@@ -73,7 +69,7 @@ impl Replica {
     }
 
     /// Returns the local free space that a heal may use, or `None` if it cannot be measured.
-    pub(in crate::replica) fn free_space_for_heal(&self) -> Option<DiskSpace> {
+    pub(crate) fn free_space_for_heal(&self) -> Option<DiskSpace> {
         self.store.free_space(SpaceClass::Heal).ok()
     }
 
@@ -94,10 +90,7 @@ impl Replica {
     /// Rejects `change` with ENOSPC if this replica is being healed and the change does not fit on
     /// its disk. The primary then keeps the affected objects in the heal log and heals them once
     /// there is space.
-    pub(in crate::replica) fn check_space_while_syncing(
-        &self,
-        change: &Change,
-    ) -> Result<(), BrickError> {
+    pub(crate) fn check_space_while_syncing(&self, change: &Change) -> Result<(), BrickError> {
         let needs = change
             .step
             .as_ref()

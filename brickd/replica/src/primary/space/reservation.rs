@@ -10,19 +10,21 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use brickd_namespace::plan::{Planned, Space};
+use brickd_store::brick::BrickError;
+use mortar_common::destruction::Site;
 use mortar_common::{BrickId, Gfid};
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{Change, Extent, FallocateStep, SetAttrStep};
+use mortar_sys::now_ms;
 
 use super::disk_full::is_disk_full;
 use super::{REFRESH_POLL, REFRESH_TIMEOUT, SpaceTracker};
-use crate::brick::BrickError;
-use crate::replica::core::{NotServing, Role};
-use crate::replica::primary::order::ChangeError;
-use crate::replica::primary::plan::{Planned, Space};
-use crate::replica::{Replica, now_ms};
+use crate::Replica;
+use crate::core::{NotServing, Role};
+use crate::primary::order::ChangeError;
 
 const KEEP_SIZE: u32 = libc::FALLOC_FL_KEEP_SIZE.cast_unsigned();
 const PUNCH_HOLE: u32 = libc::FALLOC_FL_PUNCH_HOLE.cast_unsigned();
@@ -102,7 +104,7 @@ fn without(range: Range<u64>, kept: &[Extent]) -> Vec<Range<u64>> {
 impl SpaceTracker {
     /// Returns whether `change` is a reservation that `failure` reports as not fitting, and if so
     /// records it for the primary.
-    pub(in crate::replica) fn record_if_failed_reservation(
+    pub(crate) fn record_if_failed_reservation(
         &self,
         change: &Change,
         failure: &BrickError,
@@ -120,7 +122,7 @@ impl SpaceTracker {
     }
 
     /// Returns the numbers of the latest reservations that did not fit on the local disk.
-    pub(in crate::replica) fn failed_reservations(&self) -> Vec<u64> {
+    pub(crate) fn failed_reservations(&self) -> Vec<u64> {
         self.lock().failed_reservations.iter().copied().collect()
     }
 
@@ -153,13 +155,18 @@ impl Replica {
     /// # Errors
     /// [`ChangeError::NoSpace`] if a replica lacks the space. The file's size, content and mtime are
     /// then unchanged.
-    pub(in crate::replica) fn reserve_space(
-        self: &Arc<Self>,
-        planned: &Planned,
-    ) -> Result<bool, ChangeError> {
+    pub(crate) fn reserve_space(self: &Arc<Self>, planned: &Planned) -> Result<bool, ChangeError> {
         let Some(reservation) = Reservation::of(planned, || self.space_left().bytes_left) else {
             return Ok(false);
         };
+        let file = reservation.file;
+        let size = || {
+            self.store
+                .object(file)
+                .map(|it| it.size)
+                .map_err(|_| ChangeError::Failed)
+        };
+        let size_before = size()?;
         let undo = self
             .undo_steps(&reservation)
             .map_err(|_| ChangeError::Failed)?;
@@ -168,8 +175,15 @@ impl Replica {
         if self.wait_until_reported(&numbers.collect::<Result<Vec<_>, _>>()?)? {
             return Ok(true);
         }
-        for step in undo {
-            self.order_internal(step)?;
+        // The steps truncate the file to its former size. A successor of this primary may have extended it.
+        let is_unchanged = size()? == size_before;
+        if !is_unchanged && self.role().0 != Role::Primary {
+            return Err(ChangeError::NotNow(NotServing::Wait));
+        }
+        if Site::FailedReservation.confirm(is_unchanged, file).is_ok() {
+            for step in undo {
+                self.order_internal(step)?;
+            }
         }
         // Otherwise other changes would be refused until the next heartbeat.
         self.refresh_local_disk();
@@ -181,7 +195,7 @@ impl Replica {
     /// if a replica neither reports nor is evicted in time, or if this one is no longer the primary.
     /// The client then retries.
     fn wait_until_reported(&self, numbers: &[u64]) -> Result<bool, ChangeError> {
-        let (begin, applied_ms) = (Instant::now(), now_ms());
+        let (begin, applied_ms) = (mortar_sys::now(), now_ms());
         self.refresh_local_disk();
         let mut pause = Duration::from_millis(1);
         let mut is_requested = false;
@@ -258,7 +272,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::primary::scrub::test_fixture::TestReplica;
+    use crate::primary::scrub::test_fixture::TestReplica;
 
     #[test_macros::needs_root]
     #[test]

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use foldhash::{HashMap, HashSet};
 use mortar_common::{Gfid, ProjectId};
 use mortar_proto::data::{Usage, UsageTable};
+use mortar_sys::{HashMap, HashSet};
 
 use crate::brick::store::handle_bucket;
 

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use mortar_common::Gfid;
+use mortar_common::destruction::Site;
 use mortar_proto::data::CopyRangeStep;
 use mortar_proto::data::change::Step;
 use rustix::io::Errno;
@@ -35,6 +36,7 @@ impl Inner {
         let mut has_discarded = false;
         for block in blocks {
             if self.read_direct(gfid, block.start) == Err(Errno::IO) {
+                Site::PartlyCoveredBlock.record(gfid);
                 FileLosses::of(&inode, &fd).record(block.clone())?;
                 punch(&fd, block.start, BLOCK_BYTES)?;
                 has_discarded = true;

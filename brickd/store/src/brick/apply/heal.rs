@@ -101,7 +101,7 @@ impl Inner {
             .ok_or(Errno::INVAL)?;
         let object = file.object.as_ref().ok_or(Errno::INVAL)?;
         let gfid = required_gfid(object.gfid)?;
-        if object.mode & libc::S_IFMT != libc::S_IFREG || object.size != content.len() as u64 {
+        if !object.is_file() || object.size != content.len() as u64 {
             return Err(Errno::INVAL);
         }
         if file.xattrs.is_empty() {
@@ -223,7 +223,7 @@ impl Inner {
         let gfid = required_gfid(object.gfid)?;
         let handle = HandleName::of(gfid);
         let new = new_object(stamp, gfid, object, target);
-        if object.mode & libc::S_IFMT == libc::S_IFDIR {
+        if object.is_dir() {
             let inode = self.stage_dir(&new)?;
             let name = handle.gfid_c_str();
             self.unmark_orphan(&handle)?;
@@ -356,7 +356,7 @@ fn state_of(object: &Object, presence: u32) -> InodeState {
     state.project = ProjectId(object.project);
     let device = matches!(object.mode & libc::S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
     state.rdev = device.then_some(object.rdev);
-    if object.mode & libc::S_IFMT == libc::S_IFLNK {
+    if object.is_symlink() {
         state.atime = object.atime.map(clamp_time);
     }
     state

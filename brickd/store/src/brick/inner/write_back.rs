@@ -1,22 +1,19 @@
 //! Write-back of cached inode metadata, and syncs of one object or the whole brick.
 
 use std::os::fd::AsFd;
-use std::sync::{Arc, PoisonError, RwLockReadGuard};
+use std::sync::{Arc, RwLockReadGuard};
 
 use mortar_common::Gfid;
-use mortar_proto::data::Time;
-use mortar_proto::data::UsageTable;
+use mortar_proto::data::{Time, UsageTable};
 use rustix::fs::{AtFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
 use super::{Inner, disk_clock_ms, is_exhausted, is_full};
 use crate::brick::ballast::BallastUse;
-use crate::brick::disk_format;
-use crate::brick::durable;
 use crate::brick::handle::Target;
-use crate::brick::inode_cache::{CachedInode, Dirty, InodeState, lock};
+use crate::brick::inode_cache::{CachedInode, Dirty, InodeState};
 use crate::brick::store::BrickError;
-use crate::brick::xattr;
+use crate::brick::{disk_format, durable, xattr};
 
 /// A dirty inode is written back after it has been idle for this long.
 const WRITE_BACK_IDLE_MS: u64 = 1_000;
@@ -25,9 +22,7 @@ impl Inner {
     /// Returns a guard that makes syncs wait for the caller's write-back. Acquire it before taking
     /// inodes from the cache or dirty lists, and hold it until they are written.
     pub fn begin_write_back(&self) -> RwLockReadGuard<'_, ()> {
-        self.writing_back
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.writing_back.read()
     }
 
     /// Adds a newly created object to the inode cache. If the cache is full, also writes back dirty
@@ -121,10 +116,9 @@ impl Inner {
     /// returns the first such error. Other errors, except ENOENT, mark the disk as failed but are
     /// not returned.
     pub fn write_back_all(&self) -> Result<(), Errno> {
-        let _one_at_a_time = lock(&self.writing_back_all);
+        let _one_at_a_time = self.writing_back_all.lock();
         let all = {
-            let others = self.writing_back.write();
-            let _none = others.unwrap_or_else(PoisonError::into_inner);
+            let _none = self.writing_back.write();
             self.inode_cache.take_dirty()
         };
         let mut done = Ok(());
@@ -176,15 +170,15 @@ impl Inner {
     /// is marked as failed.
     pub fn sync_all(&self) -> Result<(), BrickError> {
         self.check_failed()?;
-        lock(&self.change_times).begin_sync(disk_clock_ms());
+        self.change_times.lock().begin_sync(disk_clock_ms());
         let synced = self.write_back_and_sync();
         let usage = UsageTable {
             is_counting: true,
             ..self.accounting.totals()
         };
         let is_sweep_pending = self.is_sweep_pending();
-        let mut state = lock(&self.state);
-        let unsynced = lock(&self.change_times).end_sync(state.unsynced_times());
+        let mut state = self.state.lock();
+        let unsynced = self.change_times.lock().end_sync(state.unsynced_times());
         synced?;
         state.record_usage(usage);
         // After another crash, the sweep must start from the same time.

@@ -54,7 +54,7 @@ fn snapshot_count_is_bounded_and_idle_snapshots_are_dropped() {
     for number in 0..most + 10 {
         listings.get(dir(number), dir(number));
     }
-    let len = || lock(&listings.state).snapshots.len() as u64;
+    let len = || listings.state.lock().snapshots.len() as u64;
     assert!(len() <= most && len() >= most / 2, "{}", len());
     listings.drop_idle();
     let last = dir(most + 9);
@@ -63,14 +63,14 @@ fn snapshot_count_is_bounded_and_idle_snapshots_are_dropped() {
     listings.add_entry(last, b"name", libc::S_IFREG);
     let expected = SNAPSHOT_OVERHEAD_BYTES + 100 + ADDED_OVERHEAD_BYTES + 4;
     listings.drop_idle();
-    let all = lock(&listings.state);
+    let all = listings.state.lock();
     assert_eq!(
         (all.snapshots.len(), all.used.len(), all.bytes),
         (1, 1, expected)
     );
     drop(all);
     listings.drop_idle();
-    assert_eq!((len(), lock(&listings.state).bytes), (0, 0));
+    assert_eq!((len(), listings.state.lock().bytes), (0, 0));
 }
 
 #[test]

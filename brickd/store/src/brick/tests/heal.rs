@@ -35,9 +35,7 @@ fn heal_object(from: &Fixture, to: &Fixture, gfid: Gfid) {
 
 fn heal_name(from: &Fixture, to: &Fixture, parent: Gfid, name: &str) {
     let there = from.lookup(parent, name).ok();
-    let directory = there
-        .as_ref()
-        .is_some_and(|there| there.mode & libc::S_IFMT == libc::S_IFDIR);
+    let directory = there.as_ref().is_some_and(|there| there.is_dir());
     to.apply(Step::HealName(HealNameStep {
         parent: Some(parent),
         name: name.as_bytes().to_vec().into(),

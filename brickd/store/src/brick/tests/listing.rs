@@ -144,5 +144,5 @@ fn a_reader_never_sees_one_object_under_anothers_gfid() {
     });
     assert!(list(&fix, dir, 0, true, || ()).is_empty());
     assert_eq!(fix.handles(), [dir]);
-    assert_eq!(*fix.brick().inner.walks.lock().unwrap(), 0);
+    assert_eq!(*fix.brick().inner.walks.lock(), 0);
 }

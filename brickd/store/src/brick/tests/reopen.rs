@@ -306,7 +306,7 @@ fn brick_copied_without_hard_links_is_repaired() {
     assert_eq!(std::fs::read(fix.root().join("d/f")).unwrap(), b"more");
     assert_eq!(fix.lookup(Gfid::ROOT, "d").unwrap().gfid, Some(dir));
     fix.reopen();
-    assert_eq!(*fix.brick().inner.walks.lock().unwrap(), 0);
+    assert_eq!(*fix.brick().inner.walks.lock(), 0);
 }
 
 /// The housekeeping thread drains the dirty list and requeues recently changed inodes. A sync in

@@ -5,8 +5,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use mortar_sys::Mutex;
 
 use super::HeldLock;
 
@@ -87,7 +88,7 @@ impl Suspects {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let result = change(&mut state);
         let len = state.by_handle_and_owner.len();
         self.len.store(len, Ordering::Release);

@@ -1,13 +1,13 @@
 //! The threads that send buffered changes. They do not depend on the writing process, which may be
 //! killed after its write(2) has returned.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use mortar_client::lease::now_ms;
 use mortar_client::session::Idempotency;
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Update, op};
+use mortar_sys::{MutexGuard, now_ms};
 
 use super::buffer::{Batch, IN_FLIGHT_MAX};
 use super::{DIRTY_FILES_MAX, State};
@@ -26,11 +26,8 @@ impl Fs {
     /// Spawns a thread unless one is idle. Returns whether any is running.
     pub(super) fn ensure_flusher(self: &Arc<Self>, state: &mut State) -> bool {
         if state.idle_threads == 0 && state.threads < THREADS_MAX {
-            let (fs, thread) = (
-                self.clone(),
-                std::thread::Builder::new().name("flusher".to_owned()),
-            );
-            if thread.spawn(move || fs.run_flusher()).is_ok() {
+            let fs = self.clone();
+            if mortar_sys::spawn("flusher", move || fs.run_flusher()).is_ok() {
                 (state.threads, state.idle_threads) = (state.threads + 1, 1);
             }
         }

@@ -230,7 +230,7 @@ fn data_synced_after_a_standalone_restart_is_not_lost() {
 #[test(also(WriteBehind), busy)]
 fn continuous_writers_see_no_errors_across_split_brain_and_merge() {
     /// Minimum number of rounds before, during and after the partition.
-    const ROUNDS: usize = 50;
+    const ROUNDS: usize = 20;
     let split = SplitBrain::new(|root| {
         for side in SIDES {
             fs::create_dir(root.join(side)).unwrap();

@@ -1,14 +1,18 @@
 //! Tests that a scrub saves the other replica's version of a file sparsely and atomically.
 
-use std::sync::Mutex;
+#[path = "../../../../../repair/src/split/tests/test_replica.rs"]
+#[allow(dead_code, reason = "shared with the tests of the merge")]
+mod test_replica;
 
+use brickd_repair::split::survivor::{OpReply, Survivor};
+use brickd_store::brick::{Reserve, Store};
+use mortar_proto::data::SplitWork;
 use mortar_proto::data::op::Op as OpKind;
+use mortar_sys::Mutex;
 
+use self::test_replica::TestSide;
 use super::*;
-use crate::brick::{Reserve, Store};
-use crate::replica::primary::scrub::test_fixture::{ME, OTHER, TestReplica, file};
-use crate::split::survivor::{OpReply, Survivor};
-use crate::split::tests::test_replica::TestSide;
+use crate::primary::scrub::test_fixture::{ME, OTHER, TestReplica, file};
 
 /// An offset far into a sparse file.
 const FAR: u64 = 900 << 30;
@@ -58,7 +62,7 @@ impl FillingVolume {
 impl Survivor for FillingVolume {
     fn call(&self, work: SplitWork, op: OpKind, payload: &[u8]) -> Result<OpReply, FsError> {
         if matches!(op, OpKind::Write(_)) {
-            let mut left = self.writes_left.lock().unwrap();
+            let mut left = self.writes_left.lock();
             *left = left.checked_sub(1).ok_or(FsError::NoSpace)?;
         }
         self.volume.call(work, op, payload)
@@ -106,11 +110,7 @@ fn partially_copied_version_is_removed() {
     let volume = FillingVolume::after(1);
     let kept = volume.keep(&primary.scrubber(), gfid);
     assert!(is_enospc(kept));
-    assert_eq!(
-        *volume.writes_left.lock().unwrap(),
-        0,
-        "the copy must have started"
-    );
+    assert_eq!(*volume.writes_left.lock(), 0, "the copy must have started");
     assert!(volume.versions().is_none(), "{:?}", volume.versions());
 }
 
@@ -130,7 +130,7 @@ fn version_is_not_copied_without_enough_free_space() {
     let kept = volume.keep(&primary.scrubber(), gfid);
     assert!(is_enospc(kept));
     assert_eq!(
-        *volume.writes_left.lock().unwrap(),
+        *volume.writes_left.lock(),
         1,
         "the copy must not have started"
     );

@@ -1,0 +1,164 @@
+//! What the protocols in [`super::core`] may ask of the local replica, the other replica sets and the
+//! registry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use brickd_namespace::keys::Keys;
+use brickd_namespace::plan::{Context, OtherSets};
+use brickd_namespace::session_state::SessionTable;
+use brickd_namespace::write_tracker::WriteTracker;
+use brickd_replica::core::Role;
+use brickd_replica::primary::conflict_scheduler::KeyGuard;
+use brickd_replica::{Attempt, NotServed, Operation};
+use brickd_store::brick::HealSource;
+use mortar_common::placement::{Layout, SetIndex};
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::change::Step;
+use mortar_proto::data::{self, Op};
+
+use super::Distributor;
+
+impl Distributor {
+    /// Returns the index of this replica set.
+    pub(crate) fn index(&self) -> SetIndex {
+        SetIndex(self.replica.setting().set)
+    }
+
+    /// Returns the volume's layout, or `None` if the volume has only one set.
+    pub(crate) fn layout(&self) -> Option<Arc<Layout>> {
+        self.layout.get()
+    }
+
+    /// Returns the pool level: see `LEVEL` in `proto/src/wire.rs`.
+    pub(crate) fn pool_level(&self) -> u32 {
+        self.replica.min_peer_level()
+    }
+
+    /// Returns whether this replica is still the primary.
+    pub(crate) fn is_primary(&self) -> bool {
+        !self.replica.is_stopped() && self.replica.role().0 == Role::Primary
+    }
+
+    /// Returns the id of the set's epoch. While it is unchanged, no other replica has been primary.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.replica.epoch_id()
+    }
+
+    /// Returns whether the local brick has every change of the set at this moment.
+    pub(crate) fn is_current(&self) -> bool {
+        self.replica.may_read()
+    }
+
+    /// Returns whether the set continues without a quorum, so that any change may cause a split-brain.
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.replica.is_standalone()
+    }
+
+    /// Returns the monotonic time of the session state. It bounds waits, and never decides an outcome.
+    pub(crate) fn now(&self) -> Duration {
+        mortar_sys::since_boot()
+    }
+
+    /// Returns the local brick, for reading.
+    pub(crate) fn store(&self) -> &dyn HealSource {
+        &**self.replica.store()
+    }
+
+    /// Calls `access` with the session state.
+    pub(crate) fn sessions<T>(&self, access: impl FnOnce(&mut SessionTable) -> T) -> T {
+        access(&mut self.replica.lock_session_state())
+    }
+
+    /// Returns the tracker of writes, which tracks exactly the objects that are being copied.
+    pub(crate) fn writes(&self) -> &WriteTracker {
+        self.replica.write_tracker()
+    }
+
+    /// Calls `plan` with the planner's inputs for an internal operation that holds the keys `held`.
+    pub(crate) fn with_planner<T>(
+        &self,
+        held: &Keys,
+        others: Option<OtherSets<'_>>,
+        plan: impl FnOnce(&Context<'_>) -> T,
+    ) -> T {
+        self.replica.with_internal_context(held, others, plan)
+    }
+
+    /// Plans a mutating operation under its conflict keys, and replicates it if the plan is complete.
+    pub(crate) fn attempt(
+        &self,
+        operation: &Operation<'_>,
+        others: Option<OtherSets<'_>>,
+    ) -> Result<Attempt, NotServed> {
+        self.replica.attempt_change(operation, others)
+    }
+
+    /// Acquires conflict keys.
+    pub(crate) fn lock_keys(&self, keys: Keys) -> KeyGuard<'_> {
+        self.replica.lock_keys(keys)
+    }
+
+    /// Acquires object locks. Unlike conflict keys, they may be held while another set is asked.
+    pub(crate) fn lock_objects(&self, objects: Keys) -> KeyGuard<'_> {
+        self.object_locks.acquire(objects)
+    }
+
+    /// Recalls the leases on `objects`, and grants none until the result is dropped. Responsive
+    /// clients have registered their opens by then.
+    pub(crate) fn recall_leases(&self, objects: Vec<Gfid>) -> impl Sized {
+        self.replica.recall_for_migration(&objects)
+    }
+
+    /// Replicates an internal step, and waits until all in-sync replicas have applied it. Releases
+    /// `guard` once the step is applied locally.
+    pub(crate) fn order(&self, step: Step, guard: Option<KeyGuard<'_>>) -> Result<(), NotServed> {
+        self.replica.order_step(step, Default::default(), guard)
+    }
+
+    /// Executes `ops` on replica set `set`, with `payload` as the data of their writes. Returns one
+    /// result per operation up to the first failure. After `None` the request may still execute.
+    pub(crate) fn request(
+        &self,
+        set: SetIndex,
+        ops: Vec<Op>,
+        payload: &[u8],
+        timeout: Duration,
+    ) -> Option<Vec<data::Result>> {
+        self.ports.request_set(set, ops, payload, timeout)
+    }
+
+    /// Tells the client of `session` that its open `file` may migrate to set `to`. Returns the
+    /// client's session with that set, if it reports one.
+    pub(crate) fn announce_migration(
+        &self,
+        session: SessionId,
+        file: Gfid,
+        to: SetIndex,
+    ) -> Option<SessionId> {
+        self.replica.notify_client_of_migration(session, file, to)
+    }
+
+    /// Has the registry record that set `to` stores the root directory instead of this one. Returns
+    /// whether [`Self::layout`] says so afterwards.
+    pub(crate) fn move_root(&self, to: SetIndex) -> bool {
+        if let Err(refusal) = self.ports.move_root(to) {
+            tracing::debug!(
+                refusal,
+                "the registry has not recorded the migration of the root directory"
+            );
+        }
+        self.layout
+            .wait_for(|it| it.home_of(Gfid::ROOT) != self.index())
+    }
+
+    /// Has the registry record this set's `generation`, and returns whether it has.
+    pub(crate) fn raise_generation(&self, generation: u64) -> bool {
+        self.ports.raise_generation(generation).is_ok()
+    }
+
+    /// Waits for `duration`.
+    pub(crate) fn sleep(&self, duration: Duration) {
+        mortar_sys::sleep(duration);
+    }
+}

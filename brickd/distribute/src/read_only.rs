@@ -1,0 +1,49 @@
+//! Enforces the volume option `features.read-only`.
+
+use std::sync::atomic::Ordering;
+
+use brickd_namespace::session_state::CacheLookup;
+use brickd_options::Access;
+use brickd_replica::Operation;
+use mortar_proto::OpClass;
+use mortar_proto::data::SplitWork;
+use mortar_proto::data::op::Op;
+
+use super::Distributor;
+
+impl Distributor {
+    /// Applies the volume option.
+    pub fn set_access(&self, access: Access) {
+        let is_read_only = access == Access::ReadOnly;
+        self.is_read_only.store(is_read_only, Ordering::SeqCst);
+    }
+
+    /// Returns whether `operation` fails with EROFS. Other replica sets and split-brain merges
+    /// complete changes that began earlier, and a retransmission gets its first outcome. One that may
+    /// have changed another set already is completed, because EROFS must mean "no effect".
+    pub(super) fn is_write_protected(&self, operation: &Operation<'_>) -> bool {
+        let (request, origin) = (operation.request, operation.origin);
+        let was_executed = || {
+            let state = self.replica.lock_session_state();
+            let cached = |it| state.cached_result(it, origin.slot, origin.seq, origin.index);
+            matches!(
+                operation.requester().map(cached),
+                Some(CacheLookup::Done(_))
+            )
+        };
+        self.is_read_only.load(Ordering::SeqCst)
+            && !request.for_set
+            && request.split_work() == SplitWork::SplitNone
+            // Buffered changes were acknowledged under a write lease, which the option revokes.
+            && operation.op.op.as_ref().map(OpClass::of) == Some(OpClass::Change)
+            && !was_executed()
+            && !(request.again && self.layout.get().is_some() && changes_names(operation))
+    }
+}
+
+fn changes_names(operation: &Operation<'_>) -> bool {
+    matches!(
+        operation.op.op,
+        Some(Op::Create(_) | Op::Link(_) | Op::Unlink(_) | Op::Rmdir(_) | Op::Rename(_))
+    )
+}

@@ -1,0 +1,102 @@
+//! Creates the hidden directories that hold pointers and the links of their targets, on first use.
+
+use bytes::Bytes;
+use mortar_common::link_dir::LinkDir;
+use mortar_common::name::{POINTERS_DIR, REMOTE_DIR, check_entry_name};
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::CreateStep;
+use mortar_proto::data::change::Step;
+use mortar_proto::wire::LEVEL_MIGRATIONS;
+
+use super::remote::{INTERNAL_DIR_MODE, Prerequisite, pointer_dir_of};
+use crate::plan::context::{S_IFDIR, lookup};
+use crate::plan::{Context, PlanError};
+
+impl Context<'_> {
+    /// Returns the gfid of the internal directory for those entries of `directory` that point to
+    /// other replica sets. If it is missing, returns a `Prerequisite` error, which makes the caller
+    /// create it and plan again.
+    ///
+    /// # Errors
+    /// That `Prerequisite`, or any error from the brick.
+    pub fn ensure_pointer_dir(&self, directory: Gfid) -> Result<Gfid, PlanError> {
+        super::versions_dir::check_takes_pointers(directory)?;
+        let dir = pointer_dir_of(directory);
+        self.ensure_pointers_subdir(&directory.to_string(), dir)?;
+        Ok(dir)
+    }
+
+    /// Checks that the internal directory with gfid `dir` exists. If not, returns a `Prerequisite`
+    /// error, which makes the caller create it as `.mortar-pointers/NAME` and plan again. A missing
+    /// `.mortar-pointers` is created first in the same way.
+    ///
+    /// # Errors
+    /// That `Prerequisite`, or any error from the brick.
+    pub fn ensure_pointers_subdir(&self, name: &str, dir: Gfid) -> Result<(), PlanError> {
+        self.ensure_pointers_root()?;
+        self.ensure_internal_dir(Gfid::POINTERS, name.to_owned().into(), dir)
+    }
+
+    /// Checks that [`Gfid::POINTERS`] exists.
+    ///
+    /// # Errors
+    /// A `Prerequisite` that creates it, or any error from the brick.
+    pub fn ensure_pointers_root(&self) -> Result<(), PlanError> {
+        let name = Bytes::from_static(POINTERS_DIR.as_bytes());
+        self.ensure_internal_dir(Gfid::ROOT, name, Gfid::POINTERS)
+    }
+
+    /// Returns the gfid of the directory for the link that has the name `link`.
+    ///
+    /// # Errors
+    /// A `Prerequisite` that creates the directory, or any error from the brick.
+    pub fn ensure_link_dir(&self, link: &[u8]) -> Result<Gfid, PlanError> {
+        let dir = LinkDir::of(link);
+        if self.store.object(dir.gfid()).is_err() {
+            let this = self.others.as_ref().map_or(0, |others| others.this);
+            self.ensure_internal_dir(
+                Gfid::ROOT,
+                format!("{REMOTE_DIR}{this}").into(),
+                Gfid::REMOTE,
+            )?;
+            if let Some(group) = dir.group_name() {
+                self.ensure_internal_dir(Gfid::REMOTE, group.into(), dir.gfid())?;
+            }
+        }
+        Ok(dir.gfid())
+    }
+
+    /// Returns the directory for a new link whose pointer is an entry of `parent`.
+    pub(in crate::plan) fn link_dir_for(&self, parent: Gfid) -> LinkDir {
+        match self.others.is_some_and(|it| it.level >= LEVEL_MIGRATIONS) {
+            true => LinkDir::for_entry_of(parent),
+            false => LinkDir::Top,
+        }
+    }
+
+    fn ensure_internal_dir(&self, parent: Gfid, name: Bytes, gfid: Gfid) -> Result<(), PlanError> {
+        match self.object(gfid) {
+            Ok(_) => return Ok(()),
+            Err(PlanError::Refused(FsError::Stale)) => {}
+            Err(error) => return Err(error),
+        }
+        // A user may have taken the name while the volume had one set. The directory is accessed by
+        // gfid, so any name will do.
+        let mut name = name;
+        while parent == Gfid::ROOT
+            && (lookup(self.store, parent, &name)?.is_some()
+                || self.pointer_at(parent, &name)?.is_some())
+        {
+            name = [&name[..], b"~"].concat().into();
+            check_entry_name(&name)?;
+        }
+        let dir = CreateStep {
+            parent: Some(parent),
+            name,
+            gfid: Some(gfid),
+            mode: S_IFDIR | INTERNAL_DIR_MODE,
+            ..CreateStep::default()
+        };
+        Err(Prerequisite::Local(vec![Step::Create(dir)]).into())
+    }
+}

@@ -1,0 +1,10 @@
+//! The control plane: the pool's registry, its keys, the admin commands and the status page. It
+//! reaches bricks only through [`registry::LocalBricks`].
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod admin;
+pub mod auth;
+pub mod registry;
+pub mod security;
+pub mod web;

@@ -1,0 +1,128 @@
+//! The state that exists only while a replica is primary.
+//!
+//! A [`Tenure`] begins and ends under the core's lock, together with the role. So no request finds a
+//! primary that has not yet taken over, or one with the state of an earlier tenure.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Once};
+
+use brickd_namespace::session_state::Reclaim;
+use mortar_common::ProjectId;
+use mortar_sys::{HashSet, Mutex, MutexGuard, now_ms};
+
+use super::scrub::DamagedFiles;
+use crate::Replica;
+use crate::core::{Core, Role, Succession};
+
+/// One uninterrupted period in which a replica is primary. A request in flight may outlive it.
+pub struct Tenure {
+    number: u64,
+    began_ms: u64,
+    first_turn: Once,
+    /// When the sessions were last checked for expiry.
+    pub(super) sessions_checked_ms: AtomicU64,
+    /// When this primary last checked for an outage, during which writers cannot reach it.
+    pub(super) outage_checked_ms: AtomicU64,
+    /// The projects whose files may have a write lease.
+    pub(super) buffered_projects: Mutex<HashSet<ProjectId>>,
+    pub(super) damaged: Arc<DamagedFiles>,
+}
+
+impl Tenure {
+    /// Returns the time since the takeover.
+    pub fn age_ms(&self) -> u64 {
+        now_ms().saturating_sub(self.began_ms)
+    }
+
+    /// Runs `take_over` at the first call. This is for the layer above the replica.
+    pub fn once(&self, take_over: impl FnOnce()) {
+        self.first_turn.call_once(take_over);
+    }
+}
+
+/// The replication state machine, with the tenure if its role is primary.
+pub(crate) struct RoleState {
+    core: Core,
+    tenure: Option<Arc<Tenure>>,
+}
+
+impl RoleState {
+    pub fn new(core: Core) -> Self {
+        RoleState { core, tenure: None }
+    }
+}
+
+/// The locked core. If its role has changed, unlocking it begins or ends the tenure.
+pub(crate) struct CoreGuard<'a> {
+    replica: &'a Replica,
+    state: MutexGuard<'a, RoleState>,
+}
+
+impl Deref for CoreGuard<'_> {
+    type Target = Core;
+
+    fn deref(&self) -> &Core {
+        &self.state.core
+    }
+}
+
+impl DerefMut for CoreGuard<'_> {
+    fn deref_mut(&mut self) -> &mut Core {
+        &mut self.state.core
+    }
+}
+
+impl Drop for CoreGuard<'_> {
+    fn drop(&mut self) {
+        let current = (*self.role() == Role::Primary).then(|| self.succession());
+        if current.map(|it| it.number) == self.state.tenure.as_ref().map(|it| it.number) {
+            return;
+        }
+        self.state.tenure = current.map(|it| Arc::new(self.replica.begin_tenure(it)));
+        if current.is_none() {
+            self.replica.lock_session_state().leases.clear();
+        }
+    }
+}
+
+impl Replica {
+    pub(crate) fn lock_core(&self) -> CoreGuard<'_> {
+        CoreGuard {
+            replica: self,
+            state: self.role_state.lock(),
+        }
+    }
+
+    /// Returns the current tenure, if this replica is primary.
+    pub fn tenure(&self) -> Option<Arc<Tenure>> {
+        self.role_state.lock().tenure.clone()
+    }
+
+    /// Ends the grace period of the current tenure, once it has lasted long enough.
+    pub(super) fn end_grace_period_if_due(&self) {
+        let state = self.role_state.lock();
+        let is_over = |it: &Arc<Tenure>| it.age_ms() >= self.setting.timing.reclaim_ms;
+        if state.tenure.as_ref().is_some_and(is_over) {
+            self.lock_session_state().set_reclaim(Reclaim::Over);
+        }
+    }
+
+    /// Takes over the clients' sessions and leases, and starts the grace period in which they reclaim
+    /// their opens.
+    fn begin_tenure(&self, succession: Succession) -> Tenure {
+        let (mut sessions, now_ms) = (self.lock_session_state(), now_ms());
+        sessions.start_expiry_timers(now_ms);
+        sessions.set_reclaim(Reclaim::Running);
+        self.take_over_leases(&mut sessions, succession.predecessor, now_ms);
+        Tenure {
+            number: succession.number,
+            began_ms: now_ms,
+            first_turn: Once::new(),
+            sessions_checked_ms: AtomicU64::new(now_ms),
+            outage_checked_ms: AtomicU64::new(now_ms),
+            buffered_projects: Mutex::default(),
+            damaged: Arc::default(),
+        }
+    }
+}

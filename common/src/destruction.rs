@@ -1,0 +1,79 @@
+//! The places at which Mortar frees or overwrites data that no client has asked it to remove.
+//!
+//! Each verifies its precondition directly before it acts, also in the release build. `ARCHITECTURE.md`
+//! lists the preconditions. Each also logs a debug event, by which the simulator measures its coverage.
+
+use std::fmt::Display;
+
+use crate::FsError;
+
+macro_rules! sites {
+    ($($name:ident: $data:literal,)*) => {
+        /// One row of the table in `ARCHITECTURE.md`.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum Site {
+            $(#[doc = $data] $name,)*
+        }
+
+        impl Site {
+            /// All sites, in the order of that table.
+            pub const ALL: &[Site] = &[$(Site::$name),*];
+
+            /// Returns the data that is destroyed here, in the words of that table.
+            pub fn data(self) -> &'static str {
+                match self {
+                    $(Site::$name => $data,)*
+                }
+            }
+        }
+    };
+}
+
+sites! {
+    UnlinkedFile: "an unlinked file",
+    LeakedFile: "a file that a crash has leaked",
+    PointerTarget: "the remote target of a pointer",
+    AbortedCopies: "the copies of an aborted migration",
+    MigratedOriginals: "the originals of a migration",
+    SupersededObject: "the objects of a restored set",
+    ForwardedCopy: "the copy left by a migration of release 0.2.0",
+    RefusedRenameLink: "the link that a refused rename has added",
+    RenameTarget: "the target of a delayed rename",
+    HealTarget: "files and directory entries on a heal target",
+    MergedRemoval: "objects that one side of a split-brain removed",
+    StagedCopy: "a copy that a merge has staged",
+    LinkedConflict: "a file in conflict that has several hard links",
+    DiscardedSide: "one side of a split-brain",
+    DifferingRange: "a range that differs between replicas, in a scrub or before a copy",
+    FailedReservation: "the blocks of a failed reservation",
+    BadBlock: "an unreadable block",
+    PartlyCoveredBlock: "an unreadable block that a change partly covers",
+    ClaimDirectory: "the directory of a Kubernetes claim",
+    UnusedBrick: "`.mortar` of a partly initialized brick",
+}
+
+impl Site {
+    /// Records that `subject` is destroyed. The caller has just verified the precondition.
+    pub fn record(self, subject: impl Display) {
+        tracing::debug!(site = self.data(), %subject, "freeing or overwriting data");
+    }
+
+    /// Like [`Site::record`], for a decision that was made earlier. The caller has evaluated the
+    /// precondition again, and only a bug can have made it false.
+    ///
+    /// # Errors
+    /// EIO unless the precondition `holds`. The caller must then keep the data.
+    pub fn confirm(self, holds: bool, subject: impl Display) -> Result<(), FsError> {
+        if !holds {
+            tracing::error!(
+                data = self.data(),
+                %subject,
+                "kept data that was about to be freed or overwritten, because a safety check has \
+                 failed. This is a bug: please report it with this log"
+            );
+            return Err(FsError::Io);
+        }
+        self.record(subject);
+        Ok(())
+    }
+}

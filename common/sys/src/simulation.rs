@@ -1,0 +1,51 @@
+//! The interface through which a test replaces the operating system.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use crate::net::{AsyncStream, Listener, Stream};
+
+static SIMULATOR: OnceLock<&'static dyn Simulator> = OnceLock::new();
+
+/// A connection attempt of an async task.
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn AsyncStream>>> + Send>>;
+
+/// A simulated operating system. Each call concerns the simulated process of the calling thread.
+pub trait Simulator: Sync {
+    /// May run other threads before it returns.
+    fn preempt(&self);
+    /// Implements [`crate::since_boot`].
+    fn since_boot(&self) -> Duration;
+    /// Implements [`crate::file_clock`].
+    fn file_clock(&self) -> Duration;
+    /// Replaces the times that the real kernel has stamped on a file.
+    fn file_times(&self, real: crate::FileTimes) -> crate::FileTimes;
+    /// Implements [`crate::status_of_thread`].
+    fn status_of_thread(&self, thread: u32) -> io::Result<String>;
+    /// Implements [`crate::net::listen`].
+    fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>>;
+    /// Implements [`crate::net::TcpStream::connect`].
+    fn connect(&self, to: SocketAddr, timeout: Duration) -> io::Result<Box<dyn Stream>>;
+    /// Implements [`crate::net::connect_async`].
+    fn connect_async(&self, to: SocketAddr, timeout: Option<Duration>) -> Connecting;
+}
+
+/// Replaces the operating system for the rest of this process. Only the first call has an effect.
+pub fn install(simulator: &'static dyn Simulator) {
+    SIMULATOR.get_or_init(|| simulator);
+}
+
+#[inline]
+pub(crate) fn simulator() -> Option<&'static dyn Simulator> {
+    SIMULATOR.get().copied()
+}
+
+#[inline]
+pub(crate) fn preemption_point() {
+    if let Some(simulator) = simulator() {
+        simulator.preempt();
+    }
+}

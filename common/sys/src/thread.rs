@@ -1,0 +1,64 @@
+//! Threads and async runtimes.
+
+use std::io;
+use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
+
+use crate::simulation::simulator;
+
+/// Starts a thread. Fails if the host is out of threads or memory.
+pub fn spawn<T: Send + 'static>(
+    name: &str,
+    body: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    Builder::new().name(name.to_owned()).spawn(body)
+}
+
+/// Like [`spawn`], for threads that exist in large numbers.
+pub fn spawn_with_stack<T: Send + 'static>(
+    name: &str,
+    stack_bytes: usize,
+    body: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    let thread = Builder::new().name(name.to_owned());
+    thread.stack_size(stack_bytes).spawn(body)
+}
+
+/// Like [`spawn`], for a thread that ends with `scope`.
+pub fn spawn_scoped<'scope, T: Send + 'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    name: &str,
+    body: impl FnOnce() -> T + Send + 'scope,
+) -> io::Result<ScopedJoinHandle<'scope, T>> {
+    let thread = Builder::new().name(name.to_owned());
+    thread.spawn_scoped(scope, body)
+}
+
+/// Blocks this thread for at least `duration`.
+pub fn sleep(duration: Duration) {
+    std::thread::sleep(duration);
+}
+
+/// Creates a runtime with `workers` threads. With none, its tasks run only inside `block_on`.
+pub fn runtime(name: &str, workers: usize) -> io::Result<Runtime> {
+    let mut builder = match workers {
+        0 => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    // With an I/O driver, an idle runtime would block in the kernel instead of in the simulator.
+    if simulator().is_none() {
+        builder.enable_io();
+    }
+    let builder = builder.worker_threads(workers.max(1)).thread_name(name);
+    builder.enable_time().build()
+}
+
+/// Returns `/proc/THREAD/status` of a thread of any process.
+pub fn status_of_thread(thread: u32) -> io::Result<String> {
+    match simulator() {
+        Some(simulator) => simulator.status_of_thread(thread),
+        None => std::fs::read_to_string(format!("/proc/{thread}/status")),
+    }
+}

@@ -1,0 +1,280 @@
+//! What the kernel has under each name. This is plain data without synchronization or clock.
+//!
+//! | record | its use |
+//! |---|---|
+//! | the gfid last seen under a name | An unlink or rename names the expected object without a lookup. |
+//! | the names of each file | With a long `entry-timeout`, they are looked up again before the file is used. |
+//! | the location of each directory | Paths are rebuilt from them, and moves by other mounts are detected. |
+//!
+//! Which dentries a lease covers is recorded with that lease, because a recall must see both at once.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use mortar_common::Gfid;
+use mortar_common::placement::name_hash;
+use mortar_sys::HashMap;
+
+use super::NodeId;
+
+/// Maximum number of remembered gfids, 40 bytes each. The oldest is evicted first.
+const GFIDS_MAX: usize = 65_536;
+/// Time after a lookup during which the bricks themselves detect a stale dentry.
+const BRICK_DETECTION_WINDOW: Duration = Duration::from_secs(1);
+
+/// A directory, and a name in it.
+pub type Name = (Gfid, Box<[u8]>);
+
+/// A name in a directory that the kernel knows.
+#[derive(Clone, Copy, Debug)]
+pub struct Place<'a> {
+    /// The directory's node id.
+    pub node: NodeId,
+    /// The directory's gfid.
+    pub parent: Gfid,
+    /// The name in it.
+    pub name: &'a [u8],
+}
+
+/// Where the kernel has the one dentry of a directory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DirLocation {
+    /// The parent directory.
+    pub parent: NodeId,
+    /// The name in the parent directory.
+    pub name: Box<[u8]>,
+}
+
+impl From<Place<'_>> for DirLocation {
+    fn from(Place { node, name, .. }: Place<'_>) -> Self {
+        let (parent, name) = (node, name.into());
+        DirLocation { parent, name }
+    }
+}
+
+/// One name of a rename, with the object that it had, if that is known.
+pub type Renamed<'a> = (Place<'a>, Option<(Gfid, NodeId)>);
+
+/// The names of one mount. The records of an inode end when the kernel forgets it.
+#[derive(Debug, Default)]
+pub struct KernelNames {
+    entry_timeout: Duration,
+    gfids: HashMap<u64, Gfid>,
+    gfid_order: VecDeque<u64>,
+    files: HashMap<Name, NodeId>,
+    names_of_files: HashMap<NodeId, HashMap<Name, Times>>,
+    directories: HashMap<NodeId, DirLocation>,
+    /// Directories that another mount has moved, with the old location that the kernel may still have.
+    displaced: HashMap<NodeId, DirLocation>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Times {
+    returned: Instant,
+    verified: Instant,
+}
+
+impl KernelNames {
+    /// Creates the table for a mount whose kernel keeps a dentry for `entry_timeout`.
+    pub fn new(entry_timeout: Duration) -> Self {
+        KernelNames {
+            entry_timeout,
+            ..Default::default()
+        }
+    }
+
+    /// Returns the gfid last seen under a name. It may be stale or belong to a colliding name, so the
+    /// brick may reject it.
+    pub fn gfid(&self, parent: Gfid, name: &[u8]) -> Option<Gfid> {
+        self.gfids.get(&name_hash(parent, name)).copied()
+    }
+
+    /// Records the gfid under a name, or that it is unknown.
+    pub fn set_gfid(&mut self, parent: Gfid, name: &[u8], gfid: Option<Gfid>) {
+        let key = name_hash(parent, name);
+        let Some(gfid) = gfid else {
+            self.gfids.remove(&key);
+            return;
+        };
+        if self.gfids.insert(key, gfid).is_none() {
+            self.gfid_order.push_back(key);
+            if self.gfid_order.len() > GFIDS_MAX
+                && let Some(oldest) = self.gfid_order.pop_front()
+            {
+                self.gfids.remove(&oldest);
+            }
+        }
+    }
+
+    /// Records that the kernel gets a dentry for a non-directory.
+    pub fn add_file(&mut self, place: Place<'_>, gfid: Gfid, node: NodeId, now: Instant) {
+        self.set_gfid(place.parent, place.name, Some(gfid));
+        self.take_file(place);
+        self.put_file(place, node, now);
+    }
+
+    /// Records that the kernel gets a dentry for a directory. Returns its previous location, if that had
+    /// another parent.
+    pub fn add_directory(
+        &mut self,
+        place: Place<'_>,
+        gfid: Gfid,
+        node: NodeId,
+    ) -> Option<DirLocation> {
+        self.set_gfid(place.parent, place.name, Some(gfid));
+        self.take_file(place);
+        let known = self.directories.insert(node, place.into());
+        known.filter(|it| it.parent != place.node)
+    }
+
+    /// Records that a name does not exist.
+    pub fn remove(&mut self, place: Place<'_>) {
+        self.set_gfid(place.parent, place.name, None);
+        self.take_file(place);
+    }
+
+    /// Records that the kernel moves each dentry in `moves` to the place beside it. An exchange has two.
+    pub fn rename(&mut self, moves: &[(Renamed<'_>, Place<'_>)], now: Instant) {
+        let files = Vec::from_iter(moves.iter().map(|((from, _), _)| {
+            self.set_gfid(from.parent, from.name, None);
+            self.take_file(*from)
+        }));
+        for (&((_, object), to), file) in moves.iter().zip(files) {
+            self.set_gfid(to.parent, to.name, object.map(|it| it.0));
+            self.take_file(to);
+            file.into_iter().for_each(|it| self.put_file(to, it, now));
+            if let Some(location) = object.and_then(|it| self.directories.get_mut(&it.1)) {
+                *location = to.into();
+            }
+        }
+    }
+
+    /// Drops the records of an inode that the kernel has forgotten.
+    pub fn forget(&mut self, node: NodeId) {
+        self.directories.remove(&node);
+        self.displaced.remove(&node);
+        for name in self.names_of_files.remove(&node).unwrap_or_default().keys() {
+            self.files.remove(name);
+        }
+    }
+
+    /// Returns where the kernel has `directory`. The mount's root has no location.
+    pub fn location(&self, directory: NodeId) -> Option<DirLocation> {
+        self.directories.get(&directory).cloned()
+    }
+
+    /// Records that the kernel may still have the moved `directory` at its `old` location.
+    pub fn mark_displaced(&mut self, directory: NodeId, old: DirLocation) {
+        self.displaced.insert(directory, old);
+    }
+
+    /// Removes and returns the record of [`KernelNames::mark_displaced`].
+    pub fn take_displaced(&mut self, directory: NodeId) -> Option<DirLocation> {
+        self.displaced.remove(&directory)
+    }
+
+    /// Returns the names of `file` that the kernel may still use, but whose removal by another mount
+    /// the bricks no longer detect.
+    pub fn unverified_names(&self, file: NodeId, now: Instant) -> impl Iterator<Item = &Name> {
+        let names = self.names_of_files.get(&file).into_iter().flatten();
+        names
+            .filter(move |(_, it)| now > it.verified + BRICK_DETECTION_WINDOW)
+            .filter(move |(_, it)| now - it.returned < self.entry_timeout + BRICK_DETECTION_WINDOW)
+            .map(|it| it.0)
+    }
+
+    /// Records that `name` still referred to `file` at the time `at`.
+    pub fn mark_verified(&mut self, file: NodeId, name: &Name, at: Instant) {
+        if let Some(times) = self
+            .names_of_files
+            .get_mut(&file)
+            .and_then(|it| it.get_mut(name))
+        {
+            times.verified = at;
+        }
+    }
+
+    fn put_file(&mut self, place: Place<'_>, node: NodeId, now: Instant) {
+        if self.entry_timeout > BRICK_DETECTION_WINDOW {
+            let name: Name = (place.parent, place.name.into());
+            let times = Times {
+                returned: now,
+                verified: now,
+            };
+            self.names_of_files
+                .entry(node)
+                .or_default()
+                .insert(name.clone(), times);
+            self.files.insert(name, node);
+        }
+    }
+
+    fn take_file(&mut self, place: Place<'_>) -> Option<NodeId> {
+        let name = (!self.files.is_empty()).then(|| (place.parent, place.name.into()))?;
+        let node = self.files.remove(&name)?;
+        self.names_of_files.get_mut(&node)?.remove(&name);
+        Some(node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(number: u64) -> (Gfid, NodeId) {
+        (Gfid { hi: 9, lo: number }, NodeId(number))
+    }
+
+    fn place(directory: u64, name: &[u8]) -> Place<'_> {
+        let (parent, node) = object(directory);
+        Place { node, parent, name }
+    }
+
+    #[test]
+    fn only_the_latest_gfids_are_kept() {
+        let mut names = KernelNames::default();
+        for number in 0..=GFIDS_MAX as u64 {
+            names.set_gfid(Gfid::ROOT, &number.to_le_bytes(), Some(object(number).0));
+        }
+        assert_eq!(names.gfid(Gfid::ROOT, &0u64.to_le_bytes()), None);
+        assert_eq!(
+            names.gfid(Gfid::ROOT, &1u64.to_le_bytes()),
+            Some(object(1).0)
+        );
+    }
+
+    #[test]
+    fn only_a_move_by_another_mount_displaces_a_directory() {
+        let (mut names, (gfid, node)) = (KernelNames::default(), object(7));
+        assert_eq!(names.add_directory(place(1, b"x"), gfid, node), None);
+        assert_eq!(names.add_directory(place(1, b"y"), gfid, node), None);
+        assert_eq!(
+            names.add_directory(place(2, b"x"), gfid, node),
+            Some(place(1, b"y").into())
+        );
+        names.rename(
+            &[((place(2, b"x"), Some((gfid, node))), place(1, b"z"))],
+            Instant::now(),
+        );
+        assert_eq!(names.add_directory(place(1, b"z"), gfid, node), None);
+        names.forget(node);
+        assert_eq!(names.location(node), None);
+    }
+
+    #[test]
+    fn an_exchange_swaps_every_record() {
+        let (mut names, now) = (KernelNames::new(Duration::from_secs(60)), Instant::now());
+        let (a, b, file, directory) = (place(1, b"a"), place(2, b"b"), object(7), object(8));
+        names.add_file(a, file.0, file.1, now);
+        names.add_directory(b, directory.0, directory.1);
+        names.rename(&[((a, Some(file)), b), ((b, Some(directory)), a)], now);
+        assert_eq!(names.gfid(a.parent, a.name), Some(directory.0));
+        assert_eq!(names.gfid(b.parent, b.name), Some(file.0));
+        assert_eq!(names.location(directory.1), Some(a.into()));
+        let unverified = |seconds| {
+            Vec::from_iter(names.unverified_names(file.1, now + Duration::from_secs(seconds)))
+        };
+        assert_eq!(unverified(2), [&(b.parent, b.name.into())]);
+        assert!(unverified(0).is_empty() && unverified(62).is_empty());
+    }
+}

@@ -1,0 +1,343 @@
+//! Recognizes the kernel's retry of a system call that has failed with ESTALE.
+//!
+//! On ESTALE the kernel resolves the whole path again, and retries once. A second ESTALE reaches the
+//! application. FUSE does not mark the retry, so it is inferred from the calling thread's requests.
+//!
+//! If another mount keeps replacing a file, the new file may be unlinked before the retry uses it. But
+//! the retry's lookup was part of the system call, so its result is valid. That lookup therefore holds
+//! the file open (`lookup.rs`).
+//!
+//! An eviction drops that open. The retry then fails with EIO, like other operations that are in flight
+//! during an eviction. So does the kernel's permission check of a file that it has just created, because
+//! ESTALE would make it create the file again. Evictions are counted, not timed: a frozen client can
+//! resume after any delay.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use mortar_common::FsError;
+use mortar_sys::{HashMap, Mutex};
+
+use crate::cache::{DirLocation, NodeId};
+
+/// Time within which the kernel's retry is expected. A later request belongs to another system call.
+const RETRY_WINDOW: Duration = Duration::from_millis(500);
+/// Time within which the retry is expected to use the inode that it has looked up. It first needs
+/// the inode's lock. Each holder may wait for a recall, and so for another mount's kernel timeout.
+pub const USE_WINDOW: Duration = Duration::from_secs(3);
+/// How long a retry may wait for a lookup, as during a failover.
+const LOOKUP_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of tracked threads. The retry of any further thread is treated as a first attempt.
+const THREADS_MAX: usize = 1024;
+/// Maximum number of lookups recorded per thread. Both paths of a link may be long.
+const LOOKUPS_MAX: usize = 64;
+
+/// Why a system call has failed with ESTALE.
+#[derive(Clone, Copy, Debug)]
+pub enum Cause {
+    /// It reached a file through a stale dentry.
+    StaleFile,
+    /// Another mount has replaced one of the names of a rename.
+    ReplacedName,
+    /// Another mount has deleted its directory.
+    DeletedDirectory,
+}
+
+/// The threads of one mount that may be retrying.
+#[derive(Debug, Default)]
+pub struct SyscallRetries {
+    threads: Mutex<HashMap<u32, Syscall>>,
+    /// The size of `threads`, to skip the lock while it is empty.
+    len: AtomicUsize,
+    session_losses: AtomicU64,
+}
+
+/// What is known about the current system call of one thread.
+#[derive(Debug, Default)]
+pub struct Syscall {
+    /// Indexed by [`Cause`].
+    retries: [Option<Retry>; 3],
+    progress: Option<Progress>,
+    /// The old location of a directory that a lookup has found moved, and when.
+    moved_directory: Option<(DirLocation, Instant)>,
+}
+
+#[derive(Debug)]
+struct Retry {
+    /// The time of the ESTALE, or of the latest lookup.
+    last: Instant,
+    /// The inodes that the lookups have found, newest first.
+    found: VecDeque<NodeId>,
+    /// The entry that the last lookup did not find. The kernel had it cached, so it looks it up again.
+    absent: Option<(NodeId, Box<[u8]>)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Progress {
+    /// It has got ESTALE. Holds the number of lost sessions then, or before its last successful lookup.
+    Retrying(u64),
+    /// It has created and opened this file.
+    Created(NodeId),
+}
+
+impl SyscallRetries {
+    /// Counts the loss of a session. Must be called before its replacement serves requests.
+    pub fn session_lost(&self) {
+        self.session_losses.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Returns the number of sessions that this mount has lost.
+    pub fn session_losses(&self) -> u64 {
+        self.session_losses.load(Ordering::SeqCst)
+    }
+
+    /// Calls `update` with the record of `thread`, which may be new, and the time.
+    pub fn record<T>(&self, thread: u32, update: impl FnOnce(&mut Syscall, Instant) -> T) -> T {
+        let (mut threads, now) = (self.threads.lock(), mortar_sys::now());
+        let mut syscall = threads.remove(&thread).unwrap_or_default();
+        let result = update(&mut syscall, now);
+        if !syscall.is_empty() {
+            if threads.len() == THREADS_MAX {
+                threads.retain(|_, it| {
+                    it.retries
+                        .iter()
+                        .flatten()
+                        .any(|it| now < it.last + LOOKUP_WAIT_MAX)
+                });
+            }
+            if threads.len() < THREADS_MAX {
+                threads.insert(thread, syscall);
+            }
+        }
+        self.len.store(threads.len(), Ordering::Relaxed);
+        result
+    }
+
+    /// Like [`SyscallRetries::record`], for an `update` that does nothing with an empty record.
+    pub fn with<T: Default>(
+        &self,
+        thread: u32,
+        update: impl FnOnce(&mut Syscall, Instant) -> T,
+    ) -> T {
+        match self.len.load(Ordering::Relaxed) {
+            0 => T::default(),
+            _ => self.record(thread, update),
+        }
+    }
+
+    /// Records that a request of `thread` fails with ESTALE.
+    pub fn record_estale(&self, thread: u32, cause: Cause) {
+        self.record(thread, |it, now| it.begin_retry(cause, now));
+    }
+
+    /// Returns whether the request of `thread` may belong to a retry, at most once for each ESTALE.
+    pub fn take_estale(&self, thread: u32, cause: Cause) -> bool {
+        self.with(thread, |it, now| it.take_retry(cause, now).is_some())
+    }
+
+    /// See [`Syscall::take_retry_of`].
+    pub fn take_retry_of(&self, thread: u32, file: NodeId) -> bool {
+        self.with(thread, |it, now| it.take_retry_of(file, now))
+    }
+
+    /// Runs the blocking `request`. Its duration does not count towards the time in which the retry of
+    /// `thread` is expected.
+    pub fn while_blocked<T>(&self, thread: u32, request: impl FnOnce() -> T) -> T {
+        let began = self.with(thread, |it, now| it.is_retrying(now).then_some(now));
+        let reply = request();
+        began.inspect(|began| self.with(thread, |it, now| it.skip_time(*began, now)));
+        reply
+    }
+}
+
+impl Syscall {
+    fn is_empty(&self) -> bool {
+        self.retries.iter().all(Option::is_none)
+            && self.progress.is_none()
+            && self.moved_directory.is_none()
+    }
+
+    fn begin_retry(&mut self, cause: Cause, last: Instant) {
+        let (found, absent) = Default::default();
+        self.retries[cause as usize] = Some(Retry {
+            last,
+            found,
+            absent,
+        });
+    }
+
+    fn take_retry(&mut self, cause: Cause, now: Instant) -> Option<Retry> {
+        self.retries[cause as usize]
+            .take()
+            .filter(|it| match it.found.is_empty() {
+                true => now < it.last + RETRY_WINDOW,
+                false => now < it.last + USE_WINDOW,
+            })
+    }
+
+    fn file_retry(&mut self) -> &mut Option<Retry> {
+        &mut self.retries[Cause::StaleFile as usize]
+    }
+
+    /// Returns whether the kernel may be resolving the path of a stale file again.
+    pub fn is_retrying(&mut self, now: Instant) -> bool {
+        self.file_retry()
+            .as_ref()
+            .is_some_and(|it| now < it.last + RETRY_WINDOW)
+    }
+
+    fn skip_time(&mut self, began: Instant, now: Instant) {
+        if let Some(retry) = self.file_retry() {
+            retry.last = now.min(retry.last + (now - began));
+        }
+    }
+
+    /// Records a lookup of `name` in `parent`. A failed lookup of another name has ended the system call.
+    pub fn record_lookup(
+        &mut self,
+        (parent, name): (NodeId, &[u8]),
+        found: Option<NodeId>,
+        now: Instant,
+    ) {
+        self.file_retry().take_if(|it| {
+            now >= it.last + LOOKUP_WAIT_MAX
+                || it
+                    .absent
+                    .take()
+                    .is_some_and(|it| (it.0, &*it.1) != (parent, name))
+        });
+        let Some(retry) = self.file_retry() else {
+            return;
+        };
+        retry.last = now;
+        match found {
+            Some(node) => {
+                retry.found.truncate(LOOKUPS_MAX - 1);
+                retry.found.push_front(node);
+            }
+            None => retry.absent = Some((parent, name.into())),
+        }
+    }
+
+    /// Ends a retry, and returns whether it has just resolved a path to `file`. Such an access needs no
+    /// check for a stale dentry. A retry without any lookup, as through `/proc/self/fd`, also qualifies.
+    fn take_retry_of(&mut self, file: NodeId, now: Instant) -> bool {
+        self.take_retry(Cause::StaleFile, now)
+            .is_some_and(|it| it.absent.is_none() && it.found.front().is_none_or(|it| *it == file))
+    }
+
+    /// The same for link(2). It resolves two paths, so any of its lookups may have found `file`.
+    pub fn take_link_retry_of(&mut self, file: NodeId, now: Instant) -> bool {
+        self.take_retry(Cause::StaleFile, now)
+            .is_some_and(|it| it.found.contains(&file))
+    }
+
+    /// Records that a lookup has found a directory moved from its `old` location.
+    pub fn record_moved_directory(&mut self, old: DirLocation, now: Instant) {
+        self.moved_directory = Some((old, now));
+    }
+
+    /// Returns that old location to the next lookup, if it belongs to the retry.
+    pub fn take_moved_directory(&mut self, now: Instant) -> Option<DirLocation> {
+        self.moved_directory
+            .take()
+            .filter(|it| now < it.1 + RETRY_WINDOW)
+            .map(|it| it.0)
+    }
+
+    /// Returns the error for a path operation whose `file` is gone: ESTALE, or EIO if a retry is unsafe.
+    pub fn error_for_missing(&mut self, file: NodeId, session_losses: u64) -> FsError {
+        match self.progress.take() {
+            Some(Progress::Retrying(then)) if then != session_losses => FsError::Io,
+            Some(Progress::Created(created)) if created == file => FsError::Io,
+            Some(Progress::Retrying(_) | Progress::Created(_)) | None => {
+                self.progress = Some(Progress::Retrying(session_losses));
+                FsError::Stale
+            }
+        }
+    }
+
+    /// Records that the system call has created and opened `file`.
+    pub fn created(&mut self, file: NodeId) {
+        self.progress = Some(Progress::Created(file));
+    }
+
+    /// Records a successful lookup, which began when `session_losses` sessions had been lost.
+    pub fn looked_up(&mut self, session_losses: u64) {
+        let is_retrying = matches!(self.progress, Some(Progress::Retrying(_)));
+        self.progress = is_retrying.then_some(Progress::Retrying(session_losses));
+    }
+
+    /// Records that the system call has resolved its path.
+    pub fn resolved(&mut self) {
+        self.progress = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: NodeId = NodeId(7);
+    const NEW: NodeId = NodeId(8);
+
+    /// Returns a retry that has made `lookups`, all at the time `at`.
+    fn retry(lookups: &[(&str, Option<NodeId>)], at: Instant) -> Syscall {
+        let mut syscall = Syscall::default();
+        syscall.begin_retry(Cause::StaleFile, at);
+        for (name, found) in lookups {
+            syscall.record_lookup((NodeId::ROOT, name.as_bytes()), *found, at);
+        }
+        syscall
+    }
+
+    #[test]
+    fn a_retry_matches_only_its_own_lookup() {
+        let now = Instant::now();
+        let matches = |lookups| retry(lookups, now).take_retry_of(NEW, now);
+        assert!(matches(&[]), "opened without a lookup");
+        assert!(matches(&[("a", None), ("a", None), ("a", Some(NEW))]));
+        assert!(!matches(&[("a", Some(OLD))]));
+        assert!(!matches(&[("a", None)]), "the open ended with ENOENT");
+        assert!(!matches(&[("a", None), ("b", Some(NEW))]), "another open");
+        let mut link = retry(&[("a", Some(NEW)), ("b", Some(OLD)), ("c", None)], now);
+        assert!(link.take_link_retry_of(NEW, now));
+        assert!(!link.take_link_retry_of(NEW, now), "a third attempt");
+    }
+
+    #[test]
+    fn a_retry_survives_waits_for_the_volume_and_for_the_inode_lock() {
+        let began = Instant::now();
+        let later = began + RETRY_WINDOW * 2;
+        assert!(!retry(&[], began).take_retry_of(NEW, later));
+        assert!(retry(&[("a", Some(NEW))], began).take_retry_of(NEW, later));
+        assert!(!retry(&[("a", Some(NEW))], began).take_retry_of(NEW, began + USE_WINDOW));
+        let (mut slow_lookup, mut slow_check) = (retry(&[], began), retry(&[], began));
+        slow_lookup.record_lookup((NodeId::ROOT, b"a"), Some(NEW), later);
+        slow_check.skip_time(began, later);
+        assert!(slow_lookup.take_retry_of(NEW, later) && slow_check.take_retry_of(NEW, later));
+    }
+
+    #[test]
+    fn only_a_retry_that_spans_a_session_loss_returns_eio() {
+        let second_error = |between: fn(&mut Syscall)| {
+            let mut syscall = Syscall::default();
+            assert_eq!(syscall.error_for_missing(OLD, 0), FsError::Stale);
+            between(&mut syscall);
+            syscall.error_for_missing(OLD, 1)
+        };
+        assert_eq!(second_error(|it| it.looked_up(0)), FsError::Io);
+        assert_eq!(second_error(|it| it.looked_up(1)), FsError::Stale);
+        assert_eq!(second_error(Syscall::resolved), FsError::Stale);
+    }
+
+    #[test]
+    fn threads_are_separate_and_bounded() {
+        let retries = SyscallRetries::default();
+        (0..2 * THREADS_MAX as u32).for_each(|it| retries.record_estale(it, Cause::ReplacedName));
+        assert_eq!(retries.threads.lock().len(), THREADS_MAX);
+        assert!(!retries.take_estale(u32::MAX, Cause::ReplacedName));
+        assert!(!retries.take_estale(1, Cause::StaleFile));
+    }
+}

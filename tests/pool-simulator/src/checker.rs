@@ -1,0 +1,130 @@
+//! Holds a history to `docs/promises.md` and `docs/two-mounts.md`.
+//!
+//! The workloads expect a local disk, and report each difference. It is a violation unless a fault was
+//! active for which those pages allow it.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use mortar_common::FsError;
+
+use crate::kernel::Failed;
+use crate::os::Host;
+use crate::os::scheduler::now;
+
+/// A documented exception to the guarantees.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Excuse {
+    /// A replica may be out of sync. That alone excuses nothing.
+    Degraded,
+    /// The client may lose its sessions or its buffered writes. Its calls may fail, and may have an effect.
+    Eviction(Host),
+    /// The client may see old names and attributes.
+    Stall(Host),
+    /// Changes that were not synced may be lost.
+    UnsyncedLoss,
+    /// A brick is being replaced, and so leaves its set.
+    Replacement,
+    NoSpace,
+    WrongTimes,
+}
+
+impl Excuse {
+    /// How long the exception outlasts its fault.
+    fn aftermath(self) -> Duration {
+        Duration::from_secs(match self {
+            Excuse::Degraded | Excuse::UnsyncedLoss => 0,
+            Excuse::Stall(_) => 1,
+            Excuse::Eviction(_) | Excuse::Replacement | Excuse::NoSpace | Excuse::WrongTimes => 5,
+        })
+    }
+}
+
+/// A difference from a local disk.
+#[derive(Debug)]
+pub enum Anomaly {
+    Failed(Failed),
+    /// A call has returned something that contradicts earlier calls.
+    Wrong(String),
+}
+
+impl From<Failed> for Anomaly {
+    fn from(failed: Failed) -> Self {
+        Anomaly::Failed(failed)
+    }
+}
+
+/// Returns [`Anomaly::Wrong`] from the function, unless the condition holds.
+macro_rules! ensure {
+    ($condition:expr, $($message:tt)+) => {
+        if !$condition {
+            return Err($crate::checker::Anomaly::Wrong(format!($($message)+)));
+        }
+    };
+}
+pub(crate) use ensure;
+
+#[derive(Default)]
+pub struct Checker {
+    /// For each excuse, the number of its active faults and the time at which it last ran out.
+    excuses: Mutex<BTreeMap<Excuse, (usize, Duration)>>,
+}
+
+/// Keeps an excuse in force.
+pub struct ExcuseGuard<'a>(&'a Checker, Excuse);
+
+impl Drop for ExcuseGuard<'_> {
+    fn drop(&mut self) {
+        let mut excuses = self.0.excuses.lock().unwrap();
+        let (active, until) = excuses.entry(self.1).or_default();
+        (*active, *until) = (*active - 1, now() + self.1.aftermath());
+    }
+}
+
+impl Checker {
+    pub fn excuse(&self, excuse: Excuse) -> ExcuseGuard<'_> {
+        self.excuses.lock().unwrap().entry(excuse).or_default().0 += 1;
+        ExcuseGuard(self, excuse)
+    }
+
+    pub fn applies(&self, excuse: Excuse) -> bool {
+        self.applied_since(excuse, now())
+    }
+
+    /// Returns whether `excuse` was in force at any time since `since`.
+    pub fn applied_since(&self, excuse: Excuse, since: Duration) -> bool {
+        let excuses = self.excuses.lock().unwrap();
+        excuses
+            .get(&excuse)
+            .is_some_and(|(active, until)| *active > 0 || since < *until)
+    }
+
+    /// Panics unless `anomaly` is allowed for data that has been synced.
+    pub fn judge_durable(&self, anomaly: &Anomaly) {
+        let is_allowed = match anomaly {
+            Anomaly::Failed(Failed {
+                error, host, since, ..
+            }) => match error {
+                FsError::Io | FsError::Stale => self.applied_since(Excuse::Eviction(*host), *since),
+                FsError::NoSpace => self.applied_since(Excuse::NoSpace, *since),
+                _ => false,
+            },
+            Anomaly::Wrong(_) => false,
+        };
+        match anomaly {
+            _ if is_allowed => tracing::info!("allowed: {anomaly:?}"),
+            Anomaly::Failed(Failed {
+                call, error, host, ..
+            }) => panic!("{call} on {host:?} failed: {error:?}"),
+            Anomaly::Wrong(what) => panic!("{what}"),
+        }
+    }
+
+    /// Panics unless `anomaly` is allowed for data that was written since `since` without fsync.
+    pub fn judge(&self, anomaly: &Anomaly, since: Duration) {
+        if !self.applied_since(Excuse::UnsyncedLoss, since) {
+            self.judge_durable(anomaly);
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Injects faults, and tells the checker what each one excuses.
+
+use std::time::Duration;
+
+use crate::checker::Excuse;
+use crate::os::Host;
+use crate::os::disk::{Backup, Disk};
+use crate::os::network::{Cut, while_congested};
+use crate::os::scheduler::{set_clock_error, sleep};
+use crate::plan::{CLIENTS, PEERS};
+use crate::random::Random;
+use crate::world::World;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Fault {
+    Server(Host, ServerFault),
+    /// All peers lose power at once.
+    Blackout,
+    /// The bricks of a host are copied, and later replaced by the copies, while their partners are healthy.
+    Restore(Host),
+    /// A client can reach no peer.
+    CutClient(Host),
+    /// A client cannot reach one peer.
+    CutClientFrom(Host, Host),
+    FreezeClient(Host),
+    /// Some packets of a client are late.
+    Congestion(Host),
+    /// The time of day on a host is wrong by this many seconds.
+    WrongClock(Host, i64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum ServerFault {
+    Stop,
+    Kill,
+    Freeze,
+    PowerLoss,
+    /// Cut off from peers and clients.
+    Isolate,
+    /// Cut off from the other peers only.
+    CutFromPeers,
+    /// Its packets to one peer are lost.
+    CutTo(Host),
+    /// Another program leaves this many bytes free.
+    FullDisk(u64),
+}
+
+pub fn both_ways(host: Host, others: &[Host]) -> Cut {
+    Cut::new(
+        others
+            .iter()
+            .flat_map(|other| [(host, *other), (*other, host)]),
+    )
+}
+
+pub fn isolate(host: Host) -> Cut {
+    both_ways(host, &[PEERS, CLIENTS].concat())
+}
+
+impl Fault {
+    pub const KINDS: usize = 15;
+
+    pub fn draw(kind: usize, random: &mut Random) -> Fault {
+        let (peer, client) = (random.pick(&PEERS), random.pick(&CLIENTS));
+        let server_fault = match kind {
+            0 => ServerFault::Stop,
+            1 => ServerFault::Kill,
+            2 => ServerFault::Freeze,
+            3 => ServerFault::PowerLoss,
+            4 => ServerFault::Isolate,
+            5 => ServerFault::CutFromPeers,
+            6 => ServerFault::CutTo(PEERS[(peer.0 + 1 + random.below(2)) % PEERS.len()]),
+            7 => ServerFault::FullDisk(random.pick(&[0, 200 << 20, 257 << 20])),
+            8 => return Fault::Blackout,
+            9 => return Fault::CutClient(client),
+            10 => return Fault::CutClientFrom(client, peer),
+            11 => return Fault::FreezeClient(client),
+            12 => return Fault::Restore(peer),
+            13 => return Fault::Congestion(client),
+            _ => {
+                return Fault::WrongClock(
+                    random.pick(&[peer, client]),
+                    random.pick(&[-86_400, -30, 30, 86_400]),
+                );
+            }
+        };
+        Fault::Server(peer, server_fault)
+    }
+
+    /// Injects the fault for the time `lasts`, and waits until the pool has recovered. A host has one
+    /// fault at a time.
+    pub fn run(self, world: &World, lasts: Duration) {
+        let checker = &world.checker;
+        let hosts = match self {
+            Fault::Server(host, _) | Fault::FreezeClient(host) | Fault::WrongClock(host, _) => {
+                vec![host]
+            }
+            Fault::Blackout | Fault::Restore(_) => PEERS.to_vec(),
+            Fault::CutClient(_) | Fault::CutClientFrom(..) | Fault::Congestion(_) => Vec::new(),
+        };
+        let turn = Vec::from_iter(hosts.iter().map(|it| world.fault_turns[it.0].lock()));
+        tracing::info!("fault: {self:?} for {lasts:?}");
+        let mut excuses = Vec::new();
+        match self {
+            Fault::Server(host, fault) => {
+                if checker.applies(Excuse::Degraded) {
+                    excuses.extend(CLIENTS.map(|it| checker.excuse(Excuse::Eviction(it))));
+                    excuses.extend(
+                        (fault == ServerFault::PowerLoss)
+                            .then(|| checker.excuse(Excuse::UnsyncedLoss)),
+                    );
+                }
+                excuses.push(checker.excuse(Excuse::Degraded));
+                excuses.extend(
+                    matches!(fault, ServerFault::FullDisk(_))
+                        .then(|| checker.excuse(Excuse::NoSpace)),
+                );
+                fault.run(world, host, lasts);
+            }
+            Fault::Blackout => {
+                excuses
+                    .extend([Excuse::Degraded, Excuse::UnsyncedLoss].map(|it| checker.excuse(it)));
+                excuses.extend(CLIENTS.map(|it| checker.excuse(Excuse::Eviction(it))));
+                let cuts = PEERS.map(isolate);
+                PEERS.iter().for_each(|it| world.pool.power_off(*it));
+                sleep(lasts);
+                drop(cuts);
+                PEERS.iter().for_each(|it| world.pool.start(*it));
+            }
+            Fault::Restore(host) => {
+                world.pool.wait_healed();
+                let _degraded = checker.excuse(Excuse::Degraded);
+                let pool = &world.pool;
+                let back_up = || Vec::from_iter(Disk(host).bricks().into_iter().map(Backup::of));
+                let backups = pool.while_stopped(&[host], back_up);
+                sleep(lasts + Duration::from_secs(1));
+                pool.wait_healed();
+                pool.while_stopped(&[host], || backups.into_iter().for_each(Backup::restore));
+                sleep(Duration::from_secs(1));
+                pool.wait_healed();
+            }
+            Fault::CutClient(client) => {
+                excuses.push(checker.excuse(Excuse::Eviction(client)));
+                hold(isolate(client), lasts);
+            }
+            Fault::CutClientFrom(client, peer) => {
+                excuses.push(checker.excuse(Excuse::Eviction(client)));
+                hold(both_ways(client, &[peer]), lasts);
+            }
+            Fault::Congestion(client) => {
+                excuses.push(checker.excuse(Excuse::Eviction(client)));
+                while_congested(client, || sleep(lasts));
+            }
+            Fault::FreezeClient(client) => {
+                excuses.extend(
+                    [Excuse::Eviction(client), Excuse::Stall(client)].map(|it| checker.excuse(it)),
+                );
+                let process = world.mount_on(client).process;
+                process.stop();
+                sleep(lasts);
+                process.resume();
+            }
+            Fault::WrongClock(host, error_secs) => {
+                excuses.push(checker.excuse(Excuse::WrongTimes));
+                set_clock_error(host, error_secs);
+                sleep(lasts);
+                set_clock_error(host, 0);
+            }
+        }
+        tracing::info!("cleared: {self:?}");
+        drop(turn);
+        if matches!(self, Fault::Server(..) | Fault::Blackout) {
+            // A replica that has only just failed still counts as in sync.
+            sleep(Duration::from_secs(1));
+            world.pool.wait_healed();
+            tracing::info!("healed after {self:?}");
+        }
+    }
+}
+
+fn hold(_cut: Cut, lasts: Duration) {
+    sleep(lasts);
+}
+
+impl ServerFault {
+    fn run(self, world: &World, host: Host, lasts: Duration) {
+        let pool = &world.pool;
+        match self {
+            ServerFault::Stop => pool.while_stopped(&[host], || sleep(lasts)),
+            ServerFault::Kill => {
+                pool.kill(host);
+                sleep(lasts);
+                pool.start(host);
+            }
+            ServerFault::PowerLoss => {
+                let cut = isolate(host);
+                pool.power_off(host);
+                hold(cut, lasts);
+                pool.start(host);
+            }
+            ServerFault::Freeze => {
+                pool.process(host).stop();
+                sleep(lasts);
+                pool.process(host).resume();
+            }
+            ServerFault::Isolate => hold(isolate(host), lasts),
+            ServerFault::CutFromPeers => hold(both_ways(host, &PEERS), lasts),
+            ServerFault::CutTo(other) => hold(Cut::new([(host, other)]), lasts),
+            ServerFault::FullDisk(left) => {
+                Disk(host).fill(left);
+                sleep(lasts);
+                Disk(host).free();
+            }
+        }
+    }
+}

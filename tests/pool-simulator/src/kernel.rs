@@ -1,0 +1,379 @@
+//! A model of the Linux VFS and its FUSE driver, above the shipped request handler.
+//!
+//! It caches dentries, attributes and pages by the kernel's rules, and takes the same locks, so that the
+//! client's invalidations matter and can block. It checks no permissions.
+
+mod files;
+mod inode;
+mod mappings;
+mod names;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use clap::Parser;
+use fuse_client::cache::{Attrs, NodeId};
+use fuse_client::fs::invalidations::{KernelCache, PageRange};
+use fuse_client::fs::{AddOutcome, DirSink, Entry, Interrupt, ListedEntry, RecallNotifier};
+use fuse_client::kernel::{Handler, Operation, Reply, Request, RequestHandler, Responder};
+use fuse_client::options::{CommandLine, MountOptions};
+use mortar_common::FsError;
+use mortar_proto::data::Caller;
+use mortar_sys::Mutex;
+
+use crate::os::Host;
+use crate::os::scheduler::{self, FIRST_PID, Process};
+use crate::pool::KEY_DIR;
+pub use files::File;
+use inode::Inode;
+
+/// Few entries fit into a READDIR reply, so that listings take several.
+const ENTRIES_PER_REPLY: usize = 7;
+
+/// One mount, and its client process.
+pub struct Mount {
+    pub process: Process,
+    root: Arc<Inode>,
+    connection: Arc<Connection>,
+}
+
+/// The kernel's side of `/dev/fuse`.
+struct Connection {
+    handler: Handler,
+    inodes: Mutex<BTreeMap<NodeId, Weak<Inode>>>,
+    attr_version: AtomicU64,
+    /// How long the notification that raises a size takes.
+    store_time: Mutex<Duration>,
+}
+
+/// A single-threaded application on one mount. Its methods are system calls.
+#[derive(Clone)]
+pub struct App {
+    pub mount: Arc<Mount>,
+    /// How long each of its requests waits until the client reads it.
+    pub queue_time: Duration,
+    /// How long each read is preempted before it looks at the page cache.
+    pub read_delay: Duration,
+    /// How long it is preempted after each reply.
+    pub resume_delay: Duration,
+    /// Whether a notification overtakes each of its replies, so that the kernel discards the attributes.
+    pub is_overtaken: bool,
+    pid: u32,
+}
+
+/// A system call that has failed.
+#[derive(Debug)]
+pub struct Failed {
+    pub call: String,
+    pub error: FsError,
+    pub host: Host,
+    /// When the call began, or when its descriptor was opened.
+    pub since: Duration,
+}
+
+impl Mount {
+    /// Mounts the volume `spec` on `host` with the mount options `options`.
+    pub fn new(host: Host, spec: &str, options: &str) -> Result<Arc<Mount>, String> {
+        let options = &format!("key-dir={KEY_DIR},{options}");
+        let line = CommandLine::parse_from(["mount.mortar", spec, "/mnt", "-o", options]);
+        let options = MountOptions::from_command_line(&line).map_err(|it| it.to_string())?;
+        let process = Process::new(host);
+        process.run(|| {
+            let fs = fuse_client::mount::connect(&options)?;
+            let connection = Arc::new(Connection {
+                handler: Handler::new(fs.clone(), &options),
+                inodes: Mutex::default(),
+                attr_version: AtomicU64::new(1),
+                store_time: Mutex::default(),
+            });
+            // A RELEASE is registered before close(2) returns.
+            fs.pending_releases().set_queue_barrier(|| {});
+            fs.allow_direct_reads();
+            fs.start_recalls(connection.clone()).unwrap();
+            for queue in [fs.invalidations(), fs.dentry_invalidations()] {
+                let (queue, kernel) = (queue.clone(), connection.clone());
+                std::thread::spawn(move || queue.serve(&*kernel, drop));
+            }
+            let root = Inode::root(&connection);
+            Ok(Arc::new(Mount {
+                process,
+                root,
+                connection,
+            }))
+        })
+    }
+
+    /// Evicts all unused dentries and inodes, as memory pressure does.
+    pub fn drop_caches(&self) {
+        self.process.run(|| self.root.evict_children());
+    }
+}
+
+impl App {
+    pub fn new(mount: &Arc<Mount>) -> Self {
+        static NEXT_PID: AtomicU32 = AtomicU32::new(2 * FIRST_PID);
+        App {
+            mount: mount.clone(),
+            queue_time: Duration::ZERO,
+            read_delay: Duration::ZERO,
+            resume_delay: Duration::ZERO,
+            is_overtaken: false,
+            pid: NEXT_PID.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Makes the system call in progress give up as soon as the client notices.
+    pub fn kill(&self) {
+        crate::os::kill(self.pid);
+    }
+
+    pub fn host(&self) -> Host {
+        self.mount.process.host()
+    }
+
+    /// Runs the system call `call` in the client's process, so that it stalls when the client does.
+    fn syscall<T>(
+        &self,
+        call: String,
+        since: Duration,
+        body: impl FnOnce() -> Result<T, FsError>,
+    ) -> Result<T, Failed> {
+        self.mount.process.run(|| {
+            tracing::debug!("{}: {call}", self.pid);
+            let result = body();
+            tracing::debug!("{}: {call} = {:?}", self.pid, result.as_ref().map(drop));
+            result.map_err(|error| Failed {
+                call,
+                error,
+                host: self.host(),
+                since,
+            })
+        })
+    }
+
+    fn request(&self, node: NodeId, op: Operation<'_>) -> Result<Reply, FsError> {
+        self.request_with_listing(node, op).map(|it| it.0)
+    }
+
+    /// Sends a request, which the calling thread serves, and waits for the reply.
+    fn request_with_listing(
+        &self,
+        node: NodeId,
+        op: Operation<'_>,
+    ) -> Result<(Reply, Vec<Listed>), FsError> {
+        let ((sender, receiver), name) = (channel(), op.name());
+        tracing::debug!("{}:   {name} {node:x?}", self.pid);
+        if !self.queue_time.is_zero() {
+            scheduler::sleep(self.queue_time);
+        }
+        let caller = Caller {
+            pid: self.pid,
+            ..Caller::default()
+        };
+        let response = Response {
+            sender,
+            listing: Vec::new(),
+        };
+        self.mount
+            .connection
+            .handler
+            .serve(Request { caller, node, op }, response);
+        let reply = receiver.recv().expect("a request got no reply");
+        scheduler::preempt();
+        if !self.resume_delay.is_zero() {
+            scheduler::sleep(self.resume_delay);
+        }
+        tracing::debug!("{}:   {name} = {}", self.pid, Brief(&reply.0));
+        match reply {
+            (Reply::Error(error), _) => Err(error),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Returns a value by which a reply is later recognized as overtaken.
+    fn attr_version(&self) -> u64 {
+        match self.is_overtaken {
+            true => 0,
+            false => self.mount.connection.attr_version.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns the attributes of `inode`, from the cache if they are valid.
+    fn attributes(&self, inode: &Inode, has_handle: bool) -> Result<Attrs, FsError> {
+        if let Some(attrs) = inode.valid_attributes() {
+            return Ok(attrs);
+        }
+        let version = self.attr_version();
+        let Reply::Attrs(attrs, timeout) =
+            self.request(inode.node, Operation::GetAttr { has_handle })?
+        else {
+            panic!("GETATTR returned no attributes");
+        };
+        inode.change_attributes(attrs, timeout, Some(version));
+        Ok(attrs)
+    }
+
+    /// Fetches the attributes that a permission check needs.
+    fn check_permission(&self, inode: &Inode) -> Result<(), FsError> {
+        match inode.has_valid_mode() {
+            true => Ok(()),
+            false => self.attributes(inode, false).map(drop),
+        }
+    }
+}
+
+/// Shows a reply in the log.
+struct Brief<'a>(&'a Reply);
+
+impl std::fmt::Display for Brief<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            Reply::Data(data) => write!(f, "{} bytes", data.len()),
+            Reply::Attrs(attrs, timeout)
+            | Reply::Entry(Entry {
+                attrs,
+                attr_timeout: timeout,
+                ..
+            })
+            | Reply::Created {
+                entry:
+                    Entry {
+                        attrs,
+                        attr_timeout: timeout,
+                        ..
+                    },
+                ..
+            } => {
+                let Attrs {
+                    ino,
+                    size,
+                    nlink,
+                    data_counter,
+                    home,
+                    ..
+                } = attrs;
+                write!(
+                    f,
+                    "{ino:x} in set {home}, {size} bytes, {nlink} links, version {data_counter}, for {timeout:?}"
+                )
+            }
+            other => write!(f, "{other:?}"),
+        }
+    }
+}
+
+/// An entry of a READDIRPLUS reply.
+struct Listed {
+    name: String,
+    cookie: u64,
+    entry: Option<Entry>,
+}
+
+struct Response {
+    sender: Sender<(Reply, Vec<Listed>)>,
+    listing: Vec<Listed>,
+}
+
+impl DirSink for Response {
+    fn add(&mut self, listed: ListedEntry<'_>) -> AddOutcome {
+        if self.listing.len() == ENTRIES_PER_REPLY {
+            return AddOutcome::Full;
+        }
+        self.listing.push(Listed {
+            name: String::from_utf8_lossy(listed.name).into_owned(),
+            cookie: listed.cookie,
+            entry: listed.plus.map(|(node, attrs)| Entry {
+                node,
+                attrs,
+                entry_timeout: listed.timeout,
+                attr_timeout: listed.timeout,
+            }),
+        });
+        AddOutcome::Added
+    }
+}
+
+impl Responder for Response {
+    fn dir_buffer(&mut self) -> &mut dyn DirSink {
+        self
+    }
+
+    fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
+        Some(Arc::default())
+    }
+
+    fn complete(self, reply: Reply) {
+        self.sender.send((reply, self.listing)).unwrap();
+    }
+}
+
+impl Connection {
+    fn inode(&self, node: NodeId) -> Option<Arc<Inode>> {
+        self.inodes.lock().get(&node)?.upgrade()
+    }
+
+    fn next_attr_version(&self) -> u64 {
+        self.attr_version.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the kernel model")
+    }
+}
+
+impl KernelCache for Connection {
+    fn invalidate_attributes(&self, node: NodeId) {
+        self.recall_attributes(node);
+    }
+
+    fn invalidate_pages(&self, node: NodeId, range: PageRange) {
+        tracing::debug!("notify: {node:x?} {range:?}");
+        if let Some(inode) = self.inode(node) {
+            inode.invalidate_attributes();
+            let end = if range.len == 0 {
+                u64::MAX
+            } else {
+                range.offset.saturating_add(range.len)
+            };
+            inode.drop_pages(range.offset..end);
+        }
+    }
+
+    fn invalidate_dentry(&self, parent: NodeId, name: &[u8]) {
+        tracing::debug!("notify: {parent:x?} {}", name.escape_ascii());
+        if let Some(parent) = self.inode(parent) {
+            let _locked = parent.rwsem.lock();
+            parent.remove_child(&String::from_utf8_lossy(name));
+        }
+    }
+}
+
+impl RecallNotifier for Connection {
+    fn recall_attributes(&self, node: NodeId) -> bool {
+        tracing::debug!("notify: {node:x?} attributes");
+        self.inode(node)
+            .inspect(|it| it.invalidate_attributes())
+            .is_some()
+    }
+
+    fn recall_dentry(&self, parent: NodeId, name: &[u8]) {
+        self.invalidate_dentry(parent, name);
+    }
+
+    fn extend_to(&self, node: NodeId, offset: u64) {
+        tracing::debug!("notify: {node:x?} includes {offset}");
+        let time = *self.store_time.lock();
+        if !time.is_zero() {
+            scheduler::sleep(time);
+        }
+        if let Some(inode) = self.inode(node) {
+            inode.record_write(offset + 1);
+            drop(inode.lock_pages(inode::pages_of(&(offset..offset + 1))));
+        }
+    }
+}

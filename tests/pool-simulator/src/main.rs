@@ -1,0 +1,84 @@
+//! A deterministic simulator of a whole pool. It runs the shipped server, client and CLI in one process,
+//! on a simulated operating system (`os`) and below a model of the kernel's FUSE driver (`kernel`).
+//!
+//! A seed draws a `plan` of features, workloads and faults, and the schedule of all threads. `scenarios`
+//! follow a script instead. Each history runs in a child process. `docs/testing.md` lists the variables that select and replay histories.
+
+mod checker;
+mod faults;
+mod kernel;
+mod maintenance;
+mod os;
+mod plan;
+mod pool;
+mod random;
+mod scenarios;
+mod search;
+mod split_brain;
+mod workload;
+mod world;
+
+use libtest_mimic::{Arguments, Trial};
+
+use plan::Plan;
+use random::Random;
+use search::History;
+use world::World;
+
+fn main() {
+    if let Some(history) = History::of_this_process() {
+        run(&history);
+    }
+    let mut trials = vec![
+        Trial::test("simulator_seeds_keep_the_promises", search::search),
+        Trial::test("simulator_replays_a_seed_exactly", search::replay),
+    ];
+    trials
+        .extend(scenarios::all().map(|it| Trial::test(it.name, move || search::run_scenario(it))));
+    // They mount file systems. `tests/cargo-runner.sh` includes them where that is possible.
+    let trials = trials.into_iter().map(|it| it.with_ignored_flag(true));
+    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit();
+}
+
+/// Runs one history. Prints its plan, and then its verdict as the last line.
+fn run(history: &History) -> ! {
+    let mut random = Random::new(history.seed);
+    let plan = match history.scenario {
+        Some(scenario) => Plan::of(scenario, &mut random),
+        None => Plan::draw(&mut random, &history.skipped),
+    };
+    print!("{plan}");
+    // The product survives a panic, but it is a bug all the same.
+    std::panic::set_hook(Box::new(|panic| {
+        let (what, place) = (
+            panic.payload_as_str().unwrap_or_default(),
+            panic.location().unwrap(),
+        );
+        println!("{} ({place})", what.replace('\n', " | "));
+        if std::env::var_os("RUST_BACKTRACE").is_some() {
+            eprintln!("{}", std::backtrace::Backtrace::capture());
+        }
+        exit(1);
+    }));
+    os::boot(&mut random);
+    // Dropping it would shut the servers down.
+    let world = std::mem::ManuallyDrop::new(World::create(plan, &mut random));
+    match history.scenario {
+        Some(scenario) => scenario.run(&world, &mut random),
+        None => world.run_plan(),
+    }
+    world.check_leftovers();
+    println!("reached {:?}", os::log::reached());
+    println!(
+        "passed after {:?} with schedule {:016x}",
+        os::scheduler::elapsed(),
+        os::scheduler::digest()
+    );
+    exit(0)
+}
+
+/// Ends the process without running destructors, which would wait for simulated threads.
+fn exit(status: i32) -> ! {
+    // SAFETY: the call has no preconditions.
+    unsafe { libc::_exit(status) }
+}

@@ -1,0 +1,114 @@
+//! The simulated operating system: processes, threads, clocks, entropy, the network and disks.
+
+pub mod disk;
+mod libc_overrides;
+pub mod log;
+pub mod network;
+pub mod scheduler;
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::ops::RangeFrom;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use mortar_sys::FileTimes;
+use mortar_sys::net::{Listener, Stream};
+use mortar_sys::simulation::{Connecting, Simulator};
+
+use crate::random::Random;
+use scheduler::Process;
+
+/// The index of a simulated machine.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Host(pub usize);
+
+/// The kernel's clock for files stands still at this time.
+const FILE_CLOCK_SECS: i64 = 1_000_000_000;
+/// Contains today, but no time of a simulated clock.
+const REAL_TIMES: RangeFrom<i64> = 1_600_000_000..;
+
+thread_local! {
+    static FILE_CLOCK_LAG: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+static KILLED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+
+struct Os;
+
+/// Sends SIGKILL to the application `pid`.
+pub fn kill(pid: u32) {
+    KILLED.lock().unwrap().insert(pid);
+}
+
+/// Runs `work` with a clock for files that is `ago` behind.
+pub fn in_the_past<T>(ago: Duration, work: impl FnOnce() -> T) -> T {
+    FILE_CLOCK_LAG.set(ago);
+    let result = work();
+    FILE_CLOCK_LAG.set(Duration::ZERO);
+    result
+}
+
+/// Makes the calling thread the first of the simulation. No other thread may exist.
+pub fn boot(random: &mut Random) {
+    disk::isolate();
+    scheduler::start(random.fork());
+    mortar_sys::simulation::install(&Os);
+    log::start();
+    network::start(random.fork());
+}
+
+impl Simulator for Os {
+    fn preempt(&self) {
+        scheduler::preempt();
+    }
+
+    fn since_boot(&self) -> Duration {
+        scheduler::read_clock()
+    }
+
+    fn file_clock(&self) -> Duration {
+        Duration::from_secs(FILE_CLOCK_SECS as u64) - FILE_CLOCK_LAG.get()
+    }
+
+    /// The real times differ from run to run. Only their order matters to a brick: a file that has the
+    /// kernel's mtime was modified after the brick last stored its times.
+    fn file_times(&self, real: FileTimes) -> FileTimes {
+        let later = (
+            FILE_CLOCK_SECS,
+            (1 + Process::current().host().0 as u32) * 100_000_000,
+        );
+        match REAL_TIMES.contains(&real.modified.0) {
+            true => FileTimes {
+                modified: later,
+                changed: later,
+            },
+            false => FileTimes {
+                changed: (FILE_CLOCK_SECS, 0),
+                ..real
+            },
+        }
+    }
+
+    /// Every application is one thread, and gets no other signal than SIGKILL.
+    fn status_of_thread(&self, thread: u32) -> io::Result<String> {
+        let pending = u32::from(KILLED.lock().unwrap().contains(&thread)) << (libc::SIGKILL - 1);
+        Ok(format!(
+            "Tgid:\t{thread}\nGroups:\t0\nSigPnd:\t{pending:x}\nShdPnd:\t0\nSigBlk:\t0\n"
+        ))
+    }
+
+    fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        Ok(network::listen(address))
+    }
+
+    fn connect(&self, to: SocketAddr, timeout: Duration) -> io::Result<Box<dyn Stream>> {
+        network::connect(to, timeout)
+    }
+
+    fn connect_async(&self, to: SocketAddr, timeout: Option<Duration>) -> Connecting {
+        Box::pin(network::connect_async(to, timeout))
+    }
+}

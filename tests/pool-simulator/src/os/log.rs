@@ -1,0 +1,96 @@
+//! Collects the log of all simulated processes. Printing it does not change the schedule.
+
+use std::collections::BTreeSet;
+use std::fmt::{Debug, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex};
+
+use mortar_common::destruction::Site;
+use tracing::field::Field;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+use super::scheduler::{self, Process};
+
+/// The most verbose level that is printed.
+static PRINTED: LazyLock<Option<Level>> =
+    LazyLock::new(|| std::env::var("MORTAR_SIM_LOG").ok()?.parse().ok());
+
+static REACHED: Mutex<BTreeSet<Site>> = Mutex::new(BTreeSet::new());
+
+static EVICTIONS: AtomicUsize = AtomicUsize::new(0);
+
+struct Log;
+
+/// Returns how often a replica has been evicted from its set.
+pub fn evictions() -> usize {
+    EVICTIONS.load(Ordering::Relaxed)
+}
+
+/// Returns the places at which data has been freed or overwritten so far.
+pub fn reached() -> BTreeSet<Site> {
+    REACHED.lock().unwrap().clone()
+}
+
+pub fn start() {
+    tracing::subscriber::set_global_default(Log).unwrap();
+}
+
+impl Subscriber for Log {
+    /// The arguments of an enabled event are evaluated, which may take locks.
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        let is_own = |name| metadata.target().starts_with(name);
+        metadata.is_event()
+            && *metadata.level() <= Level::DEBUG
+            && ["brickd", "mortar", "fuse_client", "pool_simulator"]
+                .into_iter()
+                .any(is_own)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let is_printed = PRINTED.is_some_and(|it| level <= it);
+        let is_destruction = target == "mortar_common::destruction";
+        assert_ne!(target, "brickd::host::brick_shutdown", "a stop was unclean");
+        if !is_printed && !is_destruction && target != "brickd_replica::heal_tracker" {
+            return;
+        }
+        let mut line = String::new();
+        scheduler::observe(|| {
+            event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
+                "message" => write!(line, " {value:?}").unwrap(),
+                name => write!(line, " {name}={value:?}").unwrap(),
+            })
+        });
+        if is_printed {
+            let (time, host) = (
+                scheduler::elapsed().as_secs_f64(),
+                Process::current().host(),
+            );
+            eprintln!("{time:11.6} host{} {level} {target}:{line}", host.0);
+        }
+        if line.contains("the heal log of an evicted replica") {
+            EVICTIONS.fetch_add(1, Ordering::Relaxed);
+        }
+        if is_destruction {
+            assert!(level != Level::ERROR, "{line}");
+            let is_named = |it: &&Site| line.contains(&format!("site={:?}", it.data()));
+            REACHED
+                .lock()
+                .unwrap()
+                .extend(Site::ALL.iter().find(is_named));
+        }
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}

@@ -1,0 +1,137 @@
+//! What a seed draws: the pool's shape, its features, the workloads and the faults.
+
+use std::time::Duration;
+
+use crate::faults::Fault;
+use crate::maintenance::Task;
+use crate::os::Host;
+use crate::random::Random;
+use crate::scenarios::Scenario;
+use crate::workload::Workload;
+
+pub const PEERS: [Host; 3] = [Host(0), Host(1), Host(2)];
+pub const CLIENTS: [Host; 3] = [Host(3), Host(4), Host(5)];
+/// How long faults are injected.
+pub const DURATION: Duration = Duration::from_secs(40);
+
+#[derive(Debug)]
+pub struct Plan {
+    pub peers: usize,
+    pub replicas: usize,
+    pub sets: usize,
+    /// By client.
+    pub mount_options: Vec<&'static str>,
+    /// What shrinking may leave out, each with its number and its own generator.
+    pub parts: Vec<(usize, Part, Random)>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Part {
+    VolumeOption(&'static str),
+    Quota,
+    /// The volume begins with two peers, and a merge.
+    SplitBrain,
+    Workload(Workload),
+    Maintenance(Task),
+    Fault {
+        at: Duration,
+        lasts: Duration,
+        fault: Fault,
+    },
+}
+
+pub const WRITE_BEHIND: &str = "performance.write-behind on";
+const VOLUME_OPTIONS: [&str; 5] = [
+    WRITE_BEHIND,
+    "cluster.placement file",
+    "cluster.rebal-min-file-size 0",
+    "cluster.rebal-throttle aggressive",
+    "cluster.failback-delay 3",
+];
+const MOUNT_OPTIONS: [&str; 6] = [
+    "",
+    "",
+    "",
+    "",
+    "attribute-timeout=0,entry-timeout=0",
+    "direct-io-mode=enable",
+];
+
+impl Plan {
+    /// Draws a plan, without the parts whose numbers are in `skipped`.
+    pub fn draw(random: &mut Random, skipped: &[usize]) -> Plan {
+        let mut parts = Vec::from_iter(VOLUME_OPTIONS.map(Part::VolumeOption));
+        parts.push(Part::Quota);
+        parts.extend(Task::ALL.map(Part::Maintenance));
+        parts.extend(Workload::ALL.map(Part::Workload));
+        parts.retain(|_| random.percent(50));
+        parts.push(Part::Workload(Workload::Tree));
+        let replicas = random.pick(&[2, 2, 2, 3]);
+        parts.extend((replicas == 2 && random.percent(20)).then_some(Part::SplitBrain));
+        // A few kinds of fault per seed meet each other more often than all kinds would.
+        let kinds = [(); 3].map(|()| random.below(Fault::KINDS));
+        for _ in 0..random.within(1..8) {
+            let longest = random.pick(&[300, 3_000, 12_000, 25_000]);
+            let (at, lasts) = (
+                random.millis(1_000..DURATION.as_millis() as u64),
+                random.millis(0..longest),
+            );
+            let fault = Fault::draw(random.pick(&kinds), random);
+            parts.push(Part::Fault { at, lasts, fault });
+        }
+        let numbered = parts
+            .into_iter()
+            .enumerate()
+            .map(|(number, part)| (number, part, random.fork()));
+        Plan {
+            parts: Vec::from_iter(numbered.filter(|it| !skipped.contains(&it.0))),
+            peers: PEERS.len(),
+            replicas,
+            sets: random.pick(&[1, 2, 3]),
+            mount_options: Vec::from_iter(CLIENTS.map(|_| random.pick(&MOUNT_OPTIONS))),
+        }
+    }
+
+    /// Returns the setup of `scenario`.
+    pub fn of(scenario: &Scenario, random: &mut Random) -> Plan {
+        let parts = scenario.parts.iter().cloned().enumerate();
+        Plan {
+            peers: scenario.peers,
+            replicas: scenario.replicas,
+            sets: scenario.sets,
+            mount_options: vec![scenario.mount_options; CLIENTS.len()],
+            parts: Vec::from_iter(parts.map(|(number, part)| (number, part, random.fork()))),
+        }
+    }
+
+    pub fn has(&self, part: &Part) -> bool {
+        self.parts.iter().any(|it| it.1 == *part)
+    }
+
+    /// Returns the times at which faults begin.
+    pub fn fault_times(&self) -> impl Iterator<Item = Duration> {
+        self.parts.iter().filter_map(|(_, part, _)| match part {
+            Part::Fault { at, .. } => Some(*at),
+            _ => None,
+        })
+    }
+}
+
+impl std::fmt::Display for Plan {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Plan {
+            peers,
+            replicas,
+            sets,
+            mount_options,
+            parts,
+        } = self;
+        writeln!(
+            f,
+            "{peers} peers, {sets} sets of {replicas} replicas, mount options {mount_options:?}"
+        )?;
+        parts
+            .iter()
+            .try_for_each(|(number, part, _)| writeln!(f, "part {number}: {part:?}"))
+    }
+}

@@ -1,0 +1,232 @@
+//! The simulated peers: starts and kills their servers, and runs CLI commands against them.
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use brickd::daemon::{Config, Server};
+use clap::Parser;
+use serde_json::Value;
+
+use crate::os::Host;
+use crate::os::disk::{self, Disk};
+use crate::os::network::{self, address_of};
+use crate::os::scheduler::{Process, now, sleep};
+use crate::plan::PEERS;
+
+/// Does not exist: the pool is not secured.
+pub const KEY_DIR: &str = "/run/keys";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a pool may take to get anywhere. Faults last far shorter.
+pub const PATIENCE: Duration = Duration::from_secs(200);
+
+#[derive(Default)]
+pub struct Pool {
+    /// By peer.
+    servers: [Mutex<Option<(Process, Server)>>; PEERS.len()],
+    peers: AtomicUsize,
+    commands: AtomicUsize,
+    bricks: AtomicUsize,
+}
+
+/// A brick of the volume. It is displayed as `HOST:/PATH`.
+pub struct Replica {
+    pub host: Host,
+    pub path: PathBuf,
+}
+
+impl std::fmt::Display for Replica {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}:{}", address_of(self.host), self.path.display())
+    }
+}
+
+/// Repeats `attempt` until it succeeds. Panics with its last error if that takes too long.
+pub fn eventually<T, E: std::fmt::Debug>(
+    what: &str,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> T {
+    let deadline = now() + PATIENCE;
+    loop {
+        match attempt() {
+            Ok(done) => return done,
+            Err(error) => assert!(now() < deadline, "waited in vain until {what}: {error:?}"),
+        }
+        sleep(POLL_INTERVAL);
+    }
+}
+
+impl Pool {
+    /// Starts the next peer, and joins it to the pool.
+    pub fn add_peer(&self) {
+        let host = PEERS[self.peers.load(Ordering::Relaxed)];
+        Disk(host).format();
+        self.start(host);
+        if host != PEERS[0] {
+            let probe = format!("peer probe {}", address_of(host));
+            eventually("a peer has joined", || self.mortar_on(PEERS[0], &probe));
+        }
+        self.peers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn start(&self, host: Host) {
+        let (data_dir, listen) = (disk::home(host).join("data"), address_of(host).to_string());
+        let config = Config::parse_from([
+            "brickd",
+            "--data-dir",
+            data_dir.to_str().unwrap(),
+            "--listen",
+            &listen,
+        ]);
+        let process = Process::new(host);
+        let server = process.run(|| Server::start(&config)).unwrap();
+        *self.servers[host.0].lock().unwrap() = Some((process, server));
+    }
+
+    pub fn process(&self, host: Host) -> Process {
+        self.servers[host.0].lock().unwrap().as_ref().unwrap().0
+    }
+
+    /// Lets `shut_down` act on the server of `host`, and then ends its process.
+    fn end(&self, host: Host, shut_down: fn(Server), end_sockets: fn(Process)) {
+        let (process, server) = self.servers[host.0].lock().unwrap().take().unwrap();
+        process.run(|| shut_down(server));
+        process.stop();
+        end_sockets(process);
+        disk::close_files(host);
+    }
+
+    /// Stops the servers of `hosts` as SIGTERM does, runs `work`, and starts them again.
+    pub fn while_stopped<T>(&self, hosts: &[Host], work: impl FnOnce() -> T) -> T {
+        for host in hosts {
+            self.end(*host, Server::stop, network::close_sockets);
+        }
+        let result = work();
+        hosts.iter().for_each(|it| self.start(*it));
+        result
+    }
+
+    pub fn kill(&self, host: Host) {
+        self.end(host, std::mem::forget, network::close_sockets);
+    }
+
+    pub fn kill_and_restart(&self, host: Host) {
+        self.kill(host);
+        self.start(host);
+    }
+
+    pub fn power_off(&self, host: Host) {
+        self.end(host, std::mem::forget, network::drop_sockets);
+        Disk(host).lose_power();
+    }
+
+    pub fn mortar_on(&self, host: Host, words: &str) -> Result<String, String> {
+        let line = format!(
+            "mortar --mode=script --timeout=20 --key-dir={KEY_DIR} --host={} {words}",
+            address_of(host)
+        );
+        Process::new(host).run(|| {
+            let result = mortar::execute(line.split_whitespace()).map_err(|it| it.0);
+            tracing::debug!("mortar {words}: {result:?}");
+            result
+        })
+    }
+
+    /// Runs `mortar volume WORDS` on the next running peer in turn.
+    pub fn volume(&self, words: &str) -> Result<String, String> {
+        let turn = self.commands.fetch_add(1, Ordering::Relaxed);
+        let mut peers = (turn..turn + PEERS.len()).map(|it| PEERS[it % PEERS.len()]);
+        let joined = &PEERS[..self.peers.load(Ordering::Relaxed)];
+        let is_running =
+            |it: &Host| joined.contains(it) && self.servers[it.0].lock().unwrap().is_some();
+        let host = peers.find(is_running).ok_or("no peer is running")?;
+        self.mortar_on(host, &format!("volume {words}"))
+    }
+
+    /// Repeats `mortar volume WORDS` until it succeeds.
+    pub fn run(&self, words: &str) -> String {
+        eventually(&format!("'{words}' succeeds"), || self.volume(words))
+    }
+
+    /// Returns the replicas of the replica set number `set`, the primary first.
+    pub fn replicas_of(&self, set: u32) -> Vec<Replica> {
+        let info: Value = serde_json::from_str(&self.run("info v --json")).unwrap();
+        let volume = &info["volumes"][0];
+        let of_set = |list: &str, key: &'static str| {
+            let all = volume[list]
+                .as_array()
+                .unwrap_or_else(|| panic!("{info}"))
+                .iter();
+            all.filter(move |it| it[key] == set)
+        };
+        let primary = &of_set("sets", "index").next().unwrap()["epoch"]["primary"];
+        let mut bricks = Vec::from_iter(of_set("bricks", "set"));
+        bricks.sort_by_key(|it| it["id"] != *primary);
+        let replica = |brick: &Value| Replica {
+            host: *PEERS
+                .iter()
+                .find(|it| brick["host"] == address_of(**it).to_string())
+                .unwrap(),
+            path: brick["path"].as_str().unwrap().into(),
+        };
+        Vec::from_iter(bricks.into_iter().map(replica))
+    }
+
+    pub fn primary_of(&self, set: u32) -> Host {
+        self.replicas_of(set)[0].host
+    }
+
+    /// Returns the bricks of the replica set number `set`, as arguments of a command.
+    pub fn bricks_of(&self, set: u32) -> String {
+        Vec::from_iter(self.replicas_of(set).iter().map(Replica::to_string)).join(" ")
+    }
+
+    /// Returns `HOST:/PATH` of a directory that has never been a brick.
+    pub fn new_brick(&self, host: Host) -> String {
+        let name = format!("brick{:03}", self.bricks.fetch_add(1, Ordering::Relaxed));
+        format!(
+            "{}:{}",
+            address_of(host),
+            Disk(host).path().join(name).display()
+        )
+    }
+
+    /// Returns the bricks for one more replica set, whose first replica is on peer number `first`.
+    pub fn new_set(&self, first: usize, replicas: usize) -> String {
+        let peers = self.peers.load(Ordering::Relaxed);
+        Vec::from_iter((first..first + replicas).map(|it| self.new_brick(PEERS[it % peers])))
+            .join(" ")
+    }
+
+    /// Returns `HOST:/PATH` of the volume's bricks, set by set.
+    pub fn bricks(&self) -> Vec<String> {
+        let info = self.run("info v");
+        let bricks = info
+            .lines()
+            .filter(|it| it.starts_with("Brick") && it.contains(":/"));
+        Vec::from_iter(bricks.map(|it| it.split(' ').nth(1).unwrap().to_owned()))
+    }
+
+    pub fn brick_paths(&self) -> Vec<PathBuf> {
+        Vec::from_iter(
+            self.bricks()
+                .iter()
+                .map(|it| it.split_once(':').unwrap().1.into()),
+        )
+    }
+
+    /// Blocks until all replicas are in sync.
+    pub fn wait_healed(&self) {
+        eventually("all replicas are healed", || {
+            let info = match self.volume("heal v info") {
+                Err(refusal) if refusal.contains("is not of type replicate") => return Ok(()),
+                info => info?,
+            };
+            let count = |is: fn(&str) -> bool| info.lines().filter(|it| is(it)).count();
+            let is_healed =
+                count(|it| it.starts_with("Brick ")) == count(|it| it == "Number of entries: 0");
+            is_healed.then_some(()).ok_or(info)
+        })
+    }
+}

@@ -1,0 +1,211 @@
+//! Scripted histories, for situations that random plans reach too rarely. A seed still draws the
+//! schedule and the latencies, and the leftovers are checked as after any history.
+
+mod administration;
+mod caches;
+mod crashes;
+mod losses;
+mod merges;
+mod migrations;
+mod removed_sets;
+mod renames;
+mod repairs;
+mod restores;
+mod write_behind;
+
+use std::time::Duration;
+
+use mortar_common::FsError;
+use mortar_common::destruction::Site;
+
+use crate::kernel::Failed;
+use crate::os::disk::Disk;
+use crate::os::log::reached;
+use crate::os::scheduler::sleep;
+use crate::plan::{PEERS, Part, WRITE_BEHIND};
+use crate::pool::eventually;
+use crate::random::Random;
+use crate::world::World;
+
+/// Spreads the files of a directory over all replica sets.
+const SPREAD: Part = Part::VolumeOption("cluster.placement file");
+const BUFFERING: &[Part] = &[Part::VolumeOption(WRITE_BEHIND)];
+
+pub struct Scenario {
+    pub name: &'static str,
+    script: fn(&World, &mut Random),
+    pub peers: usize,
+    pub sets: usize,
+    pub replicas: usize,
+    pub mount_options: &'static str,
+    /// Volume options and features.
+    pub parts: &'static [Part],
+    /// How many seeds run by default.
+    pub seeds: u64,
+    /// The scenario fails unless it makes these places free or overwrite data.
+    reaches: &'static [Site],
+}
+
+const DEFAULTS: Scenario = Scenario {
+    name: "",
+    script: |_, _| {},
+    peers: 3,
+    sets: 1,
+    replicas: 2,
+    mount_options: "",
+    parts: &[],
+    seeds: 1,
+    reaches: &[],
+};
+
+/// Declares the scenarios of a module: each a function, with an optional variant name, and the fields
+/// that differ from [`DEFAULTS`].
+macro_rules! scenarios {
+    ($($script:ident $(as $variant:ident)? { $($field:ident: $value:expr),* $(,)? })*) => {
+        pub(super) const ALL: &[super::Scenario] = &[$(super::Scenario {
+            name: concat!(stringify!($script) $(, "::", stringify!($variant))?),
+            script: $script,
+            $($field: $value,)*
+            ..super::DEFAULTS
+        }),*];
+    };
+}
+use scenarios;
+
+pub fn all() -> impl Iterator<Item = &'static Scenario> {
+    [
+        administration::ALL,
+        caches::ALL,
+        crashes::ALL,
+        losses::ALL,
+        merges::ALL,
+        migrations::ALL,
+        removed_sets::ALL,
+        renames::ALL,
+        repairs::ALL,
+        restores::ALL,
+        write_behind::ALL,
+    ]
+    .into_iter()
+    .flatten()
+}
+
+impl Scenario {
+    pub fn named(name: &str) -> &'static Scenario {
+        all().find(|it| it.name == name).expect("no such scenario")
+    }
+
+    pub fn run(&self, world: &World, random: &mut Random) {
+        (self.script)(world, random);
+        self.reaches.iter().for_each(|it| wait_until_reached(*it));
+    }
+}
+
+#[track_caller]
+fn assert_fails<T>(outcome: Result<T, Failed>, error: FsError) {
+    assert_eq!(outcome.err().map(|it| it.error), Some(error));
+}
+
+fn wait_until_reached(site: Site) {
+    eventually(&format!("{} is destroyed", site.data()), || {
+        reached().contains(&site).then_some(()).ok_or_else(reached)
+    });
+}
+
+impl World {
+    /// Calls `create` with new paths that begin with `prefix`, until the object is in the replica set `set`.
+    /// Returns its path. The entries of the root are spread over all sets, other files only with [`SPREAD`].
+    fn create_in(&self, set: u32, prefix: &str, create: impl Fn(&str)) -> String {
+        let [app, ..] = self.apps();
+        let is_placed = |path: &String| {
+            create(path);
+            self.set_of(path) == set || app.remove(path).map(|()| false).unwrap()
+        };
+        // A set that has just returned gets no new objects yet.
+        (0..200)
+            .inspect(|it| sleep(Duration::from_millis(if *it > 30 { 200 } else { 0 })))
+            .map(|it| format!("{prefix}{it}"))
+            .find(is_placed)
+            .unwrap()
+    }
+
+    fn store_in(&self, set: u32, prefix: &str, data: &[u8]) -> String {
+        let [app, ..] = self.apps();
+        let path = self.create_in(set, prefix, |path| app.store(path, b"").unwrap());
+        app.store(&path, data).unwrap();
+        path
+    }
+
+    fn mkdir_in(&self, set: u32, prefix: &str) -> String {
+        let [app, ..] = self.apps();
+        let (parent, name) = prefix.rsplit_once('/').unwrap();
+        let path = self.create_in(set, &format!("/{name}"), |path| app.mkdir(path).unwrap());
+        app.rename(&path, &format!("{parent}{path}")).unwrap();
+        format!("{parent}{path}")
+    }
+
+    /// Returns the number of the replica set that stores the object `path`.
+    fn set_of(&self, path: &str) -> u32 {
+        let [app, ..] = self.apps();
+        let places = app.xattr(path, "trusted.glusterfs.pathinfo").unwrap();
+        let has_it = |set: &u32| {
+            let brick = &self.pool.replicas_of(*set)[0].path;
+            String::from_utf8_lossy(&places).contains(brick.to_str().unwrap())
+        };
+        (0..).find(has_it).unwrap()
+    }
+
+    /// Begins to migrate everything out of the replica set `set`.
+    fn drain(&self, set: u32) {
+        let bricks = self.pool.bricks_of(set);
+        self.pool.run(&format!("remove-brick v {bricks} start"));
+    }
+
+    /// Drains the replica set `set` of two, and calls `action` while a file's data is being copied.
+    fn drain_and_interrupt(&self, set: u32, action: impl FnOnce()) {
+        let target = Disk(self.pool.primary_of(1 - set));
+        let free_before = target.free_bytes();
+        std::thread::scope(|scope| {
+            scope.spawn(|| self.drain(set));
+            while target.free_bytes() + (128 << 10) > free_before {
+                sleep(Duration::from_micros(200));
+            }
+            action();
+        });
+    }
+
+    /// Drains the replica set `set`, and removes it from the volume.
+    fn remove_set(&self, set: u32) {
+        self.drain(set);
+        self.pool.run(&format!(
+            "remove-brick v {} commit",
+            self.pool.bricks_of(set)
+        ));
+    }
+
+    /// Makes everything durable, without the product's help.
+    fn sync_disks(&self) {
+        PEERS[..self.plan.peers]
+            .iter()
+            .for_each(|it| Disk(*it).sync());
+    }
+
+    /// Returns the sorted contents of all files below the directory `path`.
+    fn contents(&self, path: &str) -> Result<Vec<String>, Failed> {
+        let ([.., app], mut found) = (self.apps(), Vec::new());
+        for path in app.list(path)?.iter().map(|name| format!("{path}/{name}")) {
+            match app.stat(&path)?.file_type() {
+                libc::S_IFDIR => found.extend(self.contents(&path)?),
+                _ => found.push(String::from_utf8_lossy(&app.load(&path)?).into_owned()),
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+
+    fn wait_until_migrated(&self, path: &str, from: u32) {
+        eventually(&format!("{path} has migrated"), || {
+            (self.set_of(path) != from).then_some(()).ok_or(from)
+        });
+    }
+}

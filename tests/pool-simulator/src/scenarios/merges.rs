@@ -1,0 +1,121 @@
+//! Both peers of a pool of two continue in a partition.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mortar_common::destruction::Site;
+
+use super::scenarios;
+use crate::kernel::App;
+use crate::os::scheduler::sleep;
+use crate::plan::Part;
+use crate::pool::eventually;
+use crate::random::Random;
+use crate::split_brain::partition;
+use crate::workload::content;
+use crate::world::World;
+
+scenarios! {
+    a_merge_keeps_the_removals_of_both_sides { peers: 2, reaches: &[Site::MergedRemoval] }
+    a_chosen_version_reaches_all_names_of_its_file {
+        peers: 2,
+        reaches: &[Site::LinkedConflict],
+    }
+    an_interrupted_merge_starts_its_copy_again { peers: 2, reaches: &[Site::StagedCopy] }
+    the_chosen_side_replaces_the_other {
+        peers: 2,
+        parts: &[Part::VolumeOption("cluster.split-unit volume")],
+        reaches: &[Site::DiscardedSide, Site::HealTarget],
+    }
+}
+
+/// Calls `change` on each side of a partition, with the side's number.
+fn diverge(world: &World, change: impl Fn(&App, usize) + Sync) {
+    sleep(Duration::from_secs(1));
+    let (_cut, change) = (partition(), &change);
+    std::thread::scope(|scope| {
+        for (side, app) in world.apps().into_iter().take(2).enumerate() {
+            scope.spawn(move || change(&app, side));
+        }
+    });
+}
+
+fn a_merge_keeps_the_removals_of_both_sides(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    for name in ["0", "1", "kept"] {
+        app.store(&format!("/top/{name}"), b"data").unwrap();
+    }
+    diverge(world, |app, side| {
+        app.remove(&format!("/top/{side}")).unwrap()
+    });
+    eventually("both files are gone", || match app.list("/top").unwrap() {
+        names if names == ["kept"] => Ok(()),
+        names => Err(names),
+    });
+}
+
+fn a_chosen_version_reaches_all_names_of_its_file(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    // Whichever side survives, one of the two files gets the saved version.
+    for file in 0..2 {
+        app.store(&format!("/top/{file}"), b"old").unwrap();
+        app.link(&format!("/top/{file}"), &format!("/top/{file}-link"))
+            .unwrap();
+    }
+    diverge(world, |app, side| {
+        app.store(&format!("/top/{side}"), b"the bigger version")
+            .unwrap();
+        app.store(&format!("/top/{}", 1 - side), b"smaller")
+            .unwrap();
+    });
+    for file in 0..2 {
+        world
+            .pool
+            .run(&format!("heal v split-brain bigger-file /top/{file}"));
+        for path in [format!("/top/{file}"), format!("/top/{file}-link")] {
+            assert_eq!(app.load(&path).unwrap(), b"the bigger version");
+        }
+    }
+}
+
+fn the_chosen_side_replaces_the_other(world: &World, random: &mut Random) {
+    diverge(world, |app, side| {
+        app.store(&format!("/top/{side}"), b"data").unwrap()
+    });
+    eventually("the split-brain is reported", || {
+        let status = world.pool.run("status v");
+        status.contains("split-brain").then_some(()).ok_or(status)
+    });
+    let chosen = random.any(world.pool.replicas_of(0)).unwrap();
+    world
+        .pool
+        .run(&format!("heal v split-brain source-brick {chosen}"));
+    world.pool.wait_healed();
+    for app in world.apps() {
+        assert_eq!(app.list("/top").unwrap(), [chosen.host.0.to_string()]);
+    }
+}
+
+fn an_interrupted_merge_starts_its_copy_again(world: &World, random: &mut Random) {
+    let (replicas, data) = (world.pool.replicas_of(0), content(random.next(), 1 << 20));
+    diverge(world, |app, side| {
+        app.store(&format!("/top/{side}"), &data).unwrap()
+    });
+    let is_copying = |brick: &Path| {
+        let mut entries = std::fs::read_dir(brick.join(".split-brain"))
+            .into_iter()
+            .flatten();
+        entries.any(|it| it.unwrap().path().extension() == Some("part".as_ref()))
+    };
+    let fenced = loop {
+        match replicas.iter().position(|it| is_copying(&it.path)) {
+            Some(survivor) => break replicas[1 - survivor].host,
+            None => sleep(Duration::from_micros(200)),
+        }
+    };
+    world.pool.kill_and_restart(fenced);
+    world.pool.wait_healed();
+    for side in 0..2 {
+        assert!(world.apps()[0].load(&format!("/top/{side}")).unwrap() == data);
+    }
+}

@@ -1,0 +1,54 @@
+//! Migrations that are aborted, or undone in one replica set by a backup.
+
+use mortar_common::destruction::Site;
+
+use super::{SPREAD, scenarios, wait_until_reached};
+use crate::os::disk::Backup;
+use crate::plan::PEERS;
+use crate::random::Random;
+use crate::workload::content;
+use crate::world::{TOP, World};
+
+scenarios! {
+    a_migration_whose_source_is_killed_starts_again {
+        sets: 2,
+        parts: &[SPREAD],
+        reaches: &[Site::AbortedCopies],
+    }
+    a_restored_set_gives_up_the_files_that_have_migrated {
+        sets: 2,
+        parts: &[SPREAD],
+        reaches: &[Site::SupersededObject],
+    }
+}
+
+fn a_migration_whose_source_is_killed_starts_again(world: &World, random: &mut Random) {
+    let [_, observer, _] = world.apps();
+    let (set, data) = (1 - world.set_of(TOP), content(random.next(), 1 << 20));
+    let path = world.store_in(set, "/top/file", &data);
+    let source = world.pool.primary_of(set);
+    world.drain_and_interrupt(set, || world.pool.kill_and_restart(source));
+    world.wait_until_migrated(&path, set);
+    assert!(observer.load(&path).unwrap() == data);
+}
+
+fn a_restored_set_gives_up_the_files_that_have_migrated(world: &World, _: &mut Random) {
+    let ([app, observer, _], pool) = (world.apps(), &world.pool);
+    let set = 1 - world.set_of(TOP);
+    let [kept, changed] = ["/top/kept", "/top/changed"].map(|it| world.store_in(set, it, b"old"));
+    let replicas = pool.replicas_of(set);
+    let back_up = || Vec::from_iter(replicas.iter().map(|it| Backup::of(it.path.clone())));
+    pool.run("stop v");
+    let backups = pool.while_stopped(&PEERS, back_up);
+    pool.run("start v");
+    world.drain(set);
+    for path in [&kept, &changed] {
+        world.wait_until_migrated(path, set);
+    }
+    app.store(&changed, b"new").unwrap();
+    pool.run(&format!("remove-brick v {} stop", pool.bricks_of(set)));
+    pool.while_stopped(&PEERS, || backups.into_iter().for_each(Backup::restore));
+    wait_until_reached(Site::SupersededObject);
+    assert_eq!(observer.load(&kept).unwrap(), b"old");
+    assert_eq!(observer.load(&changed).unwrap(), b"new");
+}

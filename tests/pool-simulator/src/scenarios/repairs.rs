@@ -1,0 +1,72 @@
+//! Damage to one replica: leaked files, corrupt data and a full disk.
+
+use std::os::unix::fs::FileExt;
+
+use mortar_common::FsError;
+use mortar_common::destruction::Site;
+
+use super::{scenarios, wait_until_reached};
+use crate::os::disk::Disk;
+use crate::random::Random;
+use crate::workload::content;
+use crate::world::World;
+
+scenarios! {
+    a_crash_during_an_unlink_leaks_no_file { reaches: &[Site::LeakedFile] }
+    a_scrub_repairs_a_corrupt_replica_by_majority { replicas: 3, reaches: &[Site::DifferingRange] }
+    a_fallocate_that_one_replica_cannot_hold_changes_nothing { reaches: &[Site::FailedReservation] }
+}
+
+const PATH: &str = "/top/file";
+
+fn a_crash_during_an_unlink_leaks_no_file(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    app.store(PATH, b"data").unwrap();
+    let backup = &world.pool.replicas_of(0)[1];
+    world.pool.kill(backup.host);
+    // The first half of an unlink: the file keeps its handle.
+    std::fs::remove_file(backup.path.join(&PATH[1..])).unwrap();
+    app.remove(PATH).unwrap();
+    world.pool.start(backup.host);
+}
+
+fn a_scrub_repairs_a_corrupt_replica_by_majority(world: &World, random: &mut Random) {
+    let ([app, observer, _], data) = (world.apps(), content(random.next(), 20_000));
+    app.store(PATH, &data).unwrap();
+    let replicas = world.pool.replicas_of(0);
+    let corrupt = std::fs::File::options()
+        .write(true)
+        .open(replicas[0].path.join(&PATH[1..]))
+        .unwrap();
+    let mtime = corrupt.metadata().unwrap().modified().unwrap();
+    corrupt
+        .write_all_at(&[0; 8], random.within(0..19_000))
+        .unwrap();
+    corrupt.set_modified(mtime).unwrap();
+    world.pool.run("heal v full");
+    wait_until_reached(Site::DifferingRange);
+    world.pool.wait_healed();
+    assert!(observer.load(PATH).unwrap() == data);
+}
+
+fn a_fallocate_that_one_replica_cannot_hold_changes_nothing(world: &World, _: &mut Random) {
+    let [app, observer, _] = world.apps();
+    app.store(PATH, b"data").unwrap();
+    let (file, before) = (
+        app.open(PATH, libc::O_RDWR).unwrap(),
+        app.stat(PATH).unwrap(),
+    );
+    // The primary has not heard of this yet.
+    let disk = Disk(world.pool.replicas_of(0)[1].host);
+    disk.fill(300 << 20);
+    assert_eq!(
+        file.fallocate(0, 0, 500 << 20).unwrap_err().error,
+        FsError::NoSpace
+    );
+    let after = observer.stat(PATH).unwrap();
+    assert_eq!((after.size, after.mtime), (before.size, before.mtime));
+    // ext4 may keep a block of its extent tree.
+    assert!(after.blocks <= before.blocks + 8, "{after:?}");
+    assert_eq!(observer.load(PATH).unwrap(), b"data");
+    disk.free();
+}

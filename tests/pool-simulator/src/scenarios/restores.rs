@@ -1,0 +1,119 @@
+//! A replica set or the registry is restored from a backup.
+
+use std::time::Duration;
+
+use mortar_common::FsError;
+
+use super::{SPREAD, assert_fails, scenarios};
+use crate::faults::both_ways;
+use crate::os::disk::{self, Backup};
+use crate::os::scheduler::sleep;
+use crate::plan::PEERS;
+use crate::pool::eventually;
+use crate::random::Random;
+use crate::world::{TOP, World};
+
+scenarios! {
+    files_without_a_directory_entry_are_quarantined { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_file_with_a_name_is_never_quarantined { sets: 3, replicas: 1, parts: &[SPREAD] }
+    a_directory_with_dangling_entries_can_be_removed { sets: 2, replicas: 1, parts: &[SPREAD] }
+}
+
+const QUARANTINE: &str = "/.mortar-quarantine-1";
+
+/// Copies the only brick of the replica set `set`, calls `work`, and restores the copy.
+fn roll_back(world: &World, set: u32, work: impl FnOnce()) {
+    let brick = world.pool.replicas_of(set).remove(0);
+    let backup = world
+        .pool
+        .while_stopped(&[brick.host], || Backup::of(brick.path.clone()));
+    world.pool.wait_healed();
+    work();
+    // Changes become durable, and rename intents are resolved.
+    sleep(Duration::from_secs(8));
+    world.pool.while_stopped(&[brick.host], || backup.restore());
+}
+
+fn files_without_a_directory_entry_are_quarantined(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let (directory, users) = (
+        world.mkdir_in(0, "/top/directory"),
+        world.mkdir_in(1, "/set"),
+    );
+    app.rename(&users, "/set1").unwrap();
+    roll_back(world, 0, || {
+        world.store_in(1, &format!("{directory}/file"), b"alone");
+        world.store_in(
+            1,
+            &(world.mkdir_in(1, &format!("{directory}/tree")) + "/file"),
+            b"in a tree",
+        );
+    });
+    eventually("both objects are quarantined", || {
+        let seen = world.contents(QUARANTINE);
+        seen.as_ref()
+            .is_ok_and(|it| *it == ["alone", "in a tree"])
+            .then_some(())
+            .ok_or(seen)
+    });
+    assert_eq!(app.stat(QUARANTINE).unwrap().mode & 0o777, 0o700);
+    for command in ["volume status --check", "doctor"] {
+        eventually("the quarantine is reported", || {
+            let (Ok(text) | Err(text)) = world.pool.mortar_on(PEERS[2], command);
+            text.contains("replica set 1 has quarantined 2 files")
+                .then_some(())
+                .ok_or(text)
+        });
+    }
+    for name in app.list(QUARANTINE).unwrap() {
+        app.rename(
+            &format!("{QUARANTINE}/{name}"),
+            &format!("{directory}/{name}"),
+        )
+        .unwrap();
+    }
+    assert_eq!(world.contents(TOP).unwrap(), ["alone", "in a tree"]);
+}
+
+/// One pointer has moved to another set than its object expects, and then that set is silent.
+fn a_file_with_a_name_is_never_quarantined(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let [old, new] = [0, 2].map(|set| world.mkdir_in(set, &format!("/top/{set}-")));
+    for number in 0..6 {
+        let directory = world.mkdir_in(0, &format!("{old}/{number}-"));
+        world.store_in(1, &format!("{directory}/file"), b"kept");
+    }
+    world.store_in(1, &format!("{new}/file"), b"kept");
+    world.remove_set(0);
+    for is_cut in [false, true] {
+        let _cut = is_cut.then(|| both_ways(pool.primary_of(1), &[pool.primary_of(2)]));
+        pool.kill_and_restart(pool.primary_of(1));
+        for _ in 0..20 {
+            sleep(Duration::from_secs(3));
+            let brick = std::fs::read_dir(&pool.replicas_of(1)[0].path).unwrap();
+            assert!(
+                !brick
+                    .flatten()
+                    .any(|it| it.file_name().to_string_lossy().contains("quarantine"))
+            );
+        }
+    }
+    assert_fails(app.list(QUARANTINE), FsError::NotFound);
+    assert_eq!(world.contents(TOP).unwrap(), ["kept"; 7]);
+}
+
+fn a_directory_with_dangling_entries_can_be_removed(world: &World, _: &mut Random) {
+    let [app, ..] = world.apps();
+    let directory = world.mkdir_in(0, "/top/directory");
+    let old = world.store_in(1, &format!("{directory}/old"), b"old");
+    let mut new = String::new();
+    roll_back(world, 1, || {
+        new = world.store_in(1, &format!("{directory}/new"), b"new")
+    });
+    assert_fails(app.remove(&directory), FsError::NotEmpty);
+    assert_eq!(app.load(&old).unwrap(), b"old");
+    assert_fails(app.load(&new), FsError::NotFound);
+    app.remove(&old)
+        .and_then(|()| app.remove(&directory))
+        .unwrap();
+}

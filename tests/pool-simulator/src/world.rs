@@ -1,0 +1,255 @@
+//! Runs one history: sets up the pool, runs the plan, and checks what is left.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mortar_common::{CpuLatency, FsError, cpu_latency};
+
+use crate::checker::{Checker, Excuse};
+use crate::kernel::{App, Failed, Mount};
+use crate::os::Host;
+use crate::os::log::evictions;
+use crate::os::network::address_of;
+use crate::os::scheduler::{now, sleep};
+use crate::plan::{CLIENTS, DURATION, PEERS, Part, Plan};
+use crate::pool::{PATIENCE, Pool, eventually};
+use crate::random::Random;
+use crate::split_brain;
+use crate::workload::Workload;
+
+/// The directory of all workloads, which may have a quota.
+pub const TOP: &str = "/top";
+/// Around the start of a fault, the workloads run at full speed for this long.
+const BURST: Duration = Duration::from_millis(30);
+
+pub struct World {
+    pub plan: Plan,
+    pub pool: Pool,
+    pub checker: Checker,
+    /// By client.
+    pub mounts: Vec<Arc<Mount>>,
+    /// By host. A fault holds its host's lock.
+    pub fault_turns: [mortar_sys::Mutex<()>; PEERS.len() + CLIENTS.len()],
+    began: Duration,
+    is_flat_out: AtomicBool,
+    has_recovered: AtomicBool,
+}
+
+impl World {
+    pub fn create(plan: Plan, random: &mut Random) -> World {
+        cpu_latency::set_policy(CpuLatency::Any);
+        std::thread::spawn(|| {
+            sleep(DURATION + 4 * PATIENCE);
+            panic!("a system call hangs");
+        });
+        let pool = Pool::default();
+        let (first_peers, first_sets) = match plan.has(&Part::SplitBrain) {
+            true => (2, 1),
+            false => (plan.peers, plan.sets),
+        };
+        (0..first_peers).for_each(|_| pool.add_peer());
+        let bricks =
+            Vec::from_iter((0..first_sets).map(|it| pool.new_set(it, plan.replicas))).join(" ");
+        let run = |words: &str| pool.run(words);
+        run(&format!(
+            "create v replica {} {bricks} force",
+            plan.replicas
+        ));
+        for (_, part, _) in &plan.parts {
+            if let Part::VolumeOption(option) = part {
+                run(&format!("set v {option}"));
+            }
+        }
+        run("start v");
+        if plan.has(&Part::SplitBrain) {
+            pool.wait_healed();
+            let mut merged = split_brain::diverge(random);
+            merged.resolve(&pool, random);
+            pool.add_peer();
+            for set in first_sets..plan.sets {
+                run(&format!(
+                    "add-brick v {} force",
+                    pool.new_set(set, plan.replicas)
+                ));
+            }
+            merged.verify_grown(random);
+        }
+        pool.wait_healed();
+        let mount = |(at, options): (usize, &&str)| {
+            let peers =
+                (at..at + plan.peers).map(|it| address_of(PEERS[it % plan.peers]).to_string());
+            let peers = Vec::from_iter(peers);
+            Mount::new(CLIENTS[at], &format!("{}:/v", peers.join(",")), options).unwrap()
+        };
+        let mounts = Vec::from_iter(plan.mount_options.iter().enumerate().map(mount));
+        App::new(&mounts[0]).mkdir(TOP).unwrap();
+        App::new(&mounts[0]).fsync_dir("").unwrap();
+        if plan.has(&Part::Quota) {
+            run("quota v enable");
+            run(&format!("quota v limit-usage {TOP} 10GB"));
+        }
+        World {
+            plan,
+            pool,
+            checker: Checker::default(),
+            mounts,
+            fault_turns: Default::default(),
+            began: now(),
+            is_flat_out: AtomicBool::new(false),
+            has_recovered: AtomicBool::new(false),
+        }
+    }
+
+    /// Runs the plan's workloads, maintenance and faults, until the pool has recovered.
+    pub fn run_plan(&self) {
+        std::thread::scope(|scope| {
+            let mut disturbers = vec![scope.spawn(|| self.watch_evictions())];
+            for (number, part, random) in self.plan.parts.iter().cloned() {
+                match part {
+                    Part::VolumeOption(_) | Part::Quota | Part::SplitBrain => {}
+                    Part::Workload(workload) => {
+                        scope.spawn(move || workload.run(self, &format!("{TOP}/{number}"), random));
+                    }
+                    Part::Maintenance(task) => {
+                        disturbers.push(scope.spawn(move || task.run(self, random)))
+                    }
+                    Part::Fault { at, lasts, fault } => disturbers.push(scope.spawn(move || {
+                        sleep(at);
+                        fault.run(self, lasts);
+                    })),
+                }
+            }
+            disturbers.into_iter().for_each(|it| it.join().unwrap());
+            self.pool.wait_healed();
+            self.has_recovered.store(true, Ordering::Relaxed);
+        });
+    }
+
+    /// Checks that replicas leave their sets only because of a fault or a command.
+    fn watch_evictions(&self) {
+        while !self.is_past_faults() {
+            let (before, since) = (evictions(), now());
+            sleep(Duration::from_millis(500));
+            let is_excused = [Excuse::Degraded, Excuse::Replacement]
+                .iter()
+                .any(|it| self.checker.applied_since(*it, since));
+            assert!(
+                is_excused || evictions() == before,
+                "a healthy replica was evicted"
+            );
+        }
+    }
+
+    /// Sleeps for some seconds. Half of the time, it wakes soon after the next fault has begun.
+    pub fn wait_for_trouble(&self, random: &mut Random) {
+        let times = self.plan.fault_times();
+        let until_fault = times
+            .filter_map(|at| at.checked_sub(now() - self.began))
+            .min();
+        sleep(match until_fault.filter(|_| random.percent(50)) {
+            Some(until_fault) => until_fault + random.millis(0..1_000),
+            None => random.millis(0..8_000),
+        });
+    }
+
+    /// Runs `workload` without pauses for the time `lasts`.
+    pub fn run_flat_out(&self, workload: Workload, lasts: Duration, random: &mut Random) {
+        self.is_flat_out.store(true, Ordering::Relaxed);
+        std::thread::scope(|scope| {
+            scope.spawn(|| workload.run(self, &format!("{TOP}/flat-out"), random.fork()));
+            sleep(lasts);
+            self.has_recovered.store(true, Ordering::Relaxed);
+        });
+    }
+
+    /// Checks that the replicas are equal, and that removing everything frees it.
+    pub fn check_leftovers(&self) {
+        self.pool.wait_healed();
+        let check = || {
+            eventually("'volume check' finds nothing", || {
+                self.pool.volume("check v")
+            })
+        };
+        // A power loss can keep a directory entry, and lose its unsynced file in another replica set.
+        let may_dangle = self.checker.applied_since(Excuse::UnsyncedLoss, self.began);
+        if !may_dangle {
+            check();
+        }
+        let app = App::new(&self.mounts[0]);
+        eventually("all files can be removed", || empty(&app, TOP));
+        eventually("all unlinked files are freed", || {
+            let orphans = self
+                .pool
+                .brick_paths()
+                .into_iter()
+                .flat_map(|it| std::fs::read_dir(it.join(".mortar/orphan")));
+            orphans.flatten().next().map_or(Ok(()), Err)
+        });
+        check();
+    }
+
+    pub fn mount_on(&self, client: Host) -> &Arc<Mount> {
+        &self.mounts[client.0 - CLIENTS[0].0]
+    }
+
+    /// Starts one application on each mount.
+    pub fn apps(&self) -> [App; CLIENTS.len()] {
+        CLIENTS.map(|it| App::new(self.mount_on(it)))
+    }
+
+    /// Starts an application on a random mount.
+    pub fn any_app(&self, random: &mut Random) -> App {
+        let app = App::new(&random.pick(&self.mounts));
+        self.wait_until_current(&app);
+        app
+    }
+
+    /// Waits while the mount of `app` may show old names and attributes.
+    pub fn wait_until_current(&self, app: &App) {
+        while self.checker.applies(Excuse::Stall(app.host())) {
+            sleep(Duration::from_millis(100));
+        }
+    }
+
+    pub fn is_past_faults(&self) -> bool {
+        now() > self.began + DURATION
+    }
+
+    /// Pauses a workload between two steps. Returns `false` once it should end.
+    pub fn pause(&self, random: &mut Random) -> bool {
+        let elapsed = now() - self.began;
+        let upcoming = self
+            .plan
+            .fault_times()
+            .filter(|at| elapsed < *at + BURST)
+            .min();
+        let until_burst = match self.is_flat_out.load(Ordering::Relaxed) {
+            true => Duration::ZERO,
+            false => upcoming.map_or(Duration::MAX, |at| at.saturating_sub(elapsed + BURST)),
+        };
+        let longest = random.pick(&[1, 30, 600]) * if self.is_past_faults() { 10 } else { 1 };
+        sleep(
+            random.millis(0..longest).min(until_burst)
+                + Duration::from_micros(random.within(0..1_000)),
+        );
+        !self.has_recovered.load(Ordering::Relaxed)
+    }
+}
+
+/// Removes everything below the directory `path`.
+fn empty(app: &App, path: &str) -> Result<(), Failed> {
+    for name in app.list(path)? {
+        let path = format!("{path}/{name}");
+        match app.stat(&path) {
+            Ok(attrs) if attrs.mode & libc::S_IFMT == libc::S_IFDIR => empty(app, &path)?,
+            // A dangling entry, which `volume check` has reported. Creating its name replaces it.
+            Err(failed) if failed.error == FsError::NotFound => {
+                app.open(&path, libc::O_CREAT)?.close()?
+            }
+            other => _ = other?,
+        }
+        app.remove(&path)?;
+    }
+    Ok(())
+}

@@ -57,6 +57,8 @@ pub struct Host {
     pub(super) power: Mutex<Option<SimulatedDisk>>,
     /// Wall clock offset in libfaketime's syntax; empty for none.
     clock_offset: Mutex<String>,
+    /// The directory with the programs of an earlier release, if this host runs those.
+    programs: Mutex<Option<PathBuf>>,
 }
 
 impl Host {
@@ -77,11 +79,22 @@ impl Host {
             mounts: Mutex::new(0),
             power: Mutex::new(None),
             clock_offset: Mutex::default(),
+            programs: Mutex::default(),
         }
     }
 
     pub(super) fn namespace(&self) -> &str {
         &self.namespace
+    }
+
+    /// Selects the programs that this host starts from now on: those in `directory`, or this build's.
+    pub fn use_programs(&self, directory: Option<&Path>) {
+        *self.programs.lock().unwrap() = directory.map(Path::to_owned);
+    }
+
+    pub(super) fn program(&self, name: &str) -> PathBuf {
+        let directory = self.programs.lock().unwrap().clone();
+        directory.map_or_else(|| program(name), |it| it.join(name))
     }
 
     /// Returns a command that runs `program` on this host.
@@ -137,7 +150,7 @@ impl Host {
     /// Runs `mortar` in script mode on this host, passing `args` unchanged as its arguments.
     #[track_caller]
     pub fn mortar_args<Word: AsRef<OsStr>>(&self, args: &[Word]) -> CommandOutput {
-        let mut command = self.command(program("mortar"));
+        let mut command = self.command(self.program("mortar"));
         command.arg("--mode=script").args(args);
         run(command, CLI_TIMEOUT)
     }
@@ -213,7 +226,7 @@ impl Host {
     /// Returns the command that starts brickd on this host, for tests that manage the process
     /// themselves.
     pub fn brickd_command(&self) -> Command {
-        let mut command = self.command(program("brickd"));
+        let mut command = self.command(self.program("brickd"));
         command.arg("--data-dir").arg(self.data_dir());
         command.args(["--listen", &format!("0.0.0.0:{PORT}")]);
         command

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use super::host::Host;
 use super::net::processes_in;
-use super::process::{CommandOutput, program, run, signal_process, wait_until};
+use super::process::{CommandOutput, run, signal_process, wait_until};
 use crate::runner::Variant;
 
 const CLIENT: &str = "mount-mortar";
@@ -45,7 +45,7 @@ impl Mount {
         if !options.is_empty() {
             all = format!("{all},{options}");
         }
-        let mut command = host.with_clock(host.command(program(CLIENT)));
+        let mut command = host.with_clock(host.command(host.program(CLIENT)));
         command.arg(source).arg(path).args(["-o", &all]);
         let output = run(command, MOUNT_TIMEOUT);
         if !output.status.success() {

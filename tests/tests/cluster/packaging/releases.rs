@@ -2,44 +2,76 @@
 //! are accepted. A test double sends the same handshake as release 0.1.0.
 
 use std::fs;
+use std::io::ErrorKind::QuotaExceeded;
+use std::path::Path;
 use std::time::Duration;
 
 use mortar_proto::data::{Hello, Role};
 use tests::cluster::{Cluster, Host, VOLUME, assert_bricks_equal, wait_until};
 use tests::raw_client::{backup_of, client_hello, hello, primary_of};
-use tests::stored::{self, PEERS, RestoredCluster, STORED_BYTES_MAX, manifest_of};
+use tests::releases::SOURCE;
+use tests::releases::stored::{self, PEERS, RestoredCluster, STORED_BYTES_MAX, manifest_of};
+use tests::trees::repository;
 
 const SOON: Duration = Duration::from_secs(20);
 
-#[test]
+#[test(long)]
 fn volumes_stored_by_every_release_open_intact() {
     let volumes = stored::all();
-    assert!(!volumes.is_empty(), "no release has stored a volume");
+    let script = fs::read_to_string(repository().join("tests/releases.sh")).unwrap();
+    let releases = script.lines().find_map(|it| it.strip_prefix("RELEASES="));
+    let versions = releases.unwrap().trim_matches('"').split(' ');
+    let versions = Vec::from_iter(versions.map(|it| it.split_once('=').unwrap().0));
+    assert_eq!(
+        Vec::from_iter(volumes.iter().map(|it| &it.release)),
+        versions
+    );
     for stored in volumes {
         let opened = RestoredCluster::from_archive(&stored);
         let cluster = &opened.cluster;
         for peer in PEERS {
             cluster.host(peer).start_brickd();
         }
-        let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-        let seen = manifest_of(mount.path());
-        let differ = |(a, b): &(&str, &str)| a != b;
-        let first = stored.manifest.lines().zip(seen.lines()).find(differ);
-        assert!(
-            stored.manifest == seen,
-            "the volume stored by {} differs from its manifest; first difference: {first:#?}",
-            stored.release
-        );
+        let mount = cluster.mount("client", SOURCE, "");
+        let assert_intact = || {
+            let seen = manifest_of(mount.path());
+            let differ = |(a, b): &(&str, &str)| a != b;
+            let first = stored.manifest.lines().zip(seen.lines()).find(differ);
+            assert!(
+                stored.manifest == seen,
+                "the volume stored by {} differs from its manifest; first difference: {first:#?}",
+                stored.release
+            );
+        };
+        assert_intact();
         cluster.wait_healed(VOLUME);
+        let volume = cluster.volume(VOLUME);
+        let records = volume.bricks.iter();
+        let records = records.map(|it| Path::new(&it.path).join(".mortar-pointers/given"));
+        wait_until(SOON, "the interrupted migration is settled", || {
+            records.clone().flat_map(fs::read_dir).flatten().count() == 0
+        });
+        assert_intact();
+        if volume.quotas.is_some() {
+            let file = fs::File::create(mount.join("limited/large")).unwrap();
+            assert_eq!(file.set_len(1 << 30).unwrap_err().kind(), QuotaExceeded);
+        }
         fs::write(mount.join("late/new"), "of this release").unwrap();
-        fs::rename(mount.join("folder/below"), mount.join("many/below")).unwrap();
+        fs::rename(mount.join("folder/below"), mount.join("late/below")).unwrap();
         fs::remove_file(mount.join("folder/one")).unwrap();
         assert_eq!(
-            fs::read_to_string(mount.join("many/below/two")).unwrap(),
+            fs::read_to_string(mount.join("late/below/two")).unwrap(),
             "one\n"
         );
         cluster.wait_healed(VOLUME);
-        assert_bricks_equal(&opened.brick(PEERS[0]), &opened.brick(PEERS[1]));
+        for set in &volume.sets {
+            let bricks = volume
+                .bricks
+                .iter()
+                .filter(|it| set.bricks.contains(&it.id));
+            let paths = Vec::from_iter(bricks.map(|it| Path::new(&it.path)));
+            assert_bricks_equal(paths[0], paths[1]);
+        }
         cluster.assert_volume_check_clean(VOLUME);
         mount.unmount();
         cluster.assert_logs_clean(&[]);
@@ -48,7 +80,7 @@ fn volumes_stored_by_every_release_open_intact() {
 
 #[test]
 fn stored_volumes_stay_small() {
-    let files = fs::read_dir(tests::trees::repository().join("tests/stored")).unwrap();
+    let files = fs::read_dir(repository().join("tests/stored")).unwrap();
     let bytes: u64 = files
         .map(|file| file.unwrap().metadata().unwrap().len())
         .sum();

@@ -1,25 +1,18 @@
-//! On-disk compatibility fixtures: small volumes written by past releases, archived in
-//! `tests/stored`. Every later release must open them intact. Each release adds one, using its own
-//! binaries:
+//! Small volumes that past releases wrote, archived in `tests/stored`. Every later release must open
+//! them intact.
 //!
-//! ```sh
-//! cargo run -p tests --bin store-volume -- 0.2.0
-//! ```
-//!
-//! `NAME.tar.gz` holds the bricks and data directories of two hosts that were stopped cleanly one
-//! after the other, with changes in between. `NAME.manifest` lists what a mount showed at the end.
+//! `VERSION.tar.gz` holds the bricks and data directories of two hosts, and the keys of a client.
+//! `VERSION.manifest` lists what a mount showed at the end.
 
 use std::fmt::Write;
-use std::fs::{self, File, FileTimes};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime};
 
-use rustix::fs::{CWD, FileType, FlockOperation, Mode, XattrFlags, makedev, mknodat, setxattr};
+use rustix::fs::FlockOperation;
 
-use crate::acl::{ACL_UNDEFINED_ID, acl};
+use super::sample::{self, Features};
 use crate::cluster::{CLI_TIMEOUT, Cluster, run};
 use crate::model::snapshot::{Object, Snapshot};
 use crate::trees::repository;
@@ -28,8 +21,9 @@ use crate::trees::repository;
 const RESTORE_DIR: &str = "/var/tmp/mortar-tests-stored";
 /// The peers of an archived volume.
 pub const PEERS: [&str; 2] = ["gfs01", "gfs02"];
+const HOSTS: [&str; 3] = [PEERS[0], PEERS[1], "client"];
 /// Limit on the total size of the files in `tests/stored`.
-pub const STORED_BYTES_MAX: u64 = 300 << 10;
+pub const STORED_BYTES_MAX: u64 = 800 << 10;
 
 /// A volume archived in the repository.
 pub struct StoredVolume {
@@ -77,10 +71,10 @@ pub struct RestoredCluster {
 impl RestoredCluster {
     /// Creates the hosts with empty data directories.
     #[track_caller]
-    fn empty() -> Self {
+    pub(super) fn empty() -> Self {
         let restore_dir = RestoreDirLock::take();
-        let cluster = Cluster::new(&[PEERS[0], PEERS[1], "client"]);
-        for peer in PEERS {
+        let cluster = Cluster::new(&HOSTS);
+        for peer in HOSTS {
             let data = Path::new(RESTORE_DIR).join(peer).join("data");
             fs::create_dir_all(&data).expect("create the data directory");
             symlink(data, cluster.host(peer).data_dir()).expect("symlink the data directory");
@@ -99,9 +93,9 @@ impl RestoredCluster {
         opened
     }
 
-    /// Returns the path of `peer`'s brick.
-    pub fn brick(&self, peer: &str) -> PathBuf {
-        Path::new(RESTORE_DIR).join(peer).join("brick")
+    /// Returns the directory of `peer`'s bricks.
+    pub(super) fn directory(peer: &str) -> PathBuf {
+        Path::new(RESTORE_DIR).join(peer)
     }
 }
 
@@ -145,102 +139,35 @@ fn tar(flags: &[&str], archive: &Path, members: &[&str]) {
         "--acls",
         "--xattrs",
     ]);
-    command.args(["--xattrs-include=*", "--sparse"]);
+    command.args(["--xattrs-include=*", "--sparse", "--exclude=*.img"]);
     command.args(flags).arg(archive).args(members);
     run(command, CLI_TIMEOUT).ok();
 }
 
-/// Creates a volume with the current binaries and archives it under the name `release`. Returns the
-/// archive's path.
+/// Archives a volume of the release `version`, whose programs are in the directory `programs`.
 ///
 /// # Panics
 /// If any step fails.
-#[track_caller]
-pub fn store(release: &str) -> PathBuf {
-    let opened = RestoredCluster::empty();
-    let cluster = &opened.cluster;
-    let specs = PEERS.map(|peer| format!("{peer}:{}", opened.brick(peer).display()));
-    cluster.bootstrap_single_set(&PEERS, &specs);
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    fill(mount.path());
-    cluster.host(PEERS[1]).stop_brickd();
-    change(mount.path());
+pub fn store(version: &str, programs: &Path) {
+    let (opened, features) = (RestoredCluster::empty(), Features::of(version));
+    let (mount, disks) = sample::create(&opened.cluster, features, programs);
+    let [first, second] = PEERS.map(|it| opened.cluster.host(it));
+    // The second host needs a heal, unless a rebalance needs both.
+    if features != Features::Rebalance {
+        second.stop_brickd();
+    }
+    sample::change(mount.path());
     let manifest = manifest_of(mount.path());
     mount.unmount();
-    cluster.host(PEERS[0]).stop_brickd();
-    fs::create_dir_all(archive_dir()).expect("create tests/stored");
-    let archive = archive_dir().join(format!("{release}.tar.gz"));
-    tar(&["--create", "--gzip", "--file"], &archive, &PEERS);
-    fs::write(archive_dir().join(format!("{release}.manifest")), manifest)
+    match features {
+        Features::Rebalance => sample::kill_during_migration(&opened.cluster),
+        Features::OneSet | Features::Drain => drop(first.stop_brickd()),
+    }
+    let archive = archive_dir().join(format!("{version}.tar.gz"));
+    tar(&["--create", "--gzip", "--file"], &archive, &HOSTS);
+    fs::write(archive_dir().join(format!("{version}.manifest")), manifest)
         .expect("write the manifest");
-    archive
-}
-
-/// Creates at least one object of every file type, and uses every kind of stored metadata.
-fn fill(root: &Path) {
-    let at = |name: &str| root.join(name);
-    fs::create_dir_all(at("folder/below/deep")).unwrap();
-    fs::write(at("folder/one"), "one\n").unwrap();
-    fs::hard_link(at("folder/one"), at("folder/below/two")).unwrap();
-    fs::write(root.join(std::ffi::OsStr::from_bytes(b"no \xff UTF-8")), "").unwrap();
-    fs::write(at("capital"), "changed later\n").unwrap();
-    fs::write(at("removed"), "removed later\n").unwrap();
-    symlink("../folder/one", at("folder/link")).unwrap();
-    let sparse = File::create(at("sparse")).unwrap();
-    sparse.write_all_at(b"behind a hole\n", 5 << 20).unwrap();
-    // Spans many pages but compresses well.
-    let text: String = (0..20_000)
-        .map(|line| format!("{}\n", line % 100))
-        .collect();
-    fs::write(at("long"), text).unwrap();
-    fs::set_permissions(at("long"), PermissionsExt::from_mode(0o4750)).unwrap();
-    chown(at("folder/below"), Some(1000), Some(100)).unwrap();
-    for (name, kind, device) in [
-        ("pipe", FileType::Fifo, 0),
-        ("null", FileType::CharacterDevice, makedev(1, 3)),
-    ] {
-        mknodat(CWD, at(name), kind, Mode::from_raw_mode(0o640), device).unwrap();
-    }
-    // Owner, user 1000, group, mask, others.
-    let entries = [
-        (1, 6, ACL_UNDEFINED_ID),
-        (2, 4, 1000),
-        (4, 4, ACL_UNDEFINED_ID),
-        (16, 6, ACL_UNDEFINED_ID),
-        (32, 0, ACL_UNDEFINED_ID),
-    ];
-    for (name, xattr, value) in [
-        ("folder/one", "user.note", b"text".to_vec()),
-        ("folder/one", "trusted.note", vec![0, 255]),
-        ("folder/one", "system.posix_acl_access", acl(&entries)),
-        ("folder", "system.posix_acl_default", acl(&entries)),
-    ] {
-        setxattr(at(name), xattr, &value, XattrFlags::empty()).unwrap();
-    }
-    let moon = SystemTime::UNIX_EPOCH - Duration::from_millis(14_182_939_500);
-    let times = FileTimes::new().set_modified(moon);
-    sparse.set_times(times).unwrap();
-    fs::create_dir(at("many")).unwrap();
-    for number in 0..50 {
-        fs::write(
-            at("many").join(format!("file-{number}")),
-            format!("{number}\n"),
-        )
-        .unwrap();
-    }
-}
-
-/// Makes the changes that the stopped second host misses.
-fn change(root: &Path) {
-    let at = |name: &str| root.join(name);
-    fs::write(at("capital"), "CHANGED\n").unwrap();
-    fs::remove_file(at("removed")).unwrap();
-    fs::rename(at("many/file-7"), at("folder/moved")).unwrap();
-    fs::create_dir(at("late")).unwrap();
-    fs::write(at("late/file"), "missed by one host\n").unwrap();
-    let long = File::options().write(true).open(at("long")).unwrap();
-    long.write_all_at(b"HERE", 50_000).unwrap();
-    long.sync_all().unwrap();
+    drop(disks);
 }
 
 /// Returns a manifest of the tree under `root`, with one line per object.

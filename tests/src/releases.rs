@@ -1,0 +1,8 @@
+//! Checks the promises to users of earlier releases: their stored volumes open, and their pools are
+//! upgraded one host at a time.
+
+mod sample;
+pub mod stored;
+pub mod upgrade;
+
+pub use sample::SOURCE;

@@ -1,0 +1,240 @@
+//! Creates a volume that uses the stored formats of one release, with that release's programs.
+
+use std::fs::{self, File, FileTimes};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant, SystemTime};
+
+use rustix::fs::{CWD, FileType, Mode, XattrFlags, makedev, mknodat, setxattr};
+use rustix::mount::{UnmountFlags, unmount};
+
+use super::stored::{PEERS, RestoredCluster};
+use crate::acl::{ACL_UNDEFINED_ID, acl};
+use crate::cluster::{CLI_TIMEOUT, Cluster, Mount, VOLUME, run, wait_until};
+
+/// The mount source of the volume.
+pub const SOURCE: &str = "gfs01,gfs02:/v01";
+/// The size of each replica set's disks. The last set attracts a rebalance.
+const DISK_MIB: [u32; 3] = [400, 400, 900];
+const DIRECTORIES: usize = 8;
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// What a release can do to a volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Features {
+    /// One replica set.
+    OneSet,
+    /// Three sets, with names that cross them.
+    Rebalance,
+    /// Also a quota, a removed first set and a secured pool.
+    Drain,
+}
+
+impl Features {
+    pub fn of(version: &str) -> Self {
+        match version {
+            "0.1.0" => Features::OneSet,
+            "0.2.0" => Features::Rebalance,
+            _ => Features::Drain,
+        }
+    }
+}
+
+/// A loop-backed file system for one brick. A rebalance moves nothing between bricks on one disk.
+pub(super) struct Disk(PathBuf);
+
+impl Disk {
+    fn new(peer: &str, set: usize) -> Self {
+        let point = RestoredCluster::directory(peer).join(format!("disk-{set}"));
+        let script = format!(
+            "mkdir $0; truncate -s {}M $0.img; mkfs.ext4 -q $0.img; mount -o loop $0.img $0",
+            DISK_MIB[set]
+        );
+        let mut command = Command::new("sh");
+        command.args(["-ec", &script]).arg(&point);
+        run(command, CLI_TIMEOUT).ok();
+        Disk(point)
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+fn brick(peer: &str, set: usize) -> PathBuf {
+    RestoredCluster::directory(peer).join(format!("disk-{set}/brick"))
+}
+
+fn bricks_of(set: usize) -> [String; 2] {
+    PEERS.map(|peer| format!("{peer}:{}", brick(peer, set).display()))
+}
+
+/// Starts the pool, and returns a mount of its filled volume.
+pub(super) fn create(cluster: &Cluster, features: Features, programs: &Path) -> (Mount, Vec<Disk>) {
+    let disks = (0..DISK_MIB.len()).flat_map(|set| PEERS.map(|peer| Disk::new(peer, set)));
+    let disks = Vec::from_iter(disks);
+    for host in cluster.hosts() {
+        host.use_programs(Some(programs));
+    }
+    let volume = |words: &str| cluster.any_peer().mortar(&format!("volume {words}"));
+    let add_set = |set| volume(&format!("add-brick v01 {} force", bricks_of(set).join(" "))).ok();
+    cluster.bootstrap_single_set(&PEERS, &bricks_of(0));
+    let mut mount = cluster.mount("client", SOURCE, "");
+    fill(mount.path());
+    if features != Features::OneSet {
+        add_set(1);
+        cluster.wait_in_sync(VOLUME);
+        let mut names = (0..).map(|it| mount.join(format!("probe-{it}")));
+        wait_until(TIMEOUT, "the new set receives directories", || {
+            let probe = names.next().unwrap();
+            fs::create_dir(&probe).unwrap();
+            fs::remove_dir(&probe).unwrap();
+            brick(PEERS[0], 1).join(".mortar-set-1").exists()
+        });
+        cross_sets(mount.path());
+        add_set(2);
+        cluster.wait_in_sync(VOLUME);
+    }
+    if features == Features::Drain {
+        fs::create_dir(mount.join("limited")).unwrap();
+        volume("quota v01 enable").ok();
+        volume("quota v01 limit-usage /limited 8MB").ok();
+        let remove = |step| {
+            volume(&format!(
+                "remove-brick v01 {} {step}",
+                bricks_of(0).join(" ")
+            ))
+        };
+        remove("start").ok();
+        wait_until(TIMEOUT, "the first set is removed", || {
+            remove("commit").status.success()
+        });
+        mount.unmount();
+        wait_until(TIMEOUT, "the pool is secured", || {
+            cluster.any_peer().mortar("pool secure").status.success()
+        });
+        cluster.add_client("client", "all=read-write");
+        mount = cluster.mount("client", SOURCE, "");
+    }
+    (mount, disks)
+}
+
+/// Starts a rebalance, and kills both hosts while a forwarding record of release 0.2.0 exists.
+pub(super) fn kill_during_migration(cluster: &Cluster) {
+    let records = [0, 1].map(|set| brick(PEERS[0], set).join(".mortar-pointers/given"));
+    let has_record = || {
+        let mut listings = records.iter().flat_map(fs::read_dir);
+        listings.any(|mut it| it.next().is_some())
+    };
+    let rebalance = |step| {
+        cluster
+            .any_peer()
+            .mortar(&format!("volume rebalance v01 {step}"))
+            .ok()
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| rebalance("start"));
+        let began = Instant::now();
+        // A record lives for a few milliseconds, so this does not sleep.
+        while !has_record() {
+            assert!(
+                began.elapsed() < TIMEOUT,
+                "no file migrates: {}",
+                rebalance("status")
+            );
+        }
+        for peer in PEERS {
+            cluster.host(peer).freeze_brickd();
+        }
+    });
+    assert!(has_record(), "the migration has ended: try again");
+    for peer in PEERS {
+        cluster.host(peer).kill_brickd();
+    }
+}
+
+/// Renames and links between directories, which are spread over the replica sets.
+fn cross_sets(root: &Path) {
+    let at = |number: usize, name: &str| root.join(format!("set-{}/{name}", number % DIRECTORIES));
+    for number in 0..DIRECTORIES {
+        fs::create_dir_all(at(number, "directory")).unwrap();
+        fs::write(at(number, "directory/file"), format!("{number}\n")).unwrap();
+        fs::write(at(number, "large"), vec![number as u8 + 1; 2 << 20]).unwrap();
+    }
+    for number in 0..DIRECTORIES {
+        fs::hard_link(at(number, "directory/file"), at(number + 2, "link")).unwrap();
+        fs::rename(at(number, "directory"), at(number + 1, "moved")).unwrap();
+        fs::rename(at(number, "large"), root.join(format!("large-{number}"))).unwrap();
+    }
+}
+
+/// Creates at least one object of every file type, and uses every kind of stored metadata.
+fn fill(root: &Path) {
+    let at = |name: &str| root.join(name);
+    fs::create_dir_all(at("folder/below/deep")).unwrap();
+    fs::write(at("folder/one"), "one\n").unwrap();
+    fs::hard_link(at("folder/one"), at("folder/below/two")).unwrap();
+    fs::write(root.join(std::ffi::OsStr::from_bytes(b"no \xff UTF-8")), "").unwrap();
+    fs::write(at("capital"), "changed later\n").unwrap();
+    fs::write(at("removed"), "removed later\n").unwrap();
+    symlink("../folder/one", at("folder/link")).unwrap();
+    let sparse = File::create(at("sparse")).unwrap();
+    sparse.write_all_at(b"behind a hole\n", 5 << 20).unwrap();
+    // Spans many pages but compresses well.
+    let text: String = (0..20_000)
+        .map(|line| format!("{}\n", line % 100))
+        .collect();
+    fs::write(at("long"), text).unwrap();
+    fs::set_permissions(at("long"), PermissionsExt::from_mode(0o4750)).unwrap();
+    chown(at("folder/below"), Some(1000), Some(100)).unwrap();
+    for (name, kind, device) in [
+        ("pipe", FileType::Fifo, 0),
+        ("null", FileType::CharacterDevice, makedev(1, 3)),
+    ] {
+        mknodat(CWD, at(name), kind, Mode::from_raw_mode(0o640), device).unwrap();
+    }
+    // Owner, user 1000, group, mask, others.
+    let entries = [
+        (1, 6, ACL_UNDEFINED_ID),
+        (2, 4, 1000),
+        (4, 4, ACL_UNDEFINED_ID),
+        (16, 6, ACL_UNDEFINED_ID),
+        (32, 0, ACL_UNDEFINED_ID),
+    ];
+    for (name, xattr, value) in [
+        ("folder/one", "user.note", b"text".to_vec()),
+        ("folder/one", "trusted.note", vec![0, 255]),
+        ("folder/one", "system.posix_acl_access", acl(&entries)),
+        ("folder", "system.posix_acl_default", acl(&entries)),
+    ] {
+        setxattr(at(name), xattr, &value, XattrFlags::empty()).unwrap();
+    }
+    let moon = SystemTime::UNIX_EPOCH - Duration::from_millis(14_182_939_500);
+    let times = FileTimes::new().set_modified(moon);
+    sparse.set_times(times).unwrap();
+    fs::create_dir(at("many")).unwrap();
+    for number in 0..50 {
+        fs::write(
+            at("many").join(format!("file-{number}")),
+            format!("{number}\n"),
+        )
+        .unwrap();
+    }
+}
+
+/// Makes the changes that the stopped second host misses.
+pub(super) fn change(root: &Path) {
+    let at = |name: &str| root.join(name);
+    fs::write(at("capital"), "CHANGED\n").unwrap();
+    fs::remove_file(at("removed")).unwrap();
+    fs::rename(at("many/file-7"), at("folder/moved")).unwrap();
+    fs::create_dir(at("late")).unwrap();
+    fs::write(at("late/file"), "missed by one host\n").unwrap();
+    let long = File::options().write(true).open(at("long")).unwrap();
+    long.write_all_at(b"HERE", 50_000).unwrap();
+    long.sync_all().unwrap();
+}

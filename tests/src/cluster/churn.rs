@@ -37,19 +37,6 @@ pub fn is_enabled() -> bool {
 }
 
 impl Cluster {
-    /// Creates gfs01 and gfs02 with a volume of two replica sets under continuous rebalance, plus
-    /// the client hosts `clients`.
-    #[track_caller]
-    pub fn with_continuous_rebalance(clients: &[&str]) -> Self {
-        let peers = ["gfs01", "gfs02"];
-        let hosts: Vec<&str> = peers.iter().chain(clients).copied().collect();
-        let cluster = Cluster::new(&hosts);
-        let bricks = cluster.bricks_with_disks(&peers, 2);
-        cluster.bootstrap_with_bricks(&peers, &bricks, peers.len());
-        cluster.start_continuous_rebalance(&bricks, peers.len());
-        cluster
-    }
-
     /// Creates one disk per replica set on each of `peers`, and returns the `HOST:/PATH` of a brick
     /// on each disk, ordered by set.
     pub(super) fn bricks_with_disks(&self, peers: &[&str], sets: usize) -> Vec<String> {

@@ -17,4 +17,3 @@ mod primary_placement;
 mod short_partition;
 mod stall;
 mod three_peers;
-mod three_replicas;

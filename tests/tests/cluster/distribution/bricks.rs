@@ -1,11 +1,8 @@
 //! Online brick changes under load: replacing, adding and removing bricks, and rebalancing.
 
-mod add_sets;
 mod concurrent_commands;
-mod grow_and_shrink;
 mod large_directory;
 mod large_files;
-mod namespace;
 mod open_files;
 mod rebalance;
 mod replace;

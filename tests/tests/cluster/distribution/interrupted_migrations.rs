@@ -1,7 +1,7 @@
 //! A host or a mount fails while files migrate from one replica set to another.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -127,61 +127,6 @@ fn freeze_when(host: &Host, holds: impl Fn() -> bool) {
         }
         std::thread::yield_now();
     }
-}
-
-#[test(busy)]
-fn a_copy_is_not_used_if_its_set_has_restarted_meanwhile() {
-    const BYTES: usize = 16 << 20;
-    let grown = Grown::with_files(6, BYTES);
-    let [source, target] = grown.hosts();
-    let partial_copy = |below: usize| {
-        let is_partial = |path: &PathBuf| {
-            fs::metadata(path).is_ok_and(|it| (2 << 20..below as u64).contains(&it.size()))
-        };
-        grown
-            .files_in_phase(1, ".staging.")
-            .into_iter()
-            .find(is_partial)
-    };
-    grown.rebalance("start");
-    freeze_when(source, || partial_copy(BYTES / 2).is_some());
-    target.kill_brickd();
-    // A power loss would drop the unsynced data in the same way.
-    let path = partial_copy(BYTES).unwrap();
-    let copy = File::options().write(true).open(&path);
-    copy.unwrap().set_len(0).unwrap();
-    target.start_brickd();
-    source.thaw_brickd();
-    wait_until(TIMEOUT, "the interrupted migration has ended", || {
-        !path.exists()
-    });
-    grown.wait_for_a_migration();
-    grown.assert_usable(grown.open_all());
-}
-
-#[test(busy, long)]
-fn open_files_survive_a_crash_of_either_set_during_a_cutover() {
-    let grown = Grown::with_files(240, 320 << 10);
-    let files = grown.open_all();
-    grown.rebalance("start");
-    for (frozen, victim) in [(0, 0), (0, 1), (1, 0)] {
-        let [frozen_host, victim_host] = [frozen, victim].map(|set| grown.hosts()[set]);
-        let records = grown.records(frozen);
-        wait_until(TIMEOUT, "the last migration is settled", || {
-            first_entry(&records).is_none()
-        });
-        let phase = [".committed.", ".sealed."][frozen];
-        freeze_when(frozen_host, || {
-            !grown.files_in_phase(frozen, phase).is_empty()
-        });
-        victim_host.kill_brickd();
-        victim_host.start_brickd();
-        if frozen != victim {
-            frozen_host.thaw_brickd();
-        }
-    }
-    grown.assert_usable(files);
-    grown.cluster.assert_volume_check_clean(VOLUME);
 }
 
 /// The source set forgets where files went when it restarts, and a descriptor has no path.

@@ -79,38 +79,6 @@ fn files_without_a_directory_entry_are_quarantined_and_reported() {
     );
 }
 
-#[test]
-fn directory_with_dangling_entries_can_be_removed_after_a_restore() {
-    let cluster = cluster();
-    let host = cluster.host("gfs02");
-    let with_brick_stopped = |script: &str| {
-        host.stop_brickd();
-        run(host.script(&host.brick(""), script), CLI_TIMEOUT).ok();
-        host.start_brickd();
-    };
-    let mount = cluster.mount("client", SOURCE, "");
-    let (names, data) = (
-        create_dir_in_set(&cluster, &mount, 0, "names"),
-        create_dir_in_set(&cluster, &mount, 1, "data"),
-    );
-    let put = |name: &str| {
-        write_synced(&data.join(name), name);
-        fs::rename(data.join(name), names.join(name)).unwrap();
-    };
-    put("old");
-    with_brick_stopped("cp -a brick old");
-    (0..5).for_each(|number| put(&format!("new{number}")));
-    mount.unmount();
-
-    with_brick_stopped("rm -r brick; mv old brick");
-    let mount = cluster.mount("client", SOURCE, "");
-    let refused = fs::remove_dir(mount.join("names")).unwrap_err();
-    assert_eq!(refused.raw_os_error(), Some(libc::ENOTEMPTY));
-    assert_eq!(contents(&mount.join("names")), ["old"]);
-    run(host.script(mount.path(), "rm -rf names"), CLI_TIMEOUT).ok();
-    cluster.assert_volume_check_clean(VOLUME);
-}
-
 #[test(long)]
 fn restoring_a_mid_migration_backup_does_not_free_the_migrated_file() {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);

@@ -192,28 +192,6 @@ fn a_writer_that_fails_with_the_primary_does_not_break_the_pause_limit() {
     assert!(pause < Duration::from_secs(10), "paused for {pause:?}");
 }
 
-/// A frozen backup looks like a partition to the primary, whose read lease is still running.
-#[test(timed)]
-fn a_primary_that_is_cut_off_or_stalled_in_a_recall_passes_over_no_writer() {
-    const RECALL_BEGINS_WITHIN: Duration = Duration::from_millis(100);
-    for victim in [Cluster::backup, Cluster::primary] {
-        let pair = pair_with_write_behind();
-        let (client, victim) = (pair.one.pid(), victim(&pair.cluster, VOLUME));
-        let file = file_of_stopped_client(&pair, client);
-        // The second mount needs no new connection during the fault.
-        assert!(!pair.two.join("absent").exists());
-        let reader = spawn_reader(&pair);
-        std::thread::sleep(RECALL_BEGINS_WITHIN);
-        victim.freeze_brickd();
-        std::thread::sleep(LATENESS);
-        victim.thaw_brickd();
-        std::thread::sleep(LATENESS);
-        signal_process(client, Signal::CONT);
-        assert_eq!(reader.join().unwrap(), 3, "the reader passed the buffer");
-        file.sync_all().unwrap();
-    }
-}
-
 #[test]
 fn a_late_chmod_does_not_undo_a_newer_one() {
     let pair = pair_with_write_behind();

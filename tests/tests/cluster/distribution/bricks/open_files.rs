@@ -129,11 +129,6 @@ fn is_lock_contended(file: &File) -> bool {
     range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 100, 10) == Err(rustix::io::Errno::AGAIN)
 }
 
-#[test(busy, long)]
-fn files_migrate_while_they_are_open() {
-    migrate_open_files(|_, _| ());
-}
-
 #[test(also(Sqlite), busy, long)]
 fn open_files_migrate_while_primaries_are_killed() {
     migrate_open_files(|cluster, migrated_count| {

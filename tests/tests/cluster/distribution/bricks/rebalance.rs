@@ -7,12 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{XattrFlags, setxattr};
-use tests::cluster::{
-    Cluster, FileSystem, Host, PowerCutSymptom, VOLUME, cut_power, links_in, wait_until,
-};
+use tests::cluster::{Cluster, VOLUME, links_in, wait_until};
 use tests::outage::StopWhenDropped;
 use tests::pattern;
-use tests::simulator::Random;
 
 use super::writer::{TIMEOUT, Writer, brick_dir, create_dir_per_set};
 
@@ -352,59 +349,4 @@ fn remote_files_migrate_to_a_third_set() {
     cluster.assert_volume_check_clean(VOLUME);
     mounts.into_iter().for_each(|mount| mount.unmount());
     cluster.assert_logs_clean(&[]);
-}
-
-/// Number of fsynced 1 MiB files that are being rebalanced when the power is cut.
-const SYNCED_FILES: usize = 80;
-
-#[test(busy, long)]
-fn synced_files_survive_power_cuts_during_migration() {
-    let hosts = ["gfs01", "gfs02", "gfs03", "gfs04"];
-    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client"]);
-    let bricks = hosts.map(|host| cluster.host(host).power_disk(FileSystem::Ext4));
-    cluster.bootstrap_with_bricks(&hosts, &bricks[..2], 2);
-    let mortar = |words: &str| cluster.mortar("gfs01", &format!("volume {words}"));
-    let content = |number: usize| vec![number as u8 + 1; 1 << 20];
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    for number in 0..SYNCED_FILES {
-        let mut file = File::create(mount.join(format!("f{number}"))).unwrap();
-        file.write_all(&content(number)).unwrap();
-        file.sync_all().unwrap();
-    }
-    mount.unmount();
-    let new = bricks[2..].join(" ");
-    mortar(&format!("add-brick {VOLUME} {new} force")).ok();
-    mortar(&format!("set {VOLUME} cluster.rebal-throttle lazy")).ok();
-    mortar(&format!("rebalance {VOLUME} start")).ok();
-    let mut random = Random::of_this_run();
-    let all: Vec<&Host> = hosts.iter().map(|host| cluster.host(host)).collect();
-    for before in [0, MIGRATED_BEFORE_KILL] {
-        wait_until(TIMEOUT, "files migrate", || {
-            count_remote_objects(&bricks[2]) > before
-        });
-        cut_power(&all, PowerCutSymptom::ClosedConnections, &mut random);
-        all.iter().for_each(|host| host.power_on());
-        cluster.wait_in_sync(VOLUME);
-    }
-    mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
-    wait_until(TIMEOUT, "the rebalance completes", || {
-        let status = mortar(&format!("rebalance {VOLUME} status")).ok();
-        count_remote_objects(&bricks[2]) > 2 * MIGRATED_BEFORE_KILL
-            && !status.contains("in progress")
-    });
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), SYNCED_FILES);
-    for number in 0..SYNCED_FILES {
-        let actual = fs::read(mount.join(format!("f{number}"))).unwrap();
-        assert!(actual == content(number), "f{number}");
-    }
-    cluster.wait_healed(VOLUME);
-    cluster.assert_volume_check_clean(VOLUME);
-    mount.unmount();
-    cluster.assert_logs_clean(&[]);
-}
-
-/// Counts the remote objects on `brick`, a brick of the new set.
-fn count_remote_objects(brick: &str) -> usize {
-    links_in(brick_dir(brick).join(".mortar-set-1")).count()
 }

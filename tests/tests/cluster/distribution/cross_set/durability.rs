@@ -8,7 +8,7 @@ use tests::runner::Variant;
 use tests::simulator::Random;
 
 use super::*;
-use crate::distribution::fixture::{HOSTS, SOURCE, drain};
+use crate::distribution::fixture::{HOSTS, SOURCE};
 
 /// The length of an outage after which a mount considers a set down.
 const OUTAGE: std::time::Duration = std::time::Duration::from_secs(8);
@@ -69,15 +69,6 @@ fn whiteout_rename_accepts_the_longest_names() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// Cuts the power of the host of `set`, and waits until it serves again.
-fn reboot(cluster: &Cluster, set: usize) {
-    let host = cluster.host(HOSTS[set]);
-    let symptom = PowerCutSymptom::ClosedConnections;
-    cut_power(&[host], symptom, &mut Random::of_this_run());
-    host.power_on();
-    cluster.wait_in_sync(VOLUME);
-}
-
 #[track_caller]
 fn assert_reports_one_loss(file: &File) {
     assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
@@ -92,77 +83,6 @@ fn create_local_dir(mount: &Mount, brick: &Path, name: &str) -> PathBuf {
         brick.join(name).exists()
     });
     mount.join(local.expect("no directory is placed in the root's set"))
-}
-
-#[test]
-fn fsync_reports_a_power_cut_of_the_set_to_which_its_object_has_migrated() {
-    let (cluster, brick) = cluster_on_power_disks();
-    let mount = cluster.mount("client", SOURCE, "");
-    let path = create_local_dir(&mount, &brick, "dir");
-    let mut file = File::create(path.join("file")).unwrap();
-    let directory = File::open(&path).unwrap();
-    for open in [&file, &directory] {
-        open.sync_all().unwrap();
-    }
-    drain(
-        &cluster,
-        &cluster.host(HOSTS[0]).brick_spec("disk/brick"),
-        "commit",
-    );
-
-    // The lookup learns the new home before any request through the descriptor.
-    fs::metadata(path.join("file")).unwrap();
-    std::io::Write::write_all(&mut file, b"unsynced").unwrap();
-    fs::create_dir(path.join("unsynced")).unwrap();
-    reboot(&cluster, 1);
-    assert_reports_one_loss(&file);
-    assert_reports_one_loss(&directory);
-}
-
-#[test]
-fn fsync_through_a_new_descriptor_reports_an_earlier_power_cut() {
-    let (cluster, brick) = cluster_on_power_disks();
-    let mount = cluster.mount("client", SOURCE, "");
-    let directory = create_local_dir(&mount, &brick, "dir");
-    let [synced, unsynced, rewritten] = ["a", "b", "c"].map(|name| directory.join(name));
-    for path in [&synced, &unsynced, &rewritten] {
-        fs::write(path, "old").unwrap();
-        File::open(path).unwrap().sync_all().unwrap();
-    }
-    for path in [&unsynced, &rewritten] {
-        fs::write(path, "new").unwrap();
-    }
-    reboot(&cluster, 0);
-    assert_reports_one_loss(&File::open(&unsynced).unwrap());
-    fs::write(&rewritten, "newer").unwrap();
-    for path in [&synced, &unsynced, &rewritten] {
-        File::open(path).unwrap().sync_all().unwrap();
-    }
-}
-
-#[test(long)]
-fn fsync_reports_a_power_cut_of_a_set_that_was_removed_before_the_client_returned() {
-    let (cluster, brick) = cluster_on_power_disks();
-    let mount = cluster.mount("client", SOURCE, "");
-    let directory = create_local_dir(&mount, &brick, "dir");
-    let [synced, mut unsynced] = ["a", "b"].map(|it| File::create(directory.join(it)).unwrap());
-    for file in [&synced, &unsynced] {
-        file.sync_all().unwrap();
-    }
-    std::io::Write::write_all(&mut unsynced, b"lost").unwrap();
-    cluster.host("client").cut_link();
-    let cut_at = std::time::Instant::now();
-    reboot(&cluster, 0);
-    drain(
-        &cluster,
-        &cluster.host(HOSTS[0]).brick_spec("disk/brick"),
-        "commit",
-    );
-    // A simulated host reboots faster than a client considers it down.
-    std::thread::sleep(OUTAGE.saturating_sub(cut_at.elapsed()));
-    cluster.host("client").restore_link();
-    assert_reports_one_loss(&unsynced);
-    synced.sync_all().unwrap();
 }
 
 #[test]

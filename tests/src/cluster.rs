@@ -33,7 +33,7 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 pub use check::{AllowedLogLine, assert_bricks_equal, brick_differences, links_in};
 pub use disk::DiskFault;
 pub use docker::{Container, Docker, RunOptions};
-pub use host::{CLI_TIMEOUT, FAKETIME, Host, PORT};
+pub use host::{CLI_TIMEOUT, FAKETIME, Host, PORT, shorten_sessions};
 pub use mount::Mount;
 pub use net::{Cable, NetNamespace};
 pub use pool::VOLUME;

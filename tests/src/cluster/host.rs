@@ -14,6 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -40,6 +41,13 @@ pub const CLI_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+static HAS_SHORT_SESSIONS: AtomicBool = AtomicBool::new(false);
+
+/// Makes every brickd that this test starts from now on evict a silent client after 4 s instead of 8 s.
+pub fn shorten_sessions() {
+    HAS_SHORT_SESSIONS.store(true, Ordering::Relaxed);
+}
 
 /// A simulated host with its own processes, directories and network link.
 pub struct Host {
@@ -233,6 +241,9 @@ impl Host {
             .args(["--advertise", &self.name])
             .arg("--socket")
             .arg(self.socket());
+        if HAS_SHORT_SESSIONS.load(Ordering::Relaxed) {
+            command.args(["--session-timeout-ms=4000", "--reclaim-ms=2000"]);
+        }
         self.with_clock(command)
     }
 

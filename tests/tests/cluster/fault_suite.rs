@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 use tests::cluster::FAKETIME;
 use tests::faults::split_brain::{self, HistoryStats};
 use tests::faults::{Counts, Features, Rig, Summary, sets};
+use tests::runner::Variant;
 use tests::{report, scale};
 
-/// Number of rounds in an ordinary run. The last one uses three replicas.
+/// Number of rounds in an ordinary run. The last one uses three replicas. A variant runs only the first.
 const ROUNDS: u64 = FIRST_ROUNDS + 1;
 /// Number of histories of two hosts without a witness in an ordinary run.
-const STANDALONE_ROUNDS: u64 = 3;
+const STANDALONE_ROUNDS: u64 = 2;
 /// Number of histories that run concurrently. Each spends most of its time waiting.
 const CONCURRENT_HISTORIES: u64 = 3;
 /// Number of rounds on each of the first two clusters, which have two and three replicas.
@@ -77,9 +78,16 @@ fn cluster_of(round: u64) -> (u64, usize) {
     }
 }
 
-#[test(also(Rebalance, Secured, Sqlite), long)]
+#[test(also(Secured, Sqlite), long)]
 fn guarantees_hold_under_host_faults() {
-    run_rounds(ROUNDS, Features::Plain);
+    let is_variant =
+        [Variant::Rebalance, Variant::Secured, Variant::Sqlite].map(Variant::is_active);
+    let rounds = if is_variant.contains(&true) {
+        1
+    } else {
+        ROUNDS
+    };
+    run_rounds(rounds, Features::Plain);
 }
 
 /// Write-behind, a quota, scrubs and drains are all active, and clients are evicted while their

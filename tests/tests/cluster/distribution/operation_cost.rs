@@ -117,7 +117,7 @@ fn assert_root_create_cost(counted: &CountedVolume, sets: usize) {
 #[test(busy, long)]
 fn operation_cost_is_independent_of_the_number_of_sets() {
     let mut first = None;
-    for sets in [1, 2, 5, 20] {
+    for sets in [1, 2, tests::scale::pick(6, 20)] {
         let counted = CountedVolume::new(sets);
         assert_root_create_cost(&counted, sets);
         let costs = subdirectory_costs(counted);

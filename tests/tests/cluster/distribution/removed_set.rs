@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::fs::{Dir, FlockOperation, XattrFlags, flock};
-use tests::cluster::{VOLUME, wait_until};
+use tests::cluster::{VOLUME, shorten_sessions, wait_until};
 
 use super::fixture::{SOURCE, cluster, create_dir_in_set, drain, write_synced};
 
@@ -16,6 +16,7 @@ const OUTAGE: Duration = Duration::from_secs(6);
 /// Cuts off a client that has locked a file in set 1, until another has the lock. Then removes set 1.
 #[test(long)]
 fn a_lock_holder_that_a_removed_set_had_evicted_is_fenced() {
+    shorten_sessions();
     let cluster = &cluster();
     cluster
         .mortar(

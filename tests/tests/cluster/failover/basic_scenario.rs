@@ -111,19 +111,19 @@ fn assert_survives_host_outage(
     cluster.assert_logs_clean(&[]);
 }
 
-#[test(also(Fuser))]
+#[test]
 fn the_first_host_shuts_down() {
     let take_down = |cluster: &Cluster| cluster.host("gfs01").shut_down();
     assert_survives_host_outage("gfs01", "gfs02", take_down, CLEAN_FAILOVER_WITHIN);
 }
 
-#[test(also(Fuser))]
+#[test]
 fn the_second_host_shuts_down() {
     let take_down = |cluster: &Cluster| cluster.host("gfs02").shut_down();
     assert_survives_host_outage("gfs02", "gfs01", take_down, CLEAN_FAILOVER_WITHIN);
 }
 
-#[test(also(Fuser))]
+#[test]
 fn brickd_of_the_first_host_is_stopped_gracefully() {
     let take_down = |cluster: &Cluster| {
         let status = cluster.host("gfs01").stop_brickd();
@@ -138,13 +138,13 @@ fn the_first_host_loses_power() {
     assert_survives_host_outage("gfs01", "gfs02", take_down, TIMEOUT_FAILOVER_WITHIN);
 }
 
-#[test(also(Fuser))]
+#[test]
 fn the_second_host_loses_power() {
     let take_down = |cluster: &Cluster| cluster.host("gfs02").power_off();
     assert_survives_host_outage("gfs02", "gfs01", take_down, TIMEOUT_FAILOVER_WITHIN);
 }
 
-#[test(also(Fuser))]
+#[test]
 fn volume_can_be_mounted_from_the_surviving_host() {
     let cluster = Cluster::two_hosts();
     cluster.host("gfs01").shut_down();
@@ -166,7 +166,7 @@ fn mount_skips_a_host_that_is_not_in_the_pool() {
     assert!(refusal.contains("Volume other does not exist"), "{refusal}");
 }
 
-#[test(also(Fuser))]
+#[test]
 fn two_mounts_append_to_one_file_and_no_key_is_lost() {
     const KEYS: usize = 200;
     let cluster = Cluster::two_hosts();

@@ -16,7 +16,9 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use rustix::process::Signal;
-use tests::cluster::{AllowedLogLine, Cluster, Mount, signal_process, wait_until};
+use tests::cluster::{
+    AllowedLogLine, Cluster, Mount, shorten_sessions, signal_process, wait_until,
+};
 use tests::counted::CountedVolume;
 
 const WITHIN: Duration = Duration::from_secs(60);
@@ -69,6 +71,7 @@ fn assert_io_fails(name: &str, file: &File) {
 
 #[test]
 fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
+    shorten_sessions();
     let cluster = Cluster::two_hosts();
     // The dentries outlive the freeze, so path operations depend on the kernel's ESTALE retry.
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", "entry-timeout=600");
@@ -132,6 +135,7 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
 /// Several mounts take part, because each may notice its eviction before it handles the reply.
 #[test]
 fn a_create_whose_file_is_freed_during_an_eviction_is_not_repeated() {
+    shorten_sessions();
     let counted = CountedVolume::new(1);
     let victims = ["a", "b", "c"].map(|name| (name, counted.client().mount("gfs01:/v01", "")));
     let orphans = counted.server().brick("brick0/.mortar/orphan");
@@ -202,6 +206,7 @@ fn assert_changes_by_path_fail(mount: &Mount) {
 }
 
 fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
+    shorten_sessions();
     let cluster = Cluster::two_hosts();
     // Dentries and attributes outlive the freeze, so the queued request is the UNLINK itself.
     let cached = format!("{fuse_loop},entry-timeout=600,attribute-timeout=600");

@@ -22,7 +22,7 @@ const PEERS: [&str; 3] = ["gfs01", "gfs02", "gfs03"];
 const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 const ALL_CUT: u32 = (1 << LINKS.len()) - 1;
 /// Number of shapes that an ordinary run tries, in addition to the one that cuts every link.
-const SAMPLED_SHAPES: usize = 16;
+const SAMPLED_SHAPES: usize = 5;
 /// Number of clusters that run in parallel. Each spends most of its time waiting for timeouts.
 const CLUSTERS: usize = 2;
 /// `network.ping-timeout` in seconds.

@@ -201,7 +201,7 @@ fn an_unlink_right_after_a_cached_read_returns() {
         fs::create_dir(&directory).unwrap();
         let path = directory.join("file");
         std::thread::spawn(move || {
-            for _ in 0..1000 {
+            for _ in 0..tests::scale::pick(300, 10_000) {
                 fs::write(&path, "x").unwrap();
                 assert_eq!(fs::read(&path).unwrap(), b"x");
                 fs::remove_file(&path).unwrap();

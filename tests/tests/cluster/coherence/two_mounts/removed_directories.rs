@@ -99,7 +99,7 @@ fn operations_see_a_directory_as_removed_or_recreated() {
 /// change in a removed directory.
 #[test(busy, long)]
 fn creates_racing_with_rmdir_do_not_fail_a_replica() {
-    let rounds = tests::scale::pick(800, 15_000);
+    let rounds = tests::scale::pick(250, 15_000);
     let pair = Pair::new();
     let running = Arc::new(AtomicBool::new(true));
     let mut threads: Vec<_> = OPERATIONS

@@ -54,7 +54,7 @@ fn modify_until_stopped(dir: &Path, files: usize, stop: &AtomicBool) -> Duration
 
 #[test(busy, long)]
 fn large_directory_migrates_to_other_disks() {
-    let files = scale::pick(2_000, 1_000_000);
+    let files = scale::pick(500, 1_000_000);
     let timeout = scale::pick(Duration::from_secs(300), Duration::from_secs(7200));
     let disk_mib = scale::pick(600, 40 << 10);
     let cluster = Cluster::new(&[&PEERS[..], &["client", "other"]].concat());

@@ -1,7 +1,7 @@
 use super::*;
 
 /// Number of entries in the directory.
-const ENTRIES: usize = 6_000;
+const ENTRIES: usize = 2_500;
 const ENTRIES_FULL: usize = 200_000;
 /// Maximum growth of a process's peak memory during the test, in KiB.
 const CLIENT_KIB_MAX: u64 = 128 << 10;

@@ -29,8 +29,8 @@ pub const OLDEST: u32 = 1;
 /// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
 /// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`], [`LEVEL_MIGRATIONS`],
 /// [`LEVEL_LEASES`], [`LEVEL_OPTIONS`], [`LEVEL_HANDOVER`], [`LEVEL_TLS`], [`LEVEL_QUOTA`] and
-/// [`LEVEL_REVOCATIONS`].
-pub const LEVEL: u32 = LEVEL_REVOCATIONS;
+/// [`LEVEL_REVISIONS`].
+pub const LEVEL: u32 = LEVEL_REVISIONS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -77,6 +77,8 @@ pub const LEVEL_TLS: u32 = 18;
 pub const LEVEL_QUOTA: u32 = 19;
 /// A recovered registry repeats the revocations that it has missed: `ChangeSecurity.revoke`.
 pub const LEVEL_REVOCATIONS: u32 = 20;
+/// A registry adopts a later revision of a volume's definition: `RollForward`.
+pub const LEVEL_REVISIONS: u32 = 21;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

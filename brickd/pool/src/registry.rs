@@ -75,7 +75,9 @@ pub use node::Timing;
 pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
 pub use state::quotas_disabled;
-pub use state::{BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, definition};
+pub use state::{
+    BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, definition, revisions,
+};
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and
 /// message. No task may block while a Raft node runs.

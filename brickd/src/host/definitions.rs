@@ -8,11 +8,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use brickd_pool::registry::definition;
+use brickd_pool::registry::{definition, revisions};
 use brickd_store::brick::Brick;
 use mortar_common::BrickId;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{self as reg, View, Volume, VolumeStatus};
+use mortar_proto::registry::{self as reg, RollForward, View, Volume, VolumeStatus};
+use mortar_proto::wire::LEVEL_REVISIONS;
 use tracing::{debug, info};
 
 use super::BrickHost;
@@ -20,6 +21,9 @@ use super::BrickHost;
 /// Interval between checks of the stored definitions. A new layout is stored immediately: see
 /// [`BrickHost::store_before_layout`].
 const STORE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often a roll-forward is proposed while other commands overtake it.
+const ROLL_FORWARD_ATTEMPTS_MAX: usize = 8;
 
 /// Result of comparing the registry's volume definition with the one stored in a brick.
 pub(super) enum DefinitionStatus {
@@ -61,7 +65,10 @@ impl BrickHost {
             return false;
         }
         self.adopt_revocations(brick);
-        if stored(brick).is_ok_and(|it| definition::has_lost_quotas(&it, view, volume)) {
+        let is_ahead = |it: View| {
+            self.is_later_revision(&it, volume) || definition::has_lost_quotas(&it, view, volume)
+        };
+        if stored(brick).is_ok_and(is_ahead) {
             // This succeeds once the registry has a quorum.
             let _ = self.reconcile_definition(view, volume, brick);
             return false;
@@ -107,7 +114,9 @@ impl BrickHost {
         let current = definition::of(&view, volume);
         // Do not overwrite a newer definition: the registry may be older than the brick.
         let needs_none = |it: &View| {
-            definition::is_same(it, &current) || definition::is_later(it, &view, volume)
+            definition::is_same(it, &current)
+                || definition::is_later(it, &view, volume)
+                || self.is_later_revision(it, volume)
         };
         let old = stored(brick).ok();
         if old.as_ref().is_some_and(needs_none) {
@@ -150,6 +159,12 @@ impl BrickHost {
         self.adopt_revocations(brick);
         self.check_still_secured(brick)?;
         let stored = match stored(brick) {
+            Ok(stored)
+                if self.is_later_revision(&stored, volume)
+                    && self.roll_forward(&stored, &volume.name) =>
+            {
+                return Ok(DefinitionStatus::Replaced);
+            }
             Ok(stored) if definition::is_later(&stored, view, volume) => stored,
             Err(error) if volume.restored.is_some() && error.kind() != io::ErrorKind::NotFound => {
                 return Err(format!(
@@ -184,6 +199,42 @@ impl BrickHost {
             brick.path, "updated the registry from the brick's newer volume definition"
         );
         Ok(DefinitionStatus::Replaced)
+    }
+
+    fn is_later_revision(&self, stored: &View, volume: &Volume) -> bool {
+        revisions::continues(stored, volume) && self.registry.min_peer_level() >= LEVEL_REVISIONS
+    }
+
+    /// Offers the registry a later revision of `volume`. Returns whether a newer view will follow.
+    fn roll_forward(&self, stored: &View, volume: &str) -> bool {
+        for _ in 0..ROLL_FORWARD_ATTEMPTS_MAX {
+            let Ok(current) = self.control.block_on(self.registry.barrier()) else {
+                return false;
+            };
+            // This peer's view may merely have lagged behind the registry.
+            if !current
+                .volumes
+                .get(volume)
+                .is_some_and(|it| revisions::continues(stored, it))
+            {
+                return true;
+            }
+            let (stored, expect_index) = (Some(stored.clone()), current.index);
+            if self
+                .commit(What::RollForward(RollForward {
+                    stored,
+                    expect_index,
+                }))
+                .is_ok()
+            {
+                info!(
+                    volume,
+                    "updated the registry from a brick's later revision of the volume"
+                );
+                return true;
+            }
+        }
+        false
     }
 }
 

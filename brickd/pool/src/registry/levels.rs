@@ -65,6 +65,7 @@ pub fn level_of(command: &Command) -> u32 {
             | What::NewGeneration(_)
             | What::ReplaceBrick(_),
         ) => 0,
+        Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
         Some(What::ChangeQuotas(_)) => wire::LEVEL_QUOTA,
         Some(What::ChangeSecurity(ChangeSecurity {
             what: Some(change_security::What::Revoke(_)),

@@ -28,7 +28,7 @@ use super::generations::{GenerationStatus, NewerGeneration};
 use super::identity::Identity;
 use super::network::address;
 use super::propose::Attempt;
-use super::state::State;
+use super::state::{State, revisions};
 use super::types::{Change, PoolMeta};
 use super::{Inner, Registry};
 use crate::auth::policy_of;
@@ -525,10 +525,11 @@ impl Inner {
     async fn bootstrap_generation(
         self: &Arc<Self>,
         (pool, generation): (u64, u64),
-        view: View,
+        mut view: View,
         me: Peer,
         replaces: u64,
     ) -> Result<(), RegistryError> {
+        revisions::restart(&mut view, random_id());
         let key = view
             .security
             .as_ref()

@@ -8,6 +8,7 @@ mod drain;
 mod quotas;
 mod replace;
 mod replicas;
+pub mod revisions;
 pub(crate) mod revocations;
 mod security;
 mod sets;
@@ -85,6 +86,7 @@ impl State {
         };
         if outcome.refusal.is_empty() {
             self.update_membership(log_index, &change.command);
+            revisions::record(&mut self.view, change);
         }
         if change.id != 0 {
             self.answers.push_back((change.id, outcome.clone()));
@@ -212,6 +214,7 @@ fn apply_command(view: &mut View, command: &Command) -> Result<(), String> {
         What::ReplaceBrick(command) => replace::replace_brick(view, command, SetData::Kept),
         What::GiveUpSet(command) => replace::replace_brick(view, command, SetData::Lost),
         What::AdoptDefinition(stored) => definition::adopt(view, stored),
+        What::RollForward(command) => revisions::roll_forward(view, command),
         What::ChangeCopies(command) => replicas::change_replicas(view, command),
         What::MoveSet(command) => replicas::move_set(view, command),
         What::AddSets(command) => sets::add_sets(view, command),

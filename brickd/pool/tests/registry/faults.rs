@@ -175,7 +175,10 @@ async fn a_lost_quorum_is_recovered_by_force() {
         view.index > before.index,
         "resuming watchers see the new view"
     );
-    assert_eq!(view.volumes, before.volumes);
+    let (mut volume, old) = (view.volumes["v01"].clone(), &before.volumes["v01"]);
+    assert_ne!(volume.revisions, old.revisions);
+    volume.revisions.clone_from(&old.revisions);
+    assert_eq!(volume, *old);
     assert_eq!(
         survivor
             .registry

@@ -7,8 +7,9 @@ use mortar_common::FsError;
 use super::{SPREAD, assert_fails, scenarios};
 use crate::faults::both_ways;
 use crate::os::disk::{self, Backup};
+use crate::os::network::address_of;
 use crate::os::scheduler::sleep;
-use crate::plan::PEERS;
+use crate::plan::{CLIENTS, PEERS};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::{TOP, World};
@@ -17,6 +18,8 @@ scenarios! {
     files_without_a_directory_entry_are_quarantined { sets: 2, replicas: 1, parts: &[SPREAD] }
     a_file_with_a_name_is_never_quarantined { sets: 3, replicas: 1, parts: &[SPREAD] }
     a_directory_with_dangling_entries_can_be_removed { sets: 2, replicas: 1, parts: &[SPREAD] }
+    a_rolled_back_registry_gets_its_options_from_the_bricks {}
+    a_host_that_recovered_alone_does_not_redefine_the_volume { seeds: 4 }
 }
 
 const QUARANTINE: &str = "/.mortar-quarantine-1";
@@ -116,4 +119,52 @@ fn a_directory_with_dangling_entries_can_be_removed(world: &World, _: &mut Rando
     app.remove(&old)
         .and_then(|()| app.remove(&directory))
         .unwrap();
+}
+
+fn a_rolled_back_registry_gets_its_options_from_the_bricks(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    let backups = pool.while_stopped(&PEERS, || {
+        PEERS.map(|it| Backup::of(disk::home(it).join("data")))
+    });
+    pool.run("set v network.ping-timeout 7");
+    sleep(Duration::from_secs(5));
+    pool.while_stopped(&PEERS, || backups.into_iter().for_each(Backup::restore));
+    eventually("the option is back", || {
+        let info = pool.run("info v");
+        info.contains("network.ping-timeout: 7")
+            .then_some(())
+            .ok_or(info)
+    });
+}
+
+/// The host drops the other replica, loses its data directory, and rejoins the two that went on without it.
+fn a_host_that_recovered_alone_does_not_redefine_the_volume(world: &World, random: &mut Random) {
+    let pool = &world.pool;
+    let (bricks, lone, others) = (pool.bricks(), PEERS[1], [PEERS[0], PEERS[2]]);
+    let run = |host, words: &str| eventually(words, || pool.mortar_on(host, words));
+    pool.while_stopped(&[lone], || {
+        sleep(Duration::from_secs(3));
+        pool.while_stopped(&others, || {
+            let _cut = both_ways(lone, &CLIENTS);
+            pool.start(lone);
+            run(lone, "registry recover --force");
+            run(lone, &format!("volume start v force {}", bricks[1]));
+            run(
+                lone,
+                &format!("volume remove-brick v replica 1 {} force", bricks[0]),
+            );
+            sleep(Duration::from_secs(2));
+            pool.kill(lone);
+        });
+        std::fs::remove_dir_all(disk::home(lone).join("data")).unwrap();
+        if random.percent(50) {
+            // Both sides then have the same generation.
+            pool.while_stopped(&others[1..], || run(others[0], "registry recover --force"));
+        }
+    });
+    for host in [others[1], lone] {
+        run(others[0], &format!("peer probe {}", address_of(host)));
+    }
+    sleep(Duration::from_secs(10));
+    assert!(run(others[0], "volume info v").contains(&bricks[0]));
 }

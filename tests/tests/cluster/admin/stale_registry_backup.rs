@@ -122,8 +122,24 @@ fn mount_follows_the_options_of_a_rolled_back_registry() {
     mortar("volume set v01 features.read-only on");
     let is_writable = || fs::write(mount.join("probe"), "x").is_ok();
     wait_until(WITHIN, "the mount is read-only", || !is_writable());
+    wait_until(WITHIN, "the bricks have stored the option", || {
+        let mut bricks = ["gfs01", "gfs02"]
+            .into_iter()
+            .flat_map(|it| cluster.bricks(it));
+        bricks.all(|brick| {
+            let definition = fs::read_to_string(brick.join(".mortar/definition.json"));
+            definition.is_ok_and(|it| it.contains("features.read-only"))
+        })
+    });
 
     restart_all(&cluster, roll_back);
+    wait_until(WITHIN, "the bricks have restored the options", || {
+        cluster
+            .mortar("gfs01", "volume info v01")
+            .stdout
+            .contains("features.read-only: on")
+    });
+    mortar("volume set v01 features.read-only off");
     wait_until(WITHIN, "the mount is writable", is_writable);
     assert_eq!(fs::read(mount.join("before")).unwrap(), b"kept");
 }

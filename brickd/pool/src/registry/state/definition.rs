@@ -2,6 +2,9 @@
 //!
 //! A registry that was restored from an old backup, or whose data directories were all rolled back,
 //! may lack replica sets and bricks. The first brick that holds a later definition rolls it forward.
+//!
+//! [`super::revisions`] decides that where it can. The rules here compare and merge the fields of release
+//! 0.3.0 one by one. They remain for definitions that have diverged, lack revisions, or are of another generation.
 
 use std::collections::HashMap;
 
@@ -173,10 +176,7 @@ fn has_later_options(stored: &View, theirs: &Volume, restored: &Restored) -> boo
 ///
 /// Fails on a conflict: `stored` and the current volume both list other bricks than the backup.
 pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
-    let mut volumes = stored.volumes.values();
-    let (Some(theirs), None) = (volumes.next(), volumes.next()) else {
-        return Err("a volume definition must contain exactly one volume".to_owned());
-    };
+    let theirs = only_volume(stored)?;
     let mut volume = super::volume_mut(view, &theirs.name)?.clone();
     if has_later_quotas(stored, &volume) {
         volume.quotas.clone_from(&theirs.quotas);
@@ -223,6 +223,42 @@ pub(super) fn adopt(view: &mut View, stored: &View) -> Result<(), String> {
         record_bricks(&mut restored, stored, theirs);
     }
     volume.restored = Some(restored);
+    view.level = view.level.max(stored.level);
+    view.volumes.insert(volume.name.clone(), volume);
+    Ok(())
+}
+
+fn only_volume(stored: &View) -> Result<&Volume, String> {
+    let mut volumes = stored.volumes.values();
+    match (volumes.next(), volumes.next()) {
+        (Some(volume), None) => Ok(volume),
+        _ => Err("a volume definition must contain exactly one volume".to_owned()),
+    }
+}
+
+/// Replaces a volume in `view` with its definition in `stored`. Keeps its status and any newer epochs.
+pub(super) fn replace(view: &mut View, stored: &View) -> Result<(), String> {
+    let theirs = only_volume(stored)?;
+    let ours = super::volume_mut(view, &theirs.name)?.clone();
+    super::check_sets(theirs)?;
+    let peers = peers_of(view, stored, theirs)?;
+    let mut volume = with_state_of(&ours, theirs, &peers);
+    for set in &mut volume.sets {
+        let Some(ours) = ours.set(set.index) else {
+            continue;
+        };
+        set.generation = set.generation.max(ours.generation);
+        if set.epoch == ours.epoch {
+            set.sole_sync = ours.sole_sync.or(set.sole_sync);
+        }
+    }
+    super::quotas::cancel_deletions(&mut volume);
+    volume.restored = ours.restored.map(|mut origin| {
+        record_bricks(&mut origin, stored, theirs);
+        record_options(&mut origin, stored, theirs);
+        origin
+    });
+    view.peers.extend(peers.into_values().map(|it| (it.id, it)));
     view.level = view.level.max(stored.level);
     view.volumes.insert(volume.name.clone(), volume);
     Ok(())
@@ -296,11 +332,19 @@ fn peers_of(view: &View, stored: &View, volume: &Volume) -> Result<HashMap<u64, 
 }
 
 fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) {
+    *volume = Volume {
+        options: volume.options.clone(),
+        quotas: volume.quotas.clone(),
+        rebalance: volume.rebalance,
+        revisions: volume.revisions.clone(),
+        ..with_state_of(volume, theirs, peers)
+    };
+}
+
+/// Returns the definition `theirs` with what changes in no revision: the status, peer ids and epochs.
+fn with_state_of(volume: &Volume, theirs: &Volume, peers: &HashMap<u64, Peer>) -> Volume {
     let mut next = Volume {
         status: volume.status,
-        options: std::mem::take(&mut volume.options),
-        quotas: volume.quotas.take(),
-        rebalance: volume.rebalance,
         ..theirs.clone()
     };
     for brick in &mut next.bricks {
@@ -322,7 +366,7 @@ fn adopt_bricks(volume: &mut Volume, theirs: &Volume, peers: &HashMap<u64, Peer>
             (set.epoch, set.history) = (ours.epoch.clone(), ours.history.clone());
         }
     }
-    *volume = next;
+    next
 }
 
 fn record_bricks(origin: &mut Restored, stored: &View, volume: &Volume) {
@@ -343,8 +387,10 @@ fn brick_ids(volume: &Volume) -> Vec<u64> {
 mod tests {
     use mortar_common::placement::Layout;
     use mortar_proto::layout::to_ranges;
-    use mortar_proto::registry::Brick;
+    use mortar_proto::registry::command::What;
+    use mortar_proto::registry::{Brick, Command, RollForward, SetOptions};
 
+    use super::super::{Change, State, revisions};
     use super::*;
 
     /// Returns a view at `index` with a volume that has one replica set per brick. Brick N is on
@@ -462,6 +508,41 @@ mod tests {
         let before = now.clone();
         assert!(adopt(&mut now, &view(30, &[1, 2])).is_err());
         assert_eq!(now, before);
+    }
+
+    #[test]
+    fn a_registry_rolls_forward_unless_it_has_changed_since() {
+        let apply = |state: &mut State, id, what| {
+            let command = Command { what: Some(what) };
+            state.apply(0, &Change { id, command }).refusal
+        };
+        let set = |old: &State, id: u64| {
+            let options = HashMap::from([("index".to_owned(), id.to_string())]);
+            let (mut state, volume) = (old.clone(), "v".to_owned());
+            assert_eq!(
+                apply(
+                    &mut state,
+                    id,
+                    What::SetOptions(SetOptions { volume, options })
+                ),
+                ""
+            );
+            state
+        };
+        let mut old = set(&State::from_view(view(10, &[1])), 1);
+        let (stored, diverged) = (set(&set(&old, 2), 3), set(&old, 4));
+        let is_behind = |it: &State| revisions::continues(&stored.view, &it.view.volumes["v"]);
+        assert!(is_behind(&old) && !is_behind(&stored) && !is_behind(&diverged));
+        let roll = |expect_index| {
+            let stored = Some(stored.view.clone());
+            What::RollForward(RollForward {
+                stored,
+                expect_index,
+            })
+        };
+        assert_ne!(apply(&mut old, 5, roll(10)), "");
+        assert_eq!(apply(&mut old, 6, roll(11)), "");
+        assert_eq!(old.view.volumes, stored.view.volumes);
     }
 
     #[test]

@@ -1,0 +1,97 @@
+//! The version of a volume's definition: the random ids of its latest changes.
+//!
+//! A registry that was rolled back is behind a brick if the brick's list continues its own.
+//! It then takes the brick's whole definition, so a new field needs no rule for that. If both have
+//! changed, after a recovery or a restore, and if a release without revisions wrote one,
+//! [`super::definition`] merges what it can.
+//!
+//! Peers begin their lists when they are upgraded. So no command may depend on a list when it is applied.
+
+use mortar_proto::registry::command::What;
+use mortar_proto::registry::{RollForward, View, Volume};
+
+use super::super::types::Change;
+use super::definition;
+
+/// Maximum length of a list. A registry that is further behind is compared field by field.
+const REVISIONS_MAX: usize = 64;
+
+/// Returns whether `stored`, a brick's definition, is a later revision of `volume`.
+pub fn continues(stored: &View, volume: &Volume) -> bool {
+    let theirs = stored
+        .volumes
+        .get(&volume.name)
+        .filter(|it| it.id == volume.id);
+    let earlier = theirs.and_then(|it| it.revisions.split_last());
+    earlier
+        .zip(volume.revisions.last())
+        .is_some_and(|((_, earlier), ours)| earlier.contains(ours))
+}
+
+/// Begins new lists for a recovered or restored registry. The old pool may have gone on meanwhile, so
+/// neither side's definitions may count as later revisions of the other's.
+pub fn restart(view: &mut View, id: u64) {
+    for volume in view.volumes.values_mut() {
+        volume.revisions = vec![id];
+    }
+}
+
+/// Records the applied `change` in the volume whose definition it has changed.
+pub(super) fn record(view: &mut View, change: &Change) {
+    let name = change.command.what.as_ref().and_then(changed_volume);
+    if let Some(volume) = name.and_then(|it| view.volumes.get_mut(it)) {
+        volume.revisions.push(change.id);
+        volume
+            .revisions
+            .drain(..volume.revisions.len().saturating_sub(REVISIONS_MAX));
+    }
+}
+
+fn changed_volume(what: &What) -> Option<&String> {
+    match what {
+        What::CreateVolume(it) => Some(&it.volume.as_ref()?.name),
+        What::AdoptDefinition(stored) => stored.volumes.keys().next(),
+        What::SetOptions(it) => Some(&it.volume),
+        What::ResetOptions(it) => Some(&it.volume),
+        What::ChangeQuotas(it) => Some(&it.volume),
+        What::SetBrickStatus(it) => Some(&it.volume),
+        What::ReplaceBrick(it) | What::GiveUpSet(it) => Some(&it.volume),
+        What::ChangeCopies(it) => Some(&it.volume),
+        What::MoveSet(it) => Some(&it.volume),
+        What::AddSets(it) => Some(&it.volume),
+        What::AddMisplaced(it) => Some(&it.volume),
+        What::FenceLayout(it) => Some(&it.volume),
+        What::SetRebalance(it) => Some(&it.volume),
+        What::AllowDirectoryMoves(it) => Some(&it.volume),
+        What::SetOldClients(it) => Some(&it.volume),
+        What::DrainSet(it) | What::RetireSet(it) => Some(&it.volume),
+        What::MoveRoot(it) => Some(&it.volume),
+        // An outdated registry does these by itself, or for its restore, before it has met all bricks.
+        What::SetVolumeStatus(_)
+        | What::ChangeEpoch(_)
+        | What::SetSoleSync(_)
+        | What::RaiseGeneration(_)
+        | What::PutPeer(_)
+        | What::NewGeneration(_) => None,
+        What::RollForward(_)
+        | What::DeleteVolume(_)
+        | What::RemovePeer(_)
+        | What::ChangeSecurity(_)
+        | What::SetAdminAllow(_)
+        | What::TakeClaim(_)
+        | What::EndClaim(_)
+        | What::FoundPool(_) => None,
+    }
+}
+
+/// Adopts a definition for which the proposer has seen [`continues`] hold.
+pub(super) fn roll_forward(view: &mut View, command: &RollForward) -> Result<(), String> {
+    let stored = command
+        .stored
+        .as_ref()
+        .ok_or("malformed command: the volume definition is missing")?;
+    match view.index == command.expect_index {
+        true => definition::replace(view, stored),
+        false => Err("the registry has changed meanwhile".to_owned()),
+    }
+}

@@ -152,6 +152,7 @@ impl AdminService {
                 "split-brain resolved: the volume continues from this brick; the other bricks \
                  are healed from it, and their diverging changes are discarded"
                     .to_owned();
+            done.message.extend(mixed_sides_warning(volume, &at));
         }
         Ok(reply)
     }
@@ -304,11 +305,59 @@ fn add_out_of_sync_entries(reports: &mut [BrickHeal]) {
     }
 }
 
+/// Returns a warning if the choice of `peer`'s side of a split-brain does not reach all replica sets.
+fn mixed_sides_warning(volume: &Volume, peer: &Peer) -> Option<String> {
+    let on_peer = Vec::from_iter(volume.bricks.iter().filter(|it| it.peer == peer.id));
+    let others = volume.sets.iter();
+    let others = others.filter(|set| !on_peer.iter().any(|it| set.bricks.contains(&it.id)));
+    let numbers = Vec::from_iter(others.map(|set| set.index.to_string()));
+    (!numbers.is_empty()).then(|| {
+        format!(
+            ". Warning: these replica sets have no brick on {}, and keep the changes of the other \
+             host: {}. Run 'mortar volume check {}': files that were renamed between sets may be \
+             in quarantine",
+            peer.host,
+            numbers.join(", "),
+            volume.name
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use mortar_proto::registry::Brick;
+    use mortar_proto::registry::{Brick, ReplicaSet};
 
     use super::*;
+
+    #[test]
+    fn the_choice_of_a_side_names_the_sets_that_it_does_not_reach() {
+        let bricks = [(1, 1), (2, 3), (3, 1), (4, 2)].map(|(id, peer)| Brick {
+            id,
+            peer,
+            ..Brick::default()
+        });
+        let sets = [(0, [1, 2]), (1, [3, 4])].map(|(index, bricks)| ReplicaSet {
+            index,
+            bricks: bricks.into(),
+            ..ReplicaSet::default()
+        });
+        let volume = Volume {
+            bricks: bricks.into(),
+            sets: sets.into(),
+            ..Volume::default()
+        };
+        let warning = |id| {
+            mixed_sides_warning(
+                &volume,
+                &Peer {
+                    id,
+                    ..Peer::default()
+                },
+            )
+        };
+        assert_eq!(warning(1), None);
+        assert!(warning(2).unwrap().contains("other host: 0. Run"));
+    }
 
     #[test]
     fn source_brick_is_rejected_during_a_merge() {

@@ -76,6 +76,7 @@ impl BrickHost {
         }
         let router = match self.router(volume, name) {
             Ok(router) => router,
+            Err(_) if self.stop.is_stopped() => return None,
             Err(problem) => {
                 warn!(
                     volume = name,
@@ -85,7 +86,7 @@ impl BrickHost {
                 return None;
             }
         };
-        let waiting = WaitPolicy::until(mortar_sys::now() + timeout);
+        let waiting = WaitPolicy::until(mortar_sys::now() + timeout).or_closing();
         let session = router.session_with(set).ok()?;
         let call = Call {
             caller: Caller::default(),
@@ -104,6 +105,10 @@ impl BrickHost {
         let mut routers = self.routers.0.lock();
         if let Some(router) = routers.get(&volume) {
             return Ok(router.clone());
+        }
+        // Nothing would close it, and its requests would keep their bricks open.
+        if self.stop.is_stopped() {
+            return Err("brickd is shutting down".to_owned());
         }
         let local = self.registry.local();
         let own = Host {

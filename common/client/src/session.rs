@@ -336,6 +336,7 @@ impl Session {
             return;
         }
         self.close_started.store(true, Ordering::Release);
+        self.route.wake();
         let call = Call::new(
             Caller::default(),
             vec![session_close()],
@@ -385,7 +386,9 @@ impl Session {
     ///   case.
     /// - The errors of [`WaitPolicy::check`].
     pub fn check_wait(&self, waiting: &WaitPolicy) -> Result<(), FsError> {
-        if self.closing.load(Ordering::Acquire) {
+        if self.closing.load(Ordering::Acquire)
+            || waiting.ends_at_close && self.close_started.load(Ordering::Acquire)
+        {
             return Err(FsError::NotConnected);
         }
         if waiting.ends_when_down() && self.is_down() && !self.view.is_retired(self.set) {

@@ -16,6 +16,7 @@ const SIGKILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 pub struct WaitPolicy {
     deadline: Option<Instant>,
     ends_when_down: bool,
+    pub(super) ends_at_close: bool,
     pid: u32,
     caller: Mutex<CallerCheck>,
     last_error: Mutex<Option<String>>,
@@ -50,6 +51,7 @@ impl WaitPolicy {
         WaitPolicy {
             deadline: timeout.map(|timeout| now + timeout),
             ends_when_down: false,
+            ends_at_close: false,
             pid: caller.pid,
             caller: Mutex::new(CallerCheck {
                 at: now,
@@ -65,6 +67,12 @@ impl WaitPolicy {
             deadline: Some(deadline),
             ..WaitPolicy::of(&Caller::default(), None)
         }
+    }
+
+    /// Makes the wait end as soon as the session begins to close.
+    pub fn or_closing(mut self) -> Self {
+        self.ends_at_close = true;
+        self
     }
 
     /// Makes the wait also end when the replica set is down.

@@ -4,12 +4,15 @@ use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
 use super::{SPREAD, scenarios};
+use crate::faults::both_ways;
 use crate::os::log::reached;
 use crate::os::scheduler::sleep;
+use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::World;
 
 scenarios! {
+    a_request_to_an_unreachable_set_does_not_outlast_a_stop { sets: 2, replicas: 1, seeds: 2 }
     a_rename_between_sets_replaces_its_target {
         sets: 2,
         parts: &[SPREAD],
@@ -52,5 +55,28 @@ fn a_rename_that_loses_a_race_with_rmdir_keeps_the_old_name(world: &World, rando
         let path = if renamed.is_ok() { to } else { from };
         assert_eq!(observer.load(&path).unwrap(), b"data");
         assert_eq!(observer.stat(&path).unwrap().nlink, 1);
+    }
+}
+
+/// The simulator fails on a stop that leaves a brick open.
+fn a_request_to_an_unreachable_set_does_not_outlast_a_stop(world: &World, random: &mut Random) {
+    let [app, observer, _] = world.apps();
+    let dirs = [0, 1].map(|set| world.mkdir_in(set, &format!("/in{set}-")));
+    let hosts = [0, 1].map(|set| world.pool.primary_of(set));
+    for (round, stopped) in [0, 1, 0, 1].into_iter().enumerate() {
+        let from = world.store_in(0, &format!("{}/{round}-", dirs[0]), b"data");
+        let to = format!("{}/{round}", dirs[1]);
+        std::thread::scope(|scope| {
+            let cut = both_ways(hosts[0], &hosts[1..]);
+            scope.spawn(|| app.rename(&from, &to));
+            sleep(random.millis(10..3_000));
+            world.pool.while_stopped(&[hosts[stopped]], || drop(cut));
+        });
+        eventually("the file has one name", || {
+            match [&from, &to].map(|it| observer.load(it).ok()) {
+                [Some(data), None] | [None, Some(data)] if data == b"data" => Ok(()),
+                seen => Err(seen),
+            }
+        });
     }
 }

@@ -61,8 +61,10 @@ pub fn execute(
     if is_exchange {
         set.recovery.request(IntentKind::Pointer);
     }
-    // The client may give up on its rename, which would leave the entry in both sets.
-    if executed.is_err() && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
+    // The client may give up on its rename, or be killed and lose the locks for which the rename is then
+    // refused. Either would leave the entry in both sets.
+    let has_failed = executed.as_ref().map_or(true, |it| it.result.errno != 0);
+    if has_failed && layout.is_some() && matches!(operation.op.op, Some(OpKind::Rename(_))) {
         set.recovery.request(IntentKind::Rename);
     }
     executed

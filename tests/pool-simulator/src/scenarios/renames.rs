@@ -1,5 +1,7 @@
 //! Renames between directories in different replica sets.
 
+use std::time::Duration;
+
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
@@ -12,6 +14,7 @@ use crate::random::Random;
 use crate::world::World;
 
 scenarios! {
+    a_directory_whose_rename_is_killed_has_one_name { sets: 2, seeds: 3 }
     a_request_to_an_unreachable_set_does_not_outlast_a_stop { sets: 2, replicas: 1, seeds: 2 }
     a_rename_between_sets_replaces_its_target {
         sets: 2,
@@ -56,6 +59,20 @@ fn a_rename_that_loses_a_race_with_rmdir_keeps_the_old_name(world: &World, rando
         assert_eq!(observer.load(&path).unwrap(), b"data");
         assert_eq!(observer.stat(&path).unwrap().nlink, 1);
     }
+}
+
+/// The caller dies while the old name is being recalled, after the new one was committed.
+fn a_directory_whose_rename_is_killed_has_one_name(world: &World, _: &mut Random) {
+    let [app, observer, _] = world.apps();
+    let [from, to] = [0, 1].map(|set| world.mkdir_in(set, &format!("/in{set}-")));
+    let directory = world.mkdir_in(1, &format!("{from}/directory"));
+    app.store(&format!("{directory}/file"), b"data").unwrap();
+    sleep(Duration::from_secs(12));
+    observer.list(&directory).unwrap();
+    app.kill();
+    let renamed = app.rename(&directory, &format!("{to}/directory"));
+    sleep(Duration::from_secs(5));
+    assert_eq!(world.contents("").unwrap(), ["data"], "{renamed:?}");
 }
 
 /// The simulator fails on a stop that leaves a brick open.

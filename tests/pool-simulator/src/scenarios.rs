@@ -4,6 +4,7 @@
 mod administration;
 mod caches;
 mod crashes;
+mod links;
 mod losses;
 mod merges;
 mod migrations;
@@ -77,6 +78,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         administration::ALL,
         caches::ALL,
         crashes::ALL,
+        links::ALL,
         losses::ALL,
         merges::ALL,
         migrations::ALL,

@@ -10,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use brickd_store::steps::{Effect, step_info};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
-use mortar_proto::data::Change;
+use mortar_proto::data::{Change, LostName};
 
 /// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
 /// of its set has either synced it or been evicted.
@@ -107,6 +107,22 @@ impl Pointers {
     pub fn add_pending_unlink(&mut self, object: Gfid, name: &[u8], now_ms: u64) {
         let pending = self.pending_unlinks.entry(object).or_default();
         pending.insert(name.to_vec(), now_ms);
+    }
+
+    /// Returns all links that [`Self::pending_unlinks`] counts.
+    pub fn lost_names(&self, now_ms: u64) -> Vec<LostName> {
+        let mut lost = Vec::new();
+        for (object, names) in &self.pending_unlinks {
+            let current = names
+                .iter()
+                .filter(|it| now_ms < *it.1 + PENDING_UNLINK_TTL_MS);
+            lost.extend(current.map(|(name, _)| LostName {
+                gfid: Some(*object),
+                away: name.clone().into(),
+                by: None,
+            }));
+        }
+        lost
     }
 
     /// Returns whether the unlink of `name` was announced and has not been applied yet.

@@ -1,7 +1,7 @@
 //! Exports the session state for a joining replica, and imports it there.
 
 use mortar_common::SessionId;
-use mortar_proto::data::{HeldLock, Recorded, SessionState};
+use mortar_proto::data::{HeldLock, Ordered, Recorded, SessionState};
 
 use super::{LockScope, SessionTable, sessions};
 
@@ -22,6 +22,21 @@ impl SessionTable {
             ..Default::default()
         }));
         (table, states)
+    }
+
+    /// Exports what is known about directory entries in other replica sets.
+    pub fn export_pointers(&self, now_ms: u64) -> Ordered {
+        Ordered {
+            pending_unlinks: self.pointers.lost_names(now_ms),
+            ..Ordered::default()
+        }
+    }
+
+    /// Merges `part` of another replica's [`SessionTable::export_pointers`] into this state.
+    pub fn import_pointers(&mut self, part: &Ordered, now_ms: u64) {
+        for lost in &part.pending_unlinks {
+            self.add_pending_unlink(lost.gfid.unwrap_or_default(), &lost.away, now_ms);
+        }
     }
 
     /// Merges cached results (`table`) and sessions (`states`) exported by another replica into

@@ -200,6 +200,10 @@ impl Replica {
                 let mut session_state = self.lock_session_state();
                 session_state.import(&ordered.table, &ordered.sessions);
             }
+            if !ordered.pending_unlinks.is_empty() {
+                self.lock_session_state()
+                    .import_pointers(&ordered, now_ms());
+            }
             if ordered.table_ends {
                 // Only a replica that holds the session state may become primary.
                 let kind = AckKind::AckTable.into();

@@ -15,10 +15,14 @@ const CHUNK_ITEMS_MAX: usize = 4_096;
 /// Upper bound for the protobuf tag and length prefix of one element.
 const ELEMENT_BYTES: usize = 8;
 
-/// Splits exported `sessions` and cached `results` into one or more frame-sized messages for a
+/// Splits exported `sessions`, cached `results` and `pointers` into frame-sized messages for a
 /// joining replica. Sessions come first, as [`brickd_namespace::session_state::SessionTable::import`]
 /// requires. The first and last messages are flagged as the start and end of the transfer.
-pub fn split_into_parts(results: Vec<Recorded>, sessions: Vec<SessionState>) -> Vec<Ordered> {
+pub fn split_into_parts(
+    results: Vec<Recorded>,
+    sessions: Vec<SessionState>,
+    pointers: Ordered,
+) -> Vec<Ordered> {
     let mut parts = Parts::default();
     for piece in sessions.into_iter().flat_map(split_session) {
         let bytes = piece.encoded_len();
@@ -27,6 +31,10 @@ pub fn split_into_parts(results: Vec<Recorded>, sessions: Vec<SessionState>) -> 
     for recorded in results {
         let bytes = recorded.encoded_len();
         parts.part_for(bytes).table.push(recorded);
+    }
+    for lost in pointers.pending_unlinks {
+        let bytes = lost.encoded_len();
+        parts.part_for(bytes).pending_unlinks.push(lost);
     }
     parts.finish()
 }
@@ -152,7 +160,7 @@ mod tests {
             });
         }
         let (results, sessions) = memory.export();
-        let parts = split_into_parts(results, sessions);
+        let parts = split_into_parts(results, sessions, Ordered::default());
         assert!(parts.len() > 4, "{}", parts.len());
         let begins = parts.iter().map(|part| part.table_begins);
         assert_eq!(begins.filter(|begins| *begins).count(), 1);
@@ -166,7 +174,7 @@ mod tests {
 
     #[test]
     fn locks_and_slots_are_chunked_and_empty_state_is_one_part() {
-        let [nothing] = &split_into_parts(Vec::new(), Vec::new())[..] else {
+        let [nothing] = &split_into_parts(Vec::new(), Vec::new(), Ordered::default())[..] else {
             panic!("expected exactly one part");
         };
         assert!(nothing.table_begins && nothing.table_ends);

@@ -512,8 +512,10 @@ impl Replica {
             return; // The stream broke meanwhile. Sending now would wrongly mark its successor as joined.
         }
         let (results, sessions) = self.lock_session_state().export();
+        let pointers = self.lock_session_state().export_pointers(now_ms());
         if let Some(stream) = streams.get_mut(&to) {
-            stream.send_session_state(to, &state_transfer::split_into_parts(results, sessions));
+            let parts = state_transfer::split_into_parts(results, sessions, pointers);
+            stream.send_session_state(to, &parts);
             stream.joined = true;
         }
     }

@@ -168,9 +168,16 @@ impl<'a> Run<'a> {
         };
         let has_grown =
             !root.is_precopied && !object.is_dir() && object.size > 4 * SMALL_FILE_BYTES;
+        // The target would count the link until its deferred unlink.
+        let now_ms = self.set.now().as_millis() as u64;
+        let has_lost_name = self
+            .set
+            .sessions(|it| it.pending_unlink_count(root.gfid, now_ms))
+            > 0;
         if !has_link_count(&object, root.links.len())
             || !root.links.iter().all(|name| is_linked(name))
             || has_grown
+            || has_lost_name
         {
             return Err(FsError::Again.into());
         }

@@ -10,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use brickd_store::steps::{Effect, step_info};
 use mortar_common::placement::SetIndex;
 use mortar_common::{Gfid, pointer};
-use mortar_proto::data::{Change, LostName};
+use mortar_proto::data::{Change, LostName, UnsyncedPointer};
 
 /// Age after which a pointer is assumed durable. Replicas sync every 30 s, so by then each replica
 /// of its set has either synced it or been evicted.
@@ -27,20 +27,11 @@ const PENDING_UNLINK_TTL_MS: u64 = 120_000;
 /// counts recomputed.
 const COMPLETED_UNLINKS_MAX: usize = 256;
 
-/// A pointer in another replica set to a local object, which may not be durable yet.
-#[derive(Clone, Copy, Debug)]
-struct UnsyncedPointer {
-    since_secs: i64,
-    object: Gfid,
-    pointer: Gfid,
-    set: SetIndex,
-}
-
 /// Unsynced pointers, and pending and completed deferred unlinks.
 #[derive(Debug, Default)]
 pub(super) struct Pointers {
     /// Pointers that may not be durable yet, oldest first.
-    unsynced: VecDeque<UnsyncedPointer>,
+    pub unsynced: VecDeque<UnsyncedPointer>,
     /// For each file, the local entries whose pointer was removed, with the time at which this
     /// replica learned of it.
     pending_unlinks: HashMap<Gfid, HashMap<Vec<u8>, u64>>,
@@ -91,9 +82,9 @@ impl Pointers {
             {
                 self.unsynced.push_back(UnsyncedPointer {
                     since_secs,
-                    object: *object,
-                    pointer,
-                    set: SetIndex(set),
+                    object: Some(*object),
+                    pointer: Some(pointer),
+                    set,
                 });
             }
         }
@@ -168,17 +159,12 @@ impl Pointers {
     }
 
     pub fn unsynced_of(&self, object: Gfid) -> Vec<(Gfid, SetIndex)> {
-        let unsynced = self
-            .unsynced
-            .iter()
-            .filter(|unsynced| unsynced.object == object);
-        unsynced
-            .map(|unsynced| (unsynced.pointer, unsynced.set))
-            .collect()
+        let unsynced = self.unsynced.iter().filter(|it| it.object == Some(object));
+        Vec::from_iter(unsynced.filter_map(|it| Some((it.pointer?, SetIndex(it.set)))))
     }
 
     pub fn mark_synced(&mut self, object: Gfid) {
-        self.unsynced.retain(|unsynced| unsynced.object != object);
+        self.unsynced.retain(|it| it.object != Some(object));
     }
 }
 

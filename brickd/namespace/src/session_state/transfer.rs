@@ -28,6 +28,7 @@ impl SessionTable {
     pub fn export_pointers(&self, now_ms: u64) -> Ordered {
         Ordered {
             pending_unlinks: self.pointers.lost_names(now_ms),
+            unsynced_pointers: self.pointers.unsynced.iter().copied().collect(),
             ..Ordered::default()
         }
     }
@@ -37,6 +38,7 @@ impl SessionTable {
         for lost in &part.pending_unlinks {
             self.add_pending_unlink(lost.gfid.unwrap_or_default(), &lost.away, now_ms);
         }
+        self.pointers.unsynced.extend(&part.unsynced_pointers);
     }
 
     /// Merges cached results (`table`) and sessions (`states`) exported by another replica into

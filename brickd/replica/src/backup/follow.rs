@@ -200,7 +200,7 @@ impl Replica {
                 let mut session_state = self.lock_session_state();
                 session_state.import(&ordered.table, &ordered.sessions);
             }
-            if !ordered.pending_unlinks.is_empty() {
+            if !ordered.pending_unlinks.is_empty() || !ordered.unsynced_pointers.is_empty() {
                 self.lock_session_state()
                     .import_pointers(&ordered, now_ms());
             }

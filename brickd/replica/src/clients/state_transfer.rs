@@ -36,6 +36,10 @@ pub fn split_into_parts(
         let bytes = lost.encoded_len();
         parts.part_for(bytes).pending_unlinks.push(lost);
     }
+    for pointer in pointers.unsynced_pointers {
+        let bytes = pointer.encoded_len();
+        parts.part_for(bytes).unsynced_pointers.push(pointer);
+    }
     parts.finish()
 }
 
@@ -102,7 +106,11 @@ fn split_session(state: SessionState) -> Vec<SessionState> {
 
 #[cfg(test)]
 mod tests {
+    use mortar_common::link_dir::LinkDir;
+    use mortar_common::placement::SetIndex;
+    use mortar_common::pointer::build_remote_name;
     use mortar_common::{Gfid, SessionId};
+    use mortar_proto::data::LinkStep;
     use mortar_proto::data::change::Step;
     use mortar_proto::data::{
         Change, HeldLock, Lock, LockType, OpenStep, SessionOpenStep, SlotSeq,
@@ -170,6 +178,30 @@ mod tests {
         let joiner = import_all(&parts);
         assert_eq!(joiner.export(), memory.export());
         assert!(joiner.has_open(SessionId(1), gfid(299_999)));
+    }
+
+    #[test]
+    fn a_joining_replica_learns_which_pointers_an_fsync_must_include() {
+        let file = Gfid { hi: 3, lo: 6 };
+        let name = build_remote_name(b"name", file.pointer(7), 2, LinkDir::Top);
+        let link = LinkStep {
+            gfid: Some(file),
+            parent: Some(Gfid::link_dir_of(&name)),
+            name: name.into(),
+            ..Default::default()
+        };
+        let (mut primary, mut joining) = (SessionTable::new(), SessionTable::new());
+        primary.apply(&Change {
+            step: Some(Step::Link(link)),
+            ..Default::default()
+        });
+        for part in split_into_parts(Vec::new(), Vec::new(), primary.export_pointers(0)) {
+            joining.import_pointers(&part, 0);
+        }
+        assert_eq!(
+            joining.unsynced_pointers(file),
+            [(file.pointer(7), SetIndex(2))]
+        );
     }
 
     #[test]

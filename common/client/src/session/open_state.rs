@@ -76,8 +76,6 @@ struct OpenObject {
     /// Another open is expected until this time, so the object is not released before.
     open_expected_until: Option<Instant>,
     locks: Vec<HeldLock>,
-    /// The number of the last expired session when the release began. Detects a later expiry.
-    fenced_before_release: Option<IncarnationNumber>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -86,6 +84,8 @@ enum Stage {
     #[default]
     Unregistered,
     Registered,
+    /// The primary may or may not have the open. It needs both a new registration and a release.
+    Unconfirmed,
     /// The release is in flight to the primary. A new open waits for it to finish.
     Releasing,
 }
@@ -182,6 +182,15 @@ impl OpenState {
         self.lock().entry(gfid, self.set).stage = Stage::Registered;
     }
 
+    /// Records that an `Open` or a create of `gfid` has failed, but may have been applied.
+    pub fn mark_unconfirmed(&self, gfid: Gfid) {
+        let mut state = self.lock();
+        let held = state.entry(gfid, self.set);
+        if held.stage == Stage::Unregistered {
+            held.stage = Stage::Unconfirmed;
+        }
+    }
+
     /// Closes a handle of `gfid`, but keeps the file open at the primary at least until `until`.
     /// Used when an application is about to open the file, so that an unlink by another client
     /// cannot free it first.
@@ -217,7 +226,6 @@ impl OpenState {
     pub fn take_idle(&self, max: usize, age: Duration) -> Vec<Gfid> {
         let mut taken = Vec::new();
         let mut state = self.lock();
-        let lost = state.last_fenced(self.set);
         for (gfid, held) in &mut state.held {
             if taken.len() == max {
                 break;
@@ -225,7 +233,6 @@ impl OpenState {
             let is_idle = held.idle_since.is_some_and(|since| since.elapsed() >= age);
             if held.set == self.set && held.releasable() && is_idle {
                 held.stage = Stage::Releasing;
-                held.fenced_before_release = lost;
                 taken.push(*gfid);
             }
         }
@@ -244,14 +251,12 @@ impl OpenState {
     pub fn take_if_idle(&self, gfid: Gfid, check_cancel: CheckCancel<'_>) -> Result<bool, FsError> {
         let mut state = self.lock();
         loop {
-            let lost = state.last_fenced(self.set);
             match state.held.get_mut(&gfid) {
                 Some(held) if held.stage == Stage::Releasing => {
                     state = self.wait_for_release(state, check_cancel)?;
                 }
                 Some(held) if held.releasable() => {
                     held.stage = Stage::Releasing;
-                    held.fenced_before_release = lost;
                     return Ok(true);
                 }
                 _ => return Ok(false),
@@ -259,38 +264,22 @@ impl OpenState {
         }
     }
 
-    /// Removes `gfids` from the table of open files, and wakes waiting threads. Call this when
-    /// their release (final close at the primary) has completed or been abandoned. Skips files that
-    /// are not marked as being released.
+    /// Ends the release of `gfids`, which this replica set no longer lists as open.
     pub fn finish_release(&self, gfids: &[Gfid]) {
-        let mut state = self.lock();
-        for gfid in gfids {
-            if state
-                .held
-                .get(gfid)
-                .is_some_and(|held| held.stage == Stage::Releasing)
-            {
-                state.held.remove(gfid);
-            }
-        }
-        drop(state);
-        self.table.changed.notify_all();
+        self.end_release(gfids, |_| true);
     }
 
-    /// Marks `gfids` as still open at the primary, after the request to close them there failed. If
-    /// the session has expired since the request began, removes them from the table instead,
-    /// because the new session has not reopened them. So does a file that has migrated without its open.
+    /// Ends a release of `gfids` whose outcome is unknown. They are released again later.
     pub fn abort_release(&self, gfids: &[Gfid]) {
+        self.end_release(gfids, |_| false);
+    }
+
+    fn end_release(&self, gfids: &[Gfid], is_closed: impl Fn(&OpenObject) -> bool) {
         let mut state = self.lock();
-        let lost = state.last_fenced(self.set);
         for gfid in gfids {
             match state.held.get_mut(gfid) {
-                Some(held)
-                    if held.fenced_before_release == lost
-                        && held.left_behind_in != Some(self.set) =>
-                {
-                    held.stage = Stage::Registered;
-                }
+                Some(held) if held.stage != Stage::Releasing => {}
+                Some(held) if !is_closed(held) => held.stage = Stage::Unconfirmed,
                 _ => drop(state.held.remove(gfid)),
             }
         }
@@ -503,7 +492,7 @@ impl OpenObject {
         self.idle_since = None;
         match self.stage {
             Stage::Registered => Registration::AlreadyRegistered,
-            Stage::Unregistered | Stage::Releasing => Registration::Needed,
+            Stage::Unregistered | Stage::Unconfirmed | Stage::Releasing => Registration::Needed,
         }
     }
 
@@ -524,6 +513,7 @@ impl OpenObject {
         let is_awaited = self
             .open_expected_until
             .is_some_and(|it| mortar_sys::now() < it);
-        self.handles == 0 && self.stage == Stage::Registered && !is_awaited
+        let may_be_open = matches!(self.stage, Stage::Registered | Stage::Unconfirmed);
+        self.handles == 0 && may_be_open && !is_awaited
     }
 }

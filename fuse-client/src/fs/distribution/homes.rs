@@ -166,8 +166,10 @@ impl Fs {
                 .call(reopen(caller, gfid))
                 .and_then(|mut reply| reply.take(0).map(drop)),
         };
-        if outcome.is_ok() || outcome.is_err_and(may_have_been_applied) {
-            opens.mark_registered(gfid);
+        match outcome {
+            Ok(()) => opens.mark_registered(gfid),
+            Err(error) if may_have_been_applied(error) => opens.mark_unconfirmed(gfid),
+            Err(_) => {}
         }
         opens.close(gfid);
         match outcome {

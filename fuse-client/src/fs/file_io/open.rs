@@ -228,7 +228,7 @@ impl Fs {
     ) -> FsError {
         if may_have_been_applied(error) {
             // The open may have been registered, so it must be released like any other.
-            session.open_state().mark_registered(gfid);
+            session.open_state().mark_unconfirmed(gfid);
         }
         session.open_state().close(gfid);
         if error == FsError::Stale {

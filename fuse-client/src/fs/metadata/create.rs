@@ -122,9 +122,12 @@ impl Fs {
             }
             outcome => outcome?,
         };
-        let (object, sent_at) = self.with_full_attrs(caller, target_object(&result)?, sent_at)?;
+        let object = target_object(&result)?;
         let gfid = object.gfid.ok_or(FsError::Io)?;
-        let entry = self.entry(caller, (parent_gfid, name), &object, sent_at)?;
+        let entry = self
+            .with_full_attrs(caller, object, sent_at)
+            .and_then(|(object, sent_at)| self.entry(caller, (parent_gfid, name), &object, sent_at))
+            .inspect_err(|_| self.abandon_open(Some(gfid).filter(|_| result.created)))?;
         self.record_dentry(parent, parent_gfid, name, &entry, gfid);
         let opened = if result.created {
             self.open_created(caller, (&entry, gfid), how, session_losses)
@@ -285,12 +288,25 @@ impl Fs {
     fn create_open(&self, caller: Caller, create: Create) -> FsResult<(data::Result, Instant)> {
         let created = create.gfid;
         let outcome = self.change_op(caller, op::Op::Create(create), Idempotency::NonIdempotent);
-        if let Err(error) = &outcome
-            && let Some(gfid) = created.filter(|_| may_have_been_applied(*error))
+        // After an eviction from the directory's replica set, the file's own set may keep the open.
+        if let Err(error) = outcome
+            && (may_have_been_applied(error) || error == FsError::Io)
         {
-            self.register_open(gfid)?.open_state().close(gfid);
+            self.abandon_open(created);
         }
         outcome
+    }
+
+    /// Schedules the release of a new file that may be open at its primary, but gets no handle.
+    fn abandon_open(&self, created: Option<Gfid>) {
+        let Some((gfid, Ok(session))) = created.map(|it| (it, self.session_of(it))) else {
+            return;
+        };
+        let opens = session.open_state();
+        // No release of a new file can be in flight, so this never blocks.
+        let _ = opens.begin_open(gfid, &|| Ok(()));
+        opens.mark_unconfirmed(gfid);
+        opens.close(gfid);
     }
 
     /// Returns the ID of this mount's session with the replica set that will store the new file, or

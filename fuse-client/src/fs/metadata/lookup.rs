@@ -152,8 +152,10 @@ impl Fs {
                     .map(drop)
             }
         };
-        if outcome.as_ref().is_ok() || outcome.is_err_and(may_have_been_applied) {
-            opens.mark_registered(gfid);
+        match outcome {
+            Ok(()) => opens.mark_registered(gfid),
+            Err(error) if may_have_been_applied(error) => opens.mark_unconfirmed(gfid),
+            Err(_) => {}
         }
         let outcome = outcome.and_then(|()| self.reopen_if_evicted(caller, gfid, session_losses));
         opens.close_expecting_open(gfid, mortar_sys::now() + USE_WINDOW);

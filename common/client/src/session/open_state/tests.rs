@@ -127,26 +127,18 @@ fn lock_granted_during_an_unlock_is_kept() {
     assert!(!open_state.holds_lock(FILE, 1, LockKind::LockPosix));
 }
 
+/// The release may have been applied, or the session may have expired with its opens.
 #[test]
-fn open_fenced_during_release_must_be_registered_again() {
+fn a_file_whose_release_failed_is_registered_and_released_again() {
     let open_state = OpenState::default();
-    for is_fenced in [false, true] {
-        open(&open_state);
-        open_state.mark_registered(FILE);
-        open_state.close(FILE);
-        assert!(take(&open_state));
-        if is_fenced {
-            open_state.lose_locks(IncarnationNumber::default());
-            assert!(open_state.reopen_batches().is_empty());
-        }
-        open_state.abort_release(&[FILE]);
-        let expected = match is_fenced {
-            true => Registration::Needed,
-            false => Registration::AlreadyRegistered,
-        };
-        assert_eq!(open(&open_state), expected);
-        open_state.close(FILE);
-    }
+    open(&open_state);
+    open_state.mark_registered(FILE);
+    open_state.close(FILE);
+    assert!(take(&open_state));
+    open_state.abort_release(&[FILE]);
+    assert_eq!(open(&open_state), Registration::Needed);
+    open_state.close(FILE);
+    assert_eq!(open_state.take_idle(8, Duration::ZERO), [FILE]);
 }
 
 #[test]

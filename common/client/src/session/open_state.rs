@@ -264,9 +264,10 @@ impl OpenState {
         }
     }
 
-    /// Ends the release of `gfids`, which this replica set no longer lists as open.
+    /// Ends the release of `gfids`, which this replica set no longer lists as open. A file that has
+    /// migrated meanwhile may have taken its open along, and is released again in its new set.
     pub fn finish_release(&self, gfids: &[Gfid]) {
-        self.end_release(gfids, |_| true);
+        self.end_release(gfids, |held| held.set == self.set);
     }
 
     /// Ends a release of `gfids` whose outcome is unknown. They are released again later.

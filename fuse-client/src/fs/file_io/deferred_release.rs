@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mortar_client::lease::OpenFilter;
 use mortar_client::session::{Call, Idempotency, Session};
-use mortar_common::Gfid;
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, Op, Release, op};
 
 use crate::fs::Fs;
@@ -47,43 +47,77 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
         mortar_sys::sleep(RELEASE_AFTER);
         let Some(fs) = fs.upgrade() else { return };
         let gfids = opens.take_idle(RELEASE_OPS_MAX, RELEASE_AFTER);
-        if gfids.is_empty() {
-            continue;
-        }
+        release(&fs, &session, &gfids);
+    }
+}
+
+/// Releases `gfids`, which the caller has marked as being released.
+fn release(fs: &Fs, session: &Session, gfids: &[Gfid]) {
+    let send = |gfids: &[Gfid]| {
         let release = |gfid: &Gfid| Op {
             op: Some(op::Op::Release(Release { gfid: Some(*gfid) })),
         };
-        let reply = session.call(Call::new(
-            Caller::default(),
-            gfids.iter().map(release).collect(),
-            Idempotency::Repeatable,
-        ));
-        match reply {
-            Ok(reply) => {
-                // The request stops at the first object that the primary does not know. The rest go
-                // into the next batch.
-                let (processed, left) = gfids.split_at(reply.results.len().min(gfids.len()));
-                let is_unknown = reply.results.last().is_some_and(|it| it.errno != 0);
-                let unknown = processed.last().filter(|_| is_unknown);
-                let has_moved = |gfid: &Gfid| {
-                    let followed = fs.follow_migration(Caller::default(), *gfid);
-                    followed.is_ok_and(|there| there.is_some())
-                };
-                if let Some(moved) = unknown.filter(|gfid| has_moved(gfid)) {
-                    // The file has migrated and is released in its new replica set.
-                    opens.abort_release(&[*moved]);
-                    opens.finish_release(&processed[..processed.len() - 1]);
-                } else {
-                    opens.finish_release(processed);
-                }
-                opens.abort_release(left);
-            }
-            Err(error) => {
-                tracing::debug!(
-                    "cannot tell the primary that this mount has closed files, will retry: {error}"
-                );
-                opens.abort_release(&gfids);
+        let ops = gfids.iter().map(release).collect();
+        let reply = session.call(Call::new(Caller::default(), ops, Idempotency::Repeatable));
+        reply.map(|it| Vec::from_iter(it.results.iter().map(|it| it.errno)))
+    };
+    let follow = |gfid| fs.follow_migration(Caller::default(), gfid).map(drop);
+    let Outcome { released, unsure } = release_all(gfids, send, follow);
+    session.open_state().finish_release(&released);
+    session.open_state().abort_release(&unsure);
+}
+
+/// Each file is in one list. Once its release has ended, an unlink may begin another.
+#[derive(Default, PartialEq, Debug)]
+struct Outcome {
+    released: Vec<Gfid>,
+    /// These may still be open at a primary.
+    unsure: Vec<Gfid>,
+}
+
+/// Releases `gfids` through `send`, which returns the errno of each release that was executed. A request
+/// stops at a file that the primary does not know. `follow` finds out whether that file has migrated.
+fn release_all(
+    mut gfids: &[Gfid],
+    send: impl Fn(&[Gfid]) -> Result<Vec<i32>, FsError>,
+    follow: impl Fn(Gfid) -> Result<(), FsError>,
+) -> Outcome {
+    let mut outcome = Outcome::default();
+    while !gfids.is_empty() {
+        let errnos = send(gfids).unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot report closed files to the primary, will retry");
+            Vec::new()
+        });
+        if errnos.is_empty() {
+            break;
+        }
+        for (gfid, errno) in gfids.iter().zip(&errnos) {
+            match *errno == 0 || follow(*gfid).is_ok() {
+                true => outcome.released.push(*gfid),
+                false => outcome.unsure.push(*gfid),
             }
         }
+        gfids = gfids.get(errnos.len()..).unwrap_or_default();
+    }
+    outcome.unsure.extend(gfids);
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_cannot_be_found_is_retried_alone() {
+        let [first, lost, last] = [1, 2, 3].map(|lo| Gfid { hi: 1, lo });
+        let send = |gfids: &[Gfid]| {
+            let known = gfids.iter().take_while(|it| **it != lost).count();
+            let mut errnos = vec![0; known];
+            errnos.extend(gfids.get(known).map(|_| libc::ESTALE));
+            Ok(errnos)
+        };
+        let outcome = release_all(&[first, lost, last], send, |_| Err(FsError::Io));
+        assert_eq!(outcome.unsure, [lost], "each release ends once");
+        assert_eq!(outcome.released, [first, last]);
     }
 }

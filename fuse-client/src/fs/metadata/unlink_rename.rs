@@ -426,13 +426,9 @@ impl Fs {
         };
         if reply.take(0).is_err() {
             // The primary had no record of the open, so the removal was not executed.
-            match self
-                .follow_migration(caller, gfid)
-                .inspect_err(|_| opens.abort_release(&[gfid]))?
-            {
-                Some(_) => opens.abort_release(&[gfid]),
-                None => opens.finish_release(&[gfid]),
-            }
+            self.follow_migration(caller, gfid)
+                .inspect_err(|_| opens.abort_release(&[gfid]))?;
+            opens.finish_release(&[gfid]);
             return self.send_removal(caller, op);
         }
         opens.finish_release(&[gfid]);

@@ -142,6 +142,25 @@ fn a_file_whose_release_failed_is_registered_and_released_again() {
 }
 
 #[test]
+fn a_file_that_migrates_during_its_release_is_released_in_the_new_set() {
+    for end_release in [OpenState::finish_release, OpenState::abort_release] {
+        let table = Arc::new(OpenTable::default());
+        let [old, new] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));
+        open(&old);
+        old.mark_registered(FILE);
+        assert!(old.accept_migration(FILE, SetIndex(1)));
+        old.close(FILE);
+        assert!(take(&old));
+        old.lose_locks(IncarnationNumber::default());
+        table.change_home(FILE, (SetIndex(0), SetIndex(1)), OpenAtTarget::Yes);
+        end_release(&old, &[FILE]);
+        assert_eq!(new.take_idle(8, Duration::ZERO), [FILE]);
+        new.finish_release(&[FILE]);
+        assert!(new.is_empty());
+    }
+}
+
+#[test]
 fn migrated_file_keeps_its_opens_and_locks() {
     let table = Arc::new(OpenTable::default());
     let [old, new] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));

@@ -138,8 +138,13 @@ impl CountedVolume {
             true => last,
             false => self.ordered_when_idle(),
         };
-        let requests = self.counter.during(work);
-        (requests, self.ordered_when_idle() - before)
+        self.counter.take();
+        work();
+        let mut requests = self.counter.take();
+        let changes = self.ordered_when_idle() - before;
+        let barriers = barriers_of(&requests) + barriers_of(&self.counter.take());
+        requests.retain(|ops| !is_release(ops));
+        (requests, changes - barriers)
     }
 
     /// Returns aggregate request and change counts for `work`. Use this for applications, whose
@@ -152,13 +157,14 @@ impl CountedVolume {
         let mut requests = self.counter.take();
         let all = requests.iter().flat_map(|ops| ops.split('+'));
         let registrations = all.filter(|op| matches!(*op, "Open" | "Release")).count() as u64;
-        requests.retain(|ops| ops.split('+').any(|op| op != "Release"));
+        let barriers = barriers_of(&requests);
+        requests.retain(|ops| !is_release(ops));
         let all = requests.len();
         requests.retain(|ops| ops != "Getattr+Readdir");
         let mut tally = Tally {
             requests: requests.len() as u64,
             first_pages: (all - requests.len()) as u64,
-            changes: changes - registrations,
+            changes: changes - registrations - barriers,
             ..Tally::default()
         };
         for request in requests {
@@ -242,4 +248,13 @@ impl CountedVolume {
 /// Returns the brick path of replica set `set`, relative to the host's directory.
 fn brick(set: usize) -> String {
     format!("brick{set}")
+}
+
+fn is_release(request: &str) -> bool {
+    request.split('+').all(|op| op == "Release")
+}
+
+/// Each batch of releases ends with an empty change. Their number depends on timing, so no count includes them.
+fn barriers_of(requests: &[String]) -> u64 {
+    requests.iter().filter(|it| is_release(it)).count() as u64
 }

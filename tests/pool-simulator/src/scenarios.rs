@@ -8,6 +8,7 @@ mod links;
 mod losses;
 mod merges;
 mod migrations;
+mod open_files;
 mod removed_sets;
 mod renames;
 mod repairs;
@@ -82,6 +83,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         losses::ALL,
         merges::ALL,
         migrations::ALL,
+        open_files::ALL,
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,

@@ -17,6 +17,7 @@ use std::net::Shutdown;
 use std::sync::Arc;
 use std::time::Duration;
 
+use brickd_namespace::Origin;
 use brickd_namespace::keys::Keys;
 use brickd_namespace::plan::{self, Context, OtherSets};
 use brickd_namespace::session_state::{SessionAccess, SessionStatus};
@@ -24,9 +25,10 @@ use bytes::Bytes;
 use mortar_common::{Gfid, ProjectId, SessionId, cpu_latency};
 use mortar_net::Socket;
 use mortar_proto::SLOTS_PER_SESSION;
+use mortar_proto::data::change::Step;
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{
-    self, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole,
+    self, Hello, KeepAlive, Op, Reply, ReplyStatus, Request, Role as HelloRole, SettledStep,
 };
 use mortar_proto::frame::{self, FrameError, Kind};
 use mortar_sys::now_ms;
@@ -371,6 +373,7 @@ impl Replica {
         let mut size = ReplySize::default();
         let mut previous: Option<Gfid> = None;
         let mut progress = Progress::default();
+        let mut has_unconfirmed_release = false;
         for (index, op) in (0..).zip(&request.ops) {
             let result = if let Some(errno) = failed_at.filter(|stop| stop.0 == index) {
                 debug!(%session, slot = request.slot, seq = request.seq, "retransmitted request: returning the same error as for its first execution");
@@ -386,6 +389,8 @@ impl Replica {
                 };
                 let executed = execute(&operation).map_err(|it| progress.ended_by(it))?;
                 progress.record(executed.lease);
+                has_unconfirmed_release |= matches!(op.op, Some(OpKind::Release(_)));
+                has_unconfirmed_release &= executed.lease == Lease::Unconfirmed;
                 executed.result
             };
             let failed = result.errno != 0;
@@ -401,6 +406,12 @@ impl Replica {
             if failed {
                 break;
             }
+        }
+        if has_unconfirmed_release {
+            // The client forgets a released file. A new primary that missed the release would keep it.
+            let barrier = Step::Settled(SettledStep::default());
+            self.order_step(barrier, Origin::default(), None)
+                .map_err(|it| progress.ended_by(it.without_effect()))?;
         }
         Ok((results, progress))
     }

@@ -32,6 +32,10 @@ fn main() {
     let mut trials = vec![
         Trial::test("simulator_seeds_keep_the_promises", search::search),
         Trial::test("simulator_replays_a_seed_exactly", search::replay),
+        Trial::test(
+            "scenarios_reach_the_places_that_destroy_data",
+            scenarios::check_coverage,
+        ),
     ];
     trials
         .extend(scenarios::all().map(|it| Trial::test(it.name, move || search::run_scenario(it))));

@@ -15,6 +15,7 @@ mod repairs;
 mod restores;
 mod write_behind;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mortar_common::FsError;
@@ -28,6 +29,13 @@ use crate::plan::{PEERS, Part, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::World;
+
+/// The places that destroy data, but need a kind of disk or of peer that is not simulated.
+const UNREACHABLE: [Site; 3] = [
+    Site::BadBlock,
+    Site::PartlyCoveredBlock,
+    Site::ForwardedCopy,
+];
 
 /// Spreads the files of a directory over all replica sets.
 const SPREAD: Part = Part::VolumeOption("cluster.placement file");
@@ -102,6 +110,26 @@ impl Scenario {
     pub fn run(&self, world: &World, random: &mut Random) {
         (self.script)(world, random);
         self.reaches.iter().for_each(|it| wait_until_reached(*it));
+    }
+}
+
+/// Checks that [`Site`] matches the table in `ARCHITECTURE.md`, and that a scenario reaches each row.
+pub fn check_coverage() -> Result<(), libtest_mimic::Failed> {
+    let architecture = include_str!("../../../ARCHITECTURE.md");
+    let table = architecture
+        .lines()
+        .skip_while(|it| *it != "| data | code | precondition |");
+    let rows = table
+        .skip(2)
+        .map_while(|it| it.split('|').nth(1).map(str::trim));
+    assert_eq!(
+        Vec::from_iter(rows),
+        Vec::from_iter(Site::ALL.iter().map(|it| it.data()))
+    );
+    let covered = BTreeSet::from_iter(all().flat_map(|it| it.reaches).chain(&UNREACHABLE));
+    match Vec::from_iter(Site::ALL.iter().filter(|it| !covered.contains(it))) {
+        missing if missing.is_empty() => Ok(()),
+        missing => Err(format!("no scenario reaches {missing:?}").into()),
     }
 }
 

@@ -16,7 +16,7 @@ mod route;
 mod wait_policy;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -88,6 +88,8 @@ pub struct Session {
     on_lost_locks: OnceLock<OnLostLocks>,
     idle: Mutex<Vec<IdleConnection>>,
     open_state: Arc<OpenState>,
+    /// The number of the last epoch whose primary is known to have all opens.
+    opens_confirmed_in: AtomicU64,
     caches: PageCaches,
     lease_cache: Mutex<LeaseCache>,
     /// Set before the close is sent. From then on, a lost session is not reopened.
@@ -222,6 +224,7 @@ impl Session {
             on_lost_locks: OnceLock::new(),
             idle: Mutex::default(),
             open_state,
+            opens_confirmed_in: AtomicU64::new(0),
             caches: PageCaches::default(),
             lease_cache: Mutex::default(),
             close_started: AtomicBool::new(false),

@@ -178,10 +178,13 @@ fn run_callback_channel(weak: &Weak<Session>, handler: &dyn CallbackHandler) {
         let polled = poll_callback(&session, &mut channel, answered);
         session.complete_recalls(handler);
         // Registering waits for the change, which waits for `dropped`. So that is acknowledged first.
-        if polled.is_some() && sent.settled < sent.dropped {
+        if polled.is_some() {
             let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT);
             // After a failure, the next poll returns at once.
-            let _ = session.register_local_opens(OpenFilter::Due, &waiting);
+            let _ = session.reclaim_opens(&waiting);
+            if sent.settled < sent.dropped {
+                let _ = session.register_local_opens(OpenFilter::Due, &waiting);
+            }
         }
         let has_failed = polled.is_none();
         match polled {

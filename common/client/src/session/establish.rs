@@ -33,7 +33,11 @@ impl Session {
             let incarnation = Arc::new(SessionIncarnation::new(self.incarnation().number().next()));
             let open = vec![session_open(&self.mount)];
             if let Some(opened) = self.send_setup_ops(&incarnation, open, &mut search, waiting)? {
+                let epoch = self.route.epoch();
                 self.reregister_opens(&incarnation, &opened, waiting)?;
+                if !self.is_open() {
+                    self.opens_confirmed_in.store(epoch, Ordering::Release);
+                }
                 return Ok(incarnation);
             }
         }

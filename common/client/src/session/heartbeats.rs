@@ -231,7 +231,7 @@ impl Heartbeats {
                     brick: brick.0,
                     session: id,
                     alive: Some(session.keepalive(brick, latencies)),
-                    is_settled: session.lease_cache().is_settled(),
+                    is_settled: session.has_reclaimed_opens() && session.lease_cache().is_settled(),
                 });
                 let session = Arc::downgrade(&session);
                 sent.push(SentSession {

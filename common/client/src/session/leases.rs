@@ -1,13 +1,14 @@
-//! Connects a session to its [`LeaseCache`], and registers local opens at the primary.
+//! Connects a session to its [`LeaseCache`], and registers opens at the primary.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mortar_common::{FsError, Gfid};
-use mortar_proto::data::{Caller, Object, Op, Open, Reply, Request, op};
+use mortar_proto::data::{Caller, Object, Op, Reply, Request, op};
 use mortar_proto::lease::facts::facts_of;
 use mortar_sys::{MutexGuard, now_ms};
 
-use super::open_state::Registration;
+use super::open_state::{REOPEN_OPS_MAX, Registration, reopen};
 use super::{Call, Idempotency, Session, WaitPolicy};
 use crate::lease::{LeaseCache, LocalOpenId, OpenFilter, Ticket};
 
@@ -62,6 +63,10 @@ impl Session {
                 op: Some(op::Op::Keepalive(_))
             }]
         );
+        // The primary frees no file while a lease holder may have opens to report.
+        if !self.has_reclaimed_opens() {
+            ticket.request.settled = 0;
+        }
         request.lease = Some(ticket.request);
         Some(ticket)
     }
@@ -135,19 +140,53 @@ impl Session {
     }
 
     fn register_open(&self, gfid: Gfid, waiting: &WaitPolicy) -> Result<(), FsError> {
-        let open = op::Op::Open(Open {
-            gfid: Some(gfid),
-            unnamed: true,
-            ..Open::default()
-        });
+        // The file can be missing only after an eviction. Its next read then finds out why.
         let call = Call::new(
             Caller::default(),
-            vec![Op { op: Some(open) }],
+            vec![reopen(gfid)],
             Idempotency::Repeatable,
         );
-        // The file can be missing only after an eviction. Its next read then finds out why.
         if self.call_with_policy(call, waiting)?.take(0).is_ok() {
             self.open_state.mark_registered(gfid);
+        }
+        Ok(())
+    }
+
+    /// Registers all open files again if the replica set has a new epoch.
+    /// A primary replies to an open before its backups have it, so its successor may lack the open.
+    ///
+    /// # Errors
+    /// Same as [`Session::call_with_policy`].
+    pub fn reclaim_opens(&self, waiting: &WaitPolicy) -> Result<(), FsError> {
+        let epoch = self.route.epoch();
+        if !self.is_open() || epoch == self.opens_confirmed_in.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let files = self.open_state.doubt_registrations();
+        let outcome = self.reopen_all(&files, waiting);
+        files.iter().for_each(|it| self.open_state.close(*it));
+        outcome?;
+        self.opens_confirmed_in.fetch_max(epoch, Ordering::AcqRel);
+        Ok(())
+    }
+
+    /// Returns whether [`Session::reclaim_opens`] has succeeded in the newest known epoch.
+    pub(super) fn has_reclaimed_opens(&self) -> bool {
+        self.route.epoch() == self.opens_confirmed_in.load(Ordering::Acquire)
+    }
+
+    fn reopen_all(&self, mut files: &[Gfid], waiting: &WaitPolicy) -> Result<(), FsError> {
+        while !files.is_empty() {
+            let ops = files
+                .iter()
+                .take(REOPEN_OPS_MAX)
+                .copied()
+                .map(reopen)
+                .collect();
+            let call = Call::new(Caller::default(), ops, Idempotency::Repeatable);
+            // The request stops at a file that is not in this replica set.
+            let done = self.call_with_policy(call, waiting)?.results.len();
+            files = &files[done.clamp(1, files.len())..];
         }
         Ok(())
     }

@@ -25,8 +25,8 @@ use homes::Announcement;
 pub use homes::{OpenAtTarget, Transfer};
 pub use suspects::{Suspect, Suspects};
 
-/// Maximum number of opens re-registered per request after fencing.
-const REOPEN_OPS_MAX: usize = 256;
+/// Maximum number of opens re-registered per request.
+pub(super) const REOPEN_OPS_MAX: usize = 256;
 
 /// Interval at which a blocked caller is checked for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -424,15 +424,28 @@ impl OpenState {
             .held
             .iter()
             .filter(|(gfid, held)| held.stage == Stage::Registered && may_be_here(gfid, held))
-            .map(|(gfid, _)| Op {
-                op: Some(op::Op::Open(Open {
-                    gfid: Some(*gfid),
-                    unnamed: true,
-                    ..Default::default()
-                })),
-            })
+            .map(|(gfid, _)| reopen(*gfid))
             .collect();
         open.chunks(REOPEN_OPS_MAX).map(<[Op]>::to_vec).collect()
+    }
+
+    /// Records that a new primary may lack this replica set's opens, and returns the files that have
+    /// handles. The caller must register those again. Each gets one more handle, which the caller must
+    /// close, so that no release overtakes the registration.
+    pub fn doubt_registrations(&self) -> Vec<Gfid> {
+        let mut open = Vec::new();
+        let mut state = self.lock();
+        for (gfid, held) in state.held.iter_mut().filter(|it| it.1.set == self.set) {
+            if held.handles > 0 {
+                held.handles += 1;
+                open.push(*gfid);
+            }
+            if let (0, Stage::Registered) | (1.., Stage::Unregistered) = (held.handles, held.stage)
+            {
+                held.stage = Stage::Unconfirmed;
+            }
+        }
+        open
     }
 
     fn take_locks(&self, gfid: Gfid, of: impl Fn(&HeldLock) -> bool) -> Vec<HeldLock> {
@@ -447,6 +460,18 @@ impl OpenState {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.table.lock()
+    }
+}
+
+/// Returns the operation that registers the open of `gfid`, even if the file has been unlinked.
+pub(super) fn reopen(gfid: Gfid) -> Op {
+    let open = Open {
+        gfid: Some(gfid),
+        unnamed: true,
+        ..Open::default()
+    };
+    Op {
+        op: Some(op::Op::Open(open)),
     }
 }
 

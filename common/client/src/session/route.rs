@@ -210,6 +210,11 @@ impl Route {
         self.lock().served_epoch
     }
 
+    /// Returns the number of the newest known epoch.
+    pub fn epoch(&self) -> u64 {
+        self.lock().epoch
+    }
+
     /// Returns a counter that increases whenever the presumed primary changes or a brick starts
     /// being relayed.
     pub fn version(&self) -> u64 {

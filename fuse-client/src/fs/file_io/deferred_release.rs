@@ -18,7 +18,8 @@ const RELEASE_OPS_MAX: usize = 256;
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Spawns the thread that tells the primary, in batches, which files this mount has closed. The
-/// thread also retries failed unlocks and registers local opens. It exits when `session` ends.
+/// thread also retries failed unlocks, registers local opens, and reclaims opens after a failover. It
+/// exits when `session` ends.
 pub fn spawn_release_thread(fs: &Weak<Fs>, session: &Arc<Session>) -> std::io::Result<()> {
     let (fs, session) = (fs.clone(), Arc::downgrade(session));
     mortar_sys::spawn("closer", move || release_loop(&fs, &session))?;
@@ -37,7 +38,10 @@ fn release_loop(fs: &Weak<Fs>, session: &Weak<Session>) {
                 rename; it may block other clients until a retry succeeds");
         }
         let waiting = session.wait_policy(&Caller::default());
-        if let Err(error) = session.register_local_opens(OpenFilter::Due, &waiting) {
+        let registered = session
+            .reclaim_opens(&waiting)
+            .and_then(|()| session.register_local_opens(OpenFilter::Due, &waiting));
+        if let Err(error) = registered {
             tracing::debug!(%error, "cannot register open files at the primary, will retry");
         }
         let opens = session.open_state().clone();

@@ -6,7 +6,7 @@ use mortar_common::destruction::Site;
 
 use super::scenarios;
 use crate::faults::both_ways;
-use crate::os::scheduler::sleep;
+use crate::os::scheduler::{now, sleep};
 use crate::plan::PEERS;
 use crate::pool::eventually;
 use crate::random::Random;
@@ -14,6 +14,7 @@ use crate::world::World;
 
 scenarios! {
     a_file_closed_just_before_a_failover_is_freed { reaches: &[Site::UnlinkedFile] }
+    a_paused_mount_keeps_a_file_opened_just_before_a_failover { seeds: 2 }
 }
 
 const PATH: &str = "/top/file";
@@ -53,4 +54,20 @@ fn a_file_closed_just_before_a_failover_is_freed(world: &World, _: &mut Random) 
     file.fsync().unwrap();
     fail_over_after(world, || file.close().unwrap(), || {});
     other.remove(PATH).unwrap();
+}
+
+/// The pause ends between the new primary's grace period of 5 s and the session timeout of 8 s.
+fn a_paused_mount_keeps_a_file_opened_just_before_a_failover(world: &World, random: &mut Random) {
+    let [holder, other, _] = world.apps();
+    other.store(PATH, b"kept").unwrap();
+    let open = || holder.open(PATH, libc::O_RDWR).unwrap();
+    let file = fail_over_after(world, open, || holder.mount.process.stop());
+    let resume_at = now() + random.millis(6_000..7_000);
+    other.remove(PATH).unwrap();
+    sleep(resume_at - now());
+    holder.mount.process.resume();
+    holder.list("").unwrap();
+    sleep(Duration::from_secs(3));
+    file.write(4, b"!").unwrap();
+    assert_eq!(file.read().unwrap(), b"kept!");
 }

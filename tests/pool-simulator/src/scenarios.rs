@@ -40,6 +40,7 @@ const UNREACHABLE: [Site; 3] = [
 /// Spreads the files of a directory over all replica sets.
 const SPREAD: Part = Part::VolumeOption("cluster.placement file");
 const BUFFERING: &[Part] = &[Part::VolumeOption(WRITE_BEHIND)];
+const NO_LEASES: &str = "attribute-timeout=0,entry-timeout=0";
 
 pub struct Scenario {
     pub name: &'static str,

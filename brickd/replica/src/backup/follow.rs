@@ -427,8 +427,8 @@ impl State {
     }
 }
 
-/// Returns whether the primary waits for the ack of `step` before replying to its client. It does
-/// not for opens, releases and heals.
+/// Returns whether the primary always waits for the ack of `step` before replying to its client. It
+/// rarely does for opens and releases, and never for heals.
 fn is_waited_for(step: &Step) -> bool {
     !matches!(kind_of(step), StepKind::Open | StepKind::Heal)
 }

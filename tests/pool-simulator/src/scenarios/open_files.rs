@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mortar_common::destruction::Site;
 
-use super::scenarios;
+use super::{NO_LEASES, scenarios};
 use crate::faults::both_ways;
 use crate::os::scheduler::{now, sleep};
 use crate::plan::PEERS;
@@ -15,6 +15,9 @@ use crate::world::World;
 scenarios! {
     a_file_closed_just_before_a_failover_is_freed { reaches: &[Site::UnlinkedFile] }
     a_paused_mount_keeps_a_file_opened_just_before_a_failover { seeds: 2 }
+    a_paused_mount_keeps_a_file_opened_just_before_a_failover as without_leases {
+        mount_options: NO_LEASES,
+    }
 }
 
 const PATH: &str = "/top/file";

@@ -294,6 +294,10 @@ impl Replica {
                 self.record_outcome(request, origin.index, 0, gfid)?;
                 return Ok(Attempt::Applied(planned, Lease::Unconfirmed));
             }
+            // A new primary waits only for lease holders to report the opens that it lacks.
+            Work::MemoryOnly(Step::Open(_)) if request.lease.is_none() && !request.again => {
+                (WaitFor::Everyone, Lease::Unconfirmed)
+            }
             Work::MemoryOnly(Step::Open(_) | Step::Release(_)) if !request.again => {
                 (WaitFor::Nothing, Lease::Unconfirmed)
             }

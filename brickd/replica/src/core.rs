@@ -69,6 +69,8 @@ pub struct Core {
     history: Vec<EpochRef>,
     /// The ancestors whose changes this replica has taken over without having them.
     lost_epochs: Vec<EpochRef>,
+    /// The ancestors whose changes a merge has taken over without their locks.
+    merged_epochs: Vec<EpochRef>,
     /// The current epoch was created standalone, and the registry has not confirmed it.
     standalone: bool,
     /// The registry holds, or must be assumed to hold, an epoch older than the current one.

@@ -137,6 +137,7 @@ impl Replica {
         state.epoch = Some(core.epoch_ref());
         state.history = core.history().to_vec();
         state.lost_epochs = core.lost_epochs().to_vec();
+        state.merged_epochs = core.merged_epochs().to_vec();
         state.alone = core.standalone();
         state.serving = matches!(core.role(), Role::Primary | Role::Backup | Role::Recovering);
         state.last_number = core.last_number();

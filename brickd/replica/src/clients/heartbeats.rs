@@ -61,7 +61,11 @@ impl CoveredSession {
         }
         let core = replica.lock_core();
         let (epoch, votes, in_sync) = (core.epoch_ref(), core.votes(), core.epoch().in_sync.len());
+        let locked_in = beat.alive.as_ref().and_then(|it| it.locked_in);
+        let lacks_locks = locked_in.is_some_and(|it| core.lacks_locks_of(it));
         let standing = match core.role() {
+            // The client then sends a keepalive, which ends the session.
+            Role::Primary if lacks_locks && core.may_read(now_ms).is_ok() => Standing::Lost,
             Role::Primary if core.may_read(now_ms).is_ok() => Standing::Renewed,
             _ if core.may_have_primary(now_ms) => Standing::Elsewhere,
             Role::Primary | Role::Recovering | Role::Backup => Standing::Paused,

@@ -3,6 +3,9 @@
 //! A forced start, the choice of a split-brain side and a restored brick all continue the set's history
 //! without some of its changes. The history lists their epochs as ancestors nevertheless, so that the
 //! other replicas can rejoin. Those learn the lost epochs before they do, and store them with each epoch.
+//!
+//! A merge takes over the other side's changes, but not its locks. Those epochs are kept in memory only,
+//! like the sessions.
 
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
@@ -20,11 +23,23 @@ impl Core {
         &self.lost_epochs
     }
 
+    /// Returns whether this replica is the primary, and may lack the locks that were granted in `epoch`.
+    pub fn lacks_locks_of(&self, epoch: EpochRef) -> bool {
+        self.lacks_changes_of(epoch) || self.merged_epochs.contains(&epoch)
+    }
+
+    /// Returns the ancestors of the current epoch that belong to the other side of a merged split-brain.
+    pub fn merged_epochs(&self) -> &[EpochRef] {
+        &self.merged_epochs
+    }
+
     /// Takes over the lost epochs of a serving `partner`, from which this replica may be healed.
     pub(super) fn adopt_lost_epochs(&mut self, partner: &PartnerState) {
         if partner.serving && !self.is_member() {
             let theirs = partner.lost_epochs.iter().copied();
             self.lost_epochs = history::extended(&self.lost_epochs, theirs);
+            let theirs = partner.merged_epochs.iter().copied();
+            self.merged_epochs = history::extended(&self.merged_epochs, theirs);
         }
     }
 
@@ -42,10 +57,8 @@ impl Core {
     /// proposed. `history` lists the ancestors of that epoch.
     pub(super) fn record_lost_epochs(&mut self, history: &[EpochRef], chosen_by: Option<ChosenBy>) {
         let is_in_sync = self.is_member();
-        match chosen_by {
-            Some(ChosenBy::Merge) => return,
-            None if is_in_sync => return,
-            Some(ChosenBy::Operator) | None => {}
+        if chosen_by.is_none() && is_in_sync {
+            return;
         }
         // The files of a restored brick can be older than its epoch.
         let is_restored = !is_in_sync && (self.copied_at_start || self.rolled_back);
@@ -54,6 +67,12 @@ impl Core {
             let has_entered = epoch.number < self.entered.number || *epoch == self.entered;
             is_own && has_entered && !is_restored && !self.lost_epochs.contains(epoch)
         };
-        self.lost_epochs = Vec::from_iter(history.iter().copied().filter(|it| !is_complete(it)));
+        let missed = Vec::from_iter(history.iter().copied().filter(|it| !is_complete(it)));
+        match chosen_by {
+            Some(ChosenBy::Merge) => {
+                self.merged_epochs = history::extended(&self.merged_epochs, missed);
+            }
+            Some(ChosenBy::Operator) | None => self.lost_epochs = missed,
+        }
     }
 }

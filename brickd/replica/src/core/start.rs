@@ -47,6 +47,7 @@ impl Core {
             role: Role::Starting,
             history: history::extended(&stored.history, []),
             lost_epochs: history::extended(&stored.lost_epochs, []),
+            merged_epochs: Vec::new(),
             standalone,
             unregistered: standalone,
             unregistered_ancestors: Vec::new(),

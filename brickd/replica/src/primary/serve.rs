@@ -437,6 +437,8 @@ impl Replica {
             self.lock_core().note_client_request(now_ms());
         }
         self.wait_until_readable()?;
+        let locked_in = keep_alive_of(request).map_or(request.locked_in, |it| it.locked_in);
+        self.check_lock_origin(session, locked_in)?;
         let mut sessions = self.lock_session_state();
         match sessions.session_status(session) {
             SessionStatus::Known => sessions.record_activity(session, now_ms()),

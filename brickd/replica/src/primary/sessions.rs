@@ -7,17 +7,19 @@ use std::time::Duration;
 use brickd_namespace::Origin;
 use brickd_namespace::keys::keys_of;
 use brickd_namespace::lease_table::LEASE_WAIT_MS;
+use brickd_namespace::session_state::SessionStatus;
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::destruction::Site;
 use mortar_common::{Gfid, SessionId};
 use mortar_net::Fingerprint;
 use mortar_proto::data::change::Step;
-use mortar_proto::data::{FreeStep, SessionEndStep};
+use mortar_proto::data::{EpochRef, FreeStep, ReplyStatus, SessionEndStep};
 use mortar_sys::now_ms;
 use tracing::{debug, info};
 
 use super::order::ChangeError;
+use super::serve::NotServed;
 use crate::Replica;
 use crate::core::{Role, WaitFor};
 
@@ -89,6 +91,22 @@ impl Replica {
             }
             replica.streams.flush();
         });
+    }
+
+    /// Ends `session` if it has changed its locks in `locked_in`, an epoch of the other side of a split-brain.
+    pub(super) fn check_lock_origin(
+        self: &Arc<Self>,
+        session: SessionId,
+        locked_in: Option<EpochRef>,
+    ) -> Result<(), NotServed> {
+        let is_known = || self.lock_session_state().session_status(session) == SessionStatus::Known;
+        if !(locked_in.is_some_and(|it| self.lock_core().lacks_locks_of(it)) && is_known()) {
+            return Ok(());
+        }
+        let reason = "its locks are from the other side of a split-brain";
+        info!(%session, "ending a client session: {reason}");
+        self.end_session(session);
+        Err(NotServed::new(ReplyStatus::ReplyFenced, reason))
     }
 
     /// If this fails, the session expires later.

@@ -313,6 +313,7 @@ impl Session {
             };
             request.epoch = self.route.served_epoch();
             request.changed_in = self.caches.changed_in();
+            request.locked_in = incarnation.locked_in();
             let ticket = self.stamp_lease(request);
             let sent_at = mortar_sys::now();
             let keep_waiting = || {
@@ -326,6 +327,7 @@ impl Session {
                         self.callbacks.record_use();
                         self.update_lease(ticket, request, &reply);
                         self.caches.record_reply(request, &reply, attempts.effect);
+                        incarnation.record_locks(request, &reply);
                         self.is_denied.store(false, Ordering::Relaxed);
                         self.route
                             .confirm_primary(brick.brick, reply.epoch.as_ref());

@@ -247,7 +247,7 @@ fn poll_callback(
         attend_ms: LONG_POLL_DURATION.as_millis() as u32,
         answered: answered.number,
         session_there: answered.target_session,
-        times: Vec::new(),
+        ..KeepAlive::default()
     };
     let mut request = Request {
         session: session_id,

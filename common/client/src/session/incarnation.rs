@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use mortar_common::{FsError, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
-use mortar_proto::data::SlotSeq;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{EpochRef, Reply, Request, SlotSeq};
 use mortar_sys::{Mutex, Signal};
 
 /// Delay before reusing a slot whose request was abandoned without a reply. That request may still
@@ -34,6 +35,8 @@ pub struct SessionIncarnation {
     number: IncarnationNumber,
     slots: Mutex<Slots>,
     freed: Signal,
+    /// The epoch in which a lock was last taken or released.
+    locked_in: Mutex<Option<EpochRef>>,
 }
 
 #[derive(Debug, Default)]
@@ -66,6 +69,7 @@ impl SessionIncarnation {
             number,
             slots: Mutex::default(),
             freed: Signal::default(),
+            locked_in: Mutex::default(),
         }
     }
 
@@ -77,6 +81,21 @@ impl SessionIncarnation {
     /// Returns this incarnation's number, which increases each time the session is reopened.
     pub fn number(&self) -> IncarnationNumber {
         self.number
+    }
+
+    /// Returns the epoch in which a lock was last taken or released.
+    pub fn locked_in(&self) -> Option<EpochRef> {
+        *self.locked_in.lock()
+    }
+
+    /// Notes the epoch of a primary's successful `reply`, if `request` has changed a lock.
+    pub fn record_locks(&self, request: &Request, reply: &Reply) {
+        let mut done = request.ops.iter().zip(&reply.results);
+        if done.any(|(op, result)| {
+            result.errno == 0 && matches!(op.op, Some(Op::Setlock(_) | Op::ReleaseOwner(_)))
+        }) {
+            *self.locked_in.lock() = reply.epoch;
+        }
     }
 
     /// Returns the requests that this client abandoned without a reply. The next modifying request

@@ -102,6 +102,7 @@ impl Session {
         let mut keepalive = KeepAlive {
             primary: primary.map_or(0, |primary| primary.0),
             heard_ms_ago: heard_ms_ago.min(u64::from(u32::MAX)) as u32,
+            locked_in: self.incarnation().locked_in(),
             ..Default::default()
         };
         let is_due = reports

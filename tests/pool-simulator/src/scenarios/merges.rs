@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use mortar_common::destruction::Site;
+use mortar_proto::data::LockType;
 
-use super::scenarios;
-use crate::kernel::App;
+use super::{NO_LEASES, scenarios};
+use crate::kernel::{App, File};
 use crate::os::scheduler::sleep;
 use crate::plan::Part;
 use crate::pool::eventually;
@@ -22,6 +23,10 @@ scenarios! {
         reaches: &[Site::LinkedConflict],
     }
     an_interrupted_merge_starts_its_copy_again { peers: 2, reaches: &[Site::StagedCopy] }
+    a_lock_from_the_other_side_is_lost { peers: 2, seeds: 2 }
+    a_lock_from_the_other_side_is_lost as in_two_sets { peers: 2, sets: 2 }
+    a_lock_from_before_the_partition_is_kept { peers: 2 }
+    a_lock_that_an_idle_mount_released_on_the_other_side_is_free { peers: 2, sets: 2, mount_options: NO_LEASES, seeds: 2 }
     the_chosen_side_replaces_the_other {
         peers: 2,
         parts: &[Part::VolumeOption("cluster.split-unit volume")],
@@ -118,4 +123,68 @@ fn an_interrupted_merge_starts_its_copy_again(world: &World, random: &mut Random
     for side in 0..2 {
         assert!(world.apps()[0].load(&format!("/top/{side}")).unwrap() == data);
     }
+}
+
+/// Exceeds the time for a merge, a heal and a failback.
+const REUNION: Duration = Duration::from_secs(20);
+
+/// Opens the file with the number `name(side)` on each side.
+fn open_on_both_sides(world: &World, name: fn(usize) -> usize) -> [File; 2] {
+    let apps = world.apps();
+    [0, 1].map(|side| {
+        let path = format!("/top/lock-{}", name(side));
+        apps[side]
+            .open(&path, libc::O_CREAT | libc::O_RDWR)
+            .unwrap()
+    })
+}
+
+/// Ends a split-brain that is not merged.
+fn choose_a_side(world: &World) {
+    if world.plan.sets > 1 {
+        let chosen = &world.pool.replicas_of(0)[0];
+        let choice = format!("heal v split-brain source-brick {chosen}");
+        world.pool.run(&choice);
+    }
+}
+
+fn a_lock_from_the_other_side_is_lost(world: &World, _: &mut Random) {
+    let files = open_on_both_sides(world, |_| 0);
+    diverge(world, |app, side| {
+        files[side].lock(LockType::LockWrite).unwrap();
+        app.store(&format!("/top/{side}"), b"data").unwrap();
+    });
+    sleep(REUNION);
+    let can_write = files.each_ref().map(|it| it.write(0, b"mine").is_ok());
+    assert!(can_write[0] != can_write[1], "{can_write:?}");
+    choose_a_side(world);
+}
+
+fn a_lock_from_before_the_partition_is_kept(world: &World, _: &mut Random) {
+    let files = open_on_both_sides(world, |side| side);
+    files
+        .iter()
+        .for_each(|it| it.lock(LockType::LockWrite).unwrap());
+    diverge(world, |app, side| {
+        app.store(&format!("/top/{side}"), b"data").unwrap()
+    });
+    sleep(REUNION);
+    files.iter().for_each(|it| it.write(0, b"mine").unwrap());
+}
+
+fn a_lock_that_an_idle_mount_released_on_the_other_side_is_free(world: &World, _: &mut Random) {
+    let files = open_on_both_sides(world, |side| side);
+    for file in &files {
+        file.lock(LockType::LockWrite).unwrap();
+    }
+    diverge(world, |app, side| {
+        files[side].lock(LockType::LockUnlock).unwrap();
+        app.store(&format!("/top/{side}"), b"data").unwrap();
+    });
+    sleep(REUNION);
+    for file in &files {
+        let third = world.apps()[2].open(&file.path, libc::O_RDWR).unwrap();
+        third.lock(LockType::LockWrite).unwrap();
+    }
+    choose_a_side(world);
 }

@@ -44,15 +44,22 @@ pub struct RangeOutcome<T> {
     pub change: Option<RangeChangeGuard>,
 }
 
-impl<T> RangeOutcome<T> {
-    /// A change that ran out of space may be partly applied, so it keeps its guard.
-    fn new(result: FsResult<T>, change: Option<RangeChangeGuard>) -> Self {
+impl Fs {
+    /// A change of `file` that ran out of space may be partly applied, so it keeps its guard.
+    fn range_outcome<T>(
+        &self,
+        file: &File,
+        result: FsResult<T>,
+        change: Option<RangeChangeGuard>,
+    ) -> RangeOutcome<T> {
+        if result.is_err() {
+            // The reply has no new version that would outdate it.
+            self.handles.discard_prefetched(file.gfid);
+        }
         let change = change.filter(|_| matches!(result, Ok(_) | Err(FsError::NoSpace)));
         RangeOutcome { result, change }
     }
-}
 
-impl Fs {
     /// Allocates, punches or zeroes `range` (offset, length) of an open file, with `mode` as in
     /// fallocate(2).
     pub fn fallocate(
@@ -83,7 +90,7 @@ impl Fs {
                     .record_write(node, object.data_counter, WriteOrigin::Syscall);
             }
         });
-        Ok(RangeOutcome::new(result, change))
+        Ok(self.range_outcome(&file, result, change))
     }
 
     /// Returns whether the file behind `handle` may have dirty mapped pages, that is, whether any
@@ -163,6 +170,6 @@ impl Fs {
                 _ => Err(FsError::Io),
             }
         });
-        Ok(RangeOutcome::new(result, Some(change)))
+        Ok(self.range_outcome(&to_file, result, Some(change)))
     }
 }

@@ -163,6 +163,10 @@ impl Fs {
             let end = offset.saturating_add(bytes.len() as u64);
             self.invalidate_failed_write(caller, node, &file, offset.saturating_add(accepted)..end);
         }
+        if outcome.is_err() {
+            // The write may be partly applied.
+            self.handles.discard_prefetched(file.gfid);
+        }
         if flags.from_page_cache && outcome.is_err() {
             // The kernel marks the pages clean, although the bricks lack their data.
             self.inodes.mark_pages_stale(node);

@@ -2,6 +2,7 @@
 //! schedule and the latencies, and the leftovers are checked as after any history.
 
 mod administration;
+mod appends;
 mod caches;
 mod crashes;
 mod links;
@@ -86,6 +87,7 @@ use scenarios;
 pub fn all() -> impl Iterator<Item = &'static Scenario> {
     [
         administration::ALL,
+        appends::ALL,
         caches::ALL,
         crashes::ALL,
         links::ALL,

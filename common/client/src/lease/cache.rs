@@ -66,8 +66,9 @@ pub struct LeaseCache {
     objects: HashMap<u64, Box<Attributes>>,
     /// By scope.
     directories: HashMap<u64, Box<Directory>>,
-    /// The scopes of the files that no other session has changed since their pages were validated.
-    undisturbed: HashSet<u64>,
+    /// By scope, the files that no other session has changed since their pages were validated, with
+    /// their size at that time.
+    undisturbed: HashMap<u64, u64>,
     /// The scopes of the `Write` keys.
     writable: HashSet<u64>,
     /// The files that have buffered changes, each with the first recall that waits for them.
@@ -344,17 +345,23 @@ impl LeaseCache {
 
     /// Records that the kernel has no pages of `file` that are older than version `data_counter`.
     pub fn validate_pages(&mut self, file: Gfid, data_counter: u64, now_ms: u64) {
-        if self
-            .attributes(file, DirTimes::Exact, now_ms)
-            .is_some_and(|it| it.data_counter == data_counter)
+        if let Some(object) = self.attributes(file, DirTimes::Exact, now_ms)
+            && object.data_counter == data_counter
         {
-            self.undisturbed.insert(LeaseKey::object(file).scope);
+            let size = object.size;
+            self.undisturbed.insert(LeaseKey::object(file).scope, size);
         }
     }
 
-    /// Returns whether no reply since [`LeaseCache::validate_pages`] shows another session's change.
-    pub fn is_undisturbed(&self, file: Gfid) -> bool {
-        self.undisturbed.contains(&LeaseKey::object(file).scope)
+    /// Undoes [`LeaseCache::validate_pages`].
+    pub fn disturb(&mut self, file: Gfid) {
+        self.undisturbed.remove(&LeaseKey::object(file).scope);
+    }
+
+    /// Returns the size of `file` at [`LeaseCache::validate_pages`], unless a later reply shows another
+    /// session's change.
+    pub fn undisturbed_size(&self, file: Gfid) -> Option<u64> {
+        self.undisturbed.get(&LeaseKey::object(file).scope).copied()
     }
 
     /// Returns whether a change to `file` may be buffered. If so, no recall of its `Write` key is

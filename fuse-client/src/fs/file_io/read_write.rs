@@ -330,7 +330,11 @@ impl Fs {
                 if flags.direct {
                     file.eof_zeros.record_append(chosen, caller_thread);
                 }
-                // The data was written at a different offset than the kernel assumes.
+                // The data was written at a different offset than the kernel assumes, so the kernel's
+                // size will not include it.
+                if let Ok(session) = self.session_of(file.gfid) {
+                    session.lease_cache().disturb(file.gfid);
+                }
                 self.invalidations
                     .push(Invalidation::Pages { node, then: None });
                 Ok(len)

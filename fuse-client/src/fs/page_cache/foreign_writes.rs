@@ -24,11 +24,17 @@ use crate::fs::file_io::handles::OpenPurpose;
 const DIRECT_READ_BYTES_MIN: u64 = 1 << 20;
 
 impl Fs {
-    /// Without leases, other mounts' changes are unknown. They are assumed during a local append.
+    /// Returns whether the kernel may lack another mount's change. Without leases, such changes are
+    /// unknown. They are assumed during a local append.
     pub(super) fn is_open_and_disturbed(&self, gfid: Gfid) -> bool {
         let is_disturbed = |session: Arc<Session>| {
-            let is_recalled = session.leased().map(|it| !it.is_undisturbed(gfid));
-            is_recalled.unwrap_or_else(|| self.size_before_appends(gfid).is_some())
+            let undisturbed_size = session.leased().map(|it| it.undisturbed_size(gfid));
+            match undisturbed_size {
+                None => self.size_during_appends(gfid).is_some(),
+                Some(None) => true,
+                // The kernel may have discarded the replies that reported `size`.
+                Some(Some(size)) => self.size_during_appends(gfid).is_some_and(|it| it < size),
+            }
         };
         self.handles.is_open(gfid) && self.session_of(gfid).is_ok_and(is_disturbed)
     }

@@ -60,21 +60,21 @@ impl Fs {
             .is_some_and(|it| it.last_page.has_appends())
     }
 
-    /// Returns the size that the kernel had before the appends in flight, if it may have pages.
-    pub(super) fn size_before_appends(&self, gfid: Gfid) -> Option<u64> {
-        self.zeros_of_cached_file(gfid)?
-            .last_page
-            .size_before_appends()
+    /// Returns the size that the kernel certainly has, if appends are in flight and it may have pages.
+    pub(super) fn size_during_appends(&self, gfid: Gfid) -> Option<u64> {
+        let zeros = self.zeros_of_cached_file(gfid)?;
+        let size = zeros.last_page.size_before_appends()?;
+        Some(size.max(self.inodes.settled_size(self.inodes.node(gfid))))
     }
 
     /// Removes the appends in flight from the size in `attrs`, which the kernel is about to get. If
     /// another mount may have extended the file too, [`Fs::refresh_pages`] is needed instead.
     pub fn hide_running_appends(&self, node: NodeId, attrs: &mut Attrs) {
         if let Ok(gfid) = self.inodes.gfid(node)
-            && let Some(size) = self.size_before_appends(gfid)
+            && let Some(size) = self.size_during_appends(gfid)
             && !self.is_open_and_disturbed(gfid)
         {
-            attrs.size = attrs.size.min(size.max(self.inodes.settled_size(node)));
+            attrs.size = attrs.size.min(size);
         }
     }
 }

@@ -25,12 +25,13 @@ const DIRECT_READ_BYTES_MIN: u64 = 1 << 20;
 
 impl Fs {
     /// Returns whether the kernel may lack another mount's change. Without leases, such changes are
-    /// unknown. They are assumed during a local append.
+    /// unknown. They are assumed once this mount has appended to the file.
     pub(super) fn is_open_and_disturbed(&self, gfid: Gfid) -> bool {
         let is_disturbed = |session: Arc<Session>| {
             let undisturbed_size = session.leased().map(|it| it.undisturbed_size(gfid));
             match undisturbed_size {
-                None => self.size_during_appends(gfid).is_some(),
+                // An append that ends before the reply makes the kernel discard it, too.
+                None => self.must_see_readers(gfid),
                 Some(None) => true,
                 // The kernel may have discarded the replies that reported `size`.
                 Some(Some(size)) => self.size_during_appends(gfid).is_some_and(|it| it < size),

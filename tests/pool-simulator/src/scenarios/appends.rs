@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::scenarios;
+use super::{NO_LEASES, scenarios};
 use crate::faults::both_ways;
 use crate::kernel::{App, File};
 use crate::os::network::Cut;
@@ -13,6 +13,7 @@ use crate::world::World;
 
 scenarios! {
     readers_see_every_acknowledged_append { seeds: 3 }
+    readers_see_every_acknowledged_append as without_leases { seeds: 2, mount_options: NO_LEASES }
     an_append_at_an_outdated_offset_is_not_hidden_by_the_next {}
     a_blocked_append_does_not_hide_that_of_another_mount {}
 }

@@ -10,6 +10,7 @@ mod losses;
 mod merges;
 mod migrations;
 mod open_files;
+mod overwrites;
 mod removed_sets;
 mod renames;
 mod repairs;
@@ -95,6 +96,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         merges::ALL,
         migrations::ALL,
         open_files::ALL,
+        overwrites::ALL,
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,

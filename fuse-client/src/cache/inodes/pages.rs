@@ -1,6 +1,7 @@
 //! Tracks which version of a file's content the kernel's page cache holds.
 
 use super::{Attrs, Inodes, NodeId, PageCacheState, UNKNOWN, WriteOrigin};
+use crate::cache::Timestamp;
 
 /// The attributes that the kernel was last given.
 #[derive(Clone, Copy, Debug)]
@@ -9,6 +10,9 @@ pub(super) struct Reported {
     /// The size that the kernel certainly has. It discards a reply that another has overtaken.
     settled_size: u64,
     permissions: [u32; 3],
+    mtime: Timestamp,
+    /// They repeat the previous size and mtime, so the kernel keeps its pages.
+    is_repeated: bool,
     /// They shrink the file or change its permissions, which no notification can do.
     is_essential: bool,
 }
@@ -20,6 +24,8 @@ impl Reported {
             size,
             settled_size: last.map_or(size, |it| it.settled_size.min(size)),
             permissions,
+            mtime: attrs.mtime,
+            is_repeated: last.is_some_and(|it| (it.size, it.mtime) == (size, attrs.mtime)),
             is_essential: last.is_none_or(|it| it.permissions != permissions || size < it.size),
         }
     }
@@ -40,19 +46,23 @@ impl Inodes {
 
     /// Returns the size that the kernel certainly has.
     pub fn settled_size(&self, node: NodeId) -> u64 {
-        self.shard(node)
-            .get(&node)
-            .and_then(|it| it.cached.as_ref()?.reported)
-            .map_or(0, |it| it.settled_size)
+        self.reported(node).map_or(0, |it| it.settled_size)
+    }
+
+    fn reported(&self, node: NodeId) -> Option<Reported> {
+        self.shard(node).get(&node)?.cached.as_ref()?.reported
+    }
+
+    /// Returns whether the kernel cannot tell from the attributes last reported that its pages are outdated.
+    /// If so, the caller must drop the pages first, which makes the kernel discard the reply.
+    pub fn is_change_unnoticed(&self, node: NodeId) -> bool {
+        self.reported(node)
+            .is_some_and(|it| it.is_repeated && !it.is_essential)
     }
 
     /// Returns whether the kernel's pages must be dropped, and its size raised, before it gets `attrs`.
     pub fn needs_refresh(&self, node: NodeId, attrs: &Attrs) -> bool {
-        let reported = self
-            .shard(node)
-            .get(&node)
-            .and_then(|it| it.cached.as_ref()?.reported);
-        reported
+        self.reported(node)
             .filter(|it| !it.is_essential || it.size != attrs.size)
             .is_some_and(|it| {
                 // During a write, a brick reports the new size with the old version.

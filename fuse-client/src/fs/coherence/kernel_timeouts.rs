@@ -55,6 +55,7 @@ impl Fs {
             Some(mut cache) => {
                 Duration::from_millis(cache.lend_attributes(gfid, is_reported, now_ms()))
             }
+            None if has_stale_pages => Duration::ZERO,
             None => self.inodes.remaining_ttl(sent_at),
         })
     }

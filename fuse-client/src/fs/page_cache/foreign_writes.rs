@@ -6,6 +6,9 @@
 //!
 //! Both notifications make the kernel discard the reply itself. A reply that shrinks the file or changes
 //! its permissions therefore goes first, and the pages are dropped at the next one.
+//!
+//! Without leases, all this applies only after a local append. Otherwise the kernel is left to notice a
+//! change, and the client steps in when size and mtime do not show it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,7 +49,8 @@ impl Fs {
 
     /// Returns whether an open handle may read pages that another mount has outdated by `attrs`.
     pub(in crate::fs) fn has_stale_pages(&self, gfid: Gfid, attrs: &Attrs) -> bool {
-        self.is_open_and_disturbed(gfid)
+        let is_unleased = || self.handles.is_open(gfid) && !self.uses_leases(gfid);
+        (self.is_open_and_disturbed(gfid) || is_unleased())
             && self
                 .inodes
                 .has_other_pages(self.inodes.node(gfid), attrs.data_counter)
@@ -54,10 +58,10 @@ impl Fs {
 
     /// Returns whether [`Fs::refresh_pages`] must precede the reply that reports `attrs`.
     pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
-        self.inodes
-            .gfid(node)
-            .is_ok_and(|it| self.is_open_and_disturbed(it))
-            && self.inodes.needs_refresh(node, attrs)
+        self.inodes.gfid(node).is_ok_and(|gfid| {
+            self.is_open_and_disturbed(gfid) && self.inodes.needs_refresh(node, attrs)
+                || self.has_stale_pages(gfid, attrs) && self.inodes.is_change_unnoticed(node)
+        })
     }
 
     /// Drops the kernel's pages of `node`, which is at version `data_counter`, and raises its size to

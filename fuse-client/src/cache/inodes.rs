@@ -14,6 +14,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, Presence};
 use mortar_sys::{HashMap, Mutex, MutexGuard};
 
+pub use self::pages::AttrPurpose;
 use super::{Attrs, NodeId};
 
 mod pages;

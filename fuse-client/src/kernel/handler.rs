@@ -16,7 +16,7 @@ use super::request::{Operation, Request};
 use super::root_squash::apply_root_squash;
 use super::stale::StaleFilter;
 use super::write_protection::check_write;
-use crate::cache::NodeId;
+use crate::cache::{AttrPurpose, NodeId};
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
@@ -454,19 +454,21 @@ impl Handler {
                     }
                     _ => None,
                 };
-                let reported = reported.map(|(node, attrs)| {
-                    self.fs.hide_running_appends(node, attrs);
-                    (node, *attrs)
-                });
-                match reported.filter(|(node, attrs)| self.fs.must_refresh_pages(*node, attrs)) {
-                    Some((node, attrs)) => {
-                        self.fs
-                            .refresh_pages(node, attrs.data_counter, Some(attrs.size), || {
-                                response.complete(reply)
-                            })
-                    }
-                    None => response.complete_and_return(reply),
+                let Some((node, attrs)) = reported else {
+                    return response.complete_and_return(reply);
+                };
+                self.fs.hide_running_appends(node, attrs);
+                let attrs = *attrs;
+                let purpose = match op {
+                    Operation::GetAttr { has_handle: true } => AttrPurpose::Io,
+                    _ => AttrPurpose::Other,
+                };
+                if !self.fs.must_refresh_pages(node, &attrs, purpose) {
+                    return response.complete_and_return(reply);
                 }
+                let then = move || response.complete(reply);
+                self.fs
+                    .refresh_pages(node, attrs.data_counter, Some(attrs.size), then);
             }
         }
     }

@@ -3,13 +3,23 @@
 use super::{Attrs, Inodes, NodeId, PageCacheState, UNKNOWN, WriteOrigin};
 use crate::cache::Timestamp;
 
+/// Why the kernel asks for a file's attributes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AttrPurpose {
+    /// It is about to read, write or seek through a descriptor.
+    Io,
+    /// It may be checking permissions.
+    Other,
+}
+
 /// The attributes that the kernel was last given.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reported {
     size: u64,
     /// The size that the kernel certainly has. It discards a reply that another has overtaken.
     settled_size: u64,
-    permissions: [u32; 3],
+    /// `None` if the kernel must be given them again.
+    permissions: Option<[u32; 3]>,
     mtime: Timestamp,
     /// They repeat the previous size and mtime, so the kernel keeps its pages.
     is_repeated: bool,
@@ -19,7 +29,7 @@ pub(super) struct Reported {
 
 impl Reported {
     pub fn after(last: Option<Self>, attrs: &Attrs) -> Self {
-        let (size, permissions) = (attrs.size, [attrs.mode, attrs.uid, attrs.gid]);
+        let (size, permissions) = (attrs.size, Some([attrs.mode, attrs.uid, attrs.gid]));
         Reported {
             size,
             settled_size: last.map_or(size, |it| it.settled_size.min(size)),
@@ -55,9 +65,17 @@ impl Inodes {
 
     /// Returns whether the kernel cannot tell from the attributes last reported that its pages are outdated.
     /// If so, the caller must drop the pages first, which makes the kernel discard the reply.
-    pub fn is_change_unnoticed(&self, node: NodeId) -> bool {
-        self.reported(node)
-            .is_some_and(|it| it.is_repeated && !it.is_essential)
+    ///
+    /// A permission check needs new permissions at once. For I/O, they go into the next reply instead.
+    pub fn begin_unnoticed_refresh(&self, node: NodeId, purpose: AttrPurpose) -> bool {
+        let mut is_unnoticed = false;
+        self.update_reported(node, |it| {
+            is_unnoticed = it.is_repeated && (!it.is_essential || purpose == AttrPurpose::Io);
+            if is_unnoticed && it.is_essential {
+                it.permissions = None;
+            }
+        });
+        is_unnoticed
     }
 
     /// Returns whether the kernel's pages must be dropped, and its size raised, before it gets `attrs`.

@@ -18,7 +18,7 @@ use mortar_client::session::Session;
 use mortar_common::Gfid;
 use mortar_sys::now_ms;
 
-use crate::cache::{Attrs, NodeId};
+use crate::cache::{AttrPurpose, Attrs, NodeId};
 use crate::fs::Fs;
 use crate::fs::coherence::invalidations::{Completion, Invalidation};
 use crate::fs::file_io::handles::OpenPurpose;
@@ -57,10 +57,11 @@ impl Fs {
     }
 
     /// Returns whether [`Fs::refresh_pages`] must precede the reply that reports `attrs`.
-    pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs) -> bool {
+    pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs, purpose: AttrPurpose) -> bool {
         self.inodes.gfid(node).is_ok_and(|gfid| {
             self.is_open_and_disturbed(gfid) && self.inodes.needs_refresh(node, attrs)
-                || self.has_stale_pages(gfid, attrs) && self.inodes.is_change_unnoticed(node)
+                || self.has_stale_pages(gfid, attrs)
+                    && self.inodes.begin_unnoticed_refresh(node, purpose)
         })
     }
 

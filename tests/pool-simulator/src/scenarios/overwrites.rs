@@ -34,6 +34,12 @@ fn an_overwrite_that_keeps_the_mtime_is_read(world: &World, _: &mut Random) {
         restorer.set_mtime(mtime).unwrap();
         assert_eq!(reader.read().unwrap(), data);
     }
+    // As `cp -p` does.
+    writer.write(0, b"own").unwrap();
+    writer.set_mode(0o600).unwrap();
+    writer.set_mtime(mtime).unwrap();
+    assert_eq!(reader.read().unwrap(), b"own");
+    assert_eq!(reader.stat().unwrap().mode & 0o777, 0o600);
 }
 
 fn listings_do_not_keep_old_data_beyond_the_timeout(world: &World, _: &mut Random) {

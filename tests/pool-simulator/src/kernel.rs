@@ -106,6 +106,11 @@ impl Mount {
         })
     }
 
+    /// Delays each notification that raises a size by `time`.
+    pub fn delay_stores(&self, time: Duration) {
+        *self.connection.store_time.lock() = time;
+    }
+
     /// Evicts all unused dentries and inodes, as memory pressure does.
     pub fn drop_caches(&self) {
         self.process.run(|| self.root.evict_children());

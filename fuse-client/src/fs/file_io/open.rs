@@ -261,6 +261,9 @@ impl Fs {
         };
         // With O_TRUNC the kernel invalidates the cached content itself.
         let truncated = flags & libc::O_TRUNC != 0;
+        if truncated {
+            self.wait_for_raised_size(gfid);
+        }
         let is_size_stale = self.inodes.is_kernel_size_stale(node, attrs.data_counter);
         let first = match (cached, is_size_stale) {
             _ if truncated => InvalidateOnOpen::Nothing,

@@ -153,6 +153,7 @@ impl Fs {
             .update_attrs(target_object(&result)?, sent_at)
             .ok_or(FsError::Io)?;
         if let Some(size) = change.size {
+            self.wait_for_raised_size(gfid);
             self.handles.record_truncate(gfid, size);
             self.inodes
                 .record_write(node, attrs.data_counter, WriteOrigin::Syscall);

@@ -96,19 +96,30 @@ impl Fs {
     }
 
     fn raise_size(&self, node: NodeId, gfid: Gfid, size: u64) {
-        if size > self.inodes.settled_size(node)
-            && let Some(zeros) = self.zeros_of_cached_file(gfid)
-        {
+        let raise = || {
+            // The file may have been truncated meanwhile.
+            let size = self
+                .inodes
+                .last_attrs(node)
+                .map_or(size, |it| it.size.min(size));
+            if let (Some(recalls), Some(last)) = (self.recalls.get(), size.checked_sub(1)) {
+                recalls.notifier.extend_to(node, last);
+                self.inodes.record_size_raised(node, size);
+            }
+        };
+        let Some(zeros) = self.zeros_of_cached_file(gfid) else {
+            return raise();
+        };
+        if size > self.inodes.settled_size(node) {
             zeros.last_page.wait_for_readers();
         }
-        // The file may have been truncated meanwhile.
-        let size = self
-            .inodes
-            .last_attrs(node)
-            .map_or(size, |it| it.size.min(size));
-        if let (Some(recalls), Some(last)) = (self.recalls.get(), size.checked_sub(1)) {
-            recalls.notifier.extend_to(node, last);
-            self.inodes.record_size_raised(node, size);
+        zeros.last_page.while_raising_size(size, raise);
+    }
+
+    /// Must precede the reply to a truncation, once the new size is cached.
+    pub(in crate::fs) fn wait_for_raised_size(&self, gfid: Gfid) {
+        if let Some(zeros) = self.zeros_of_cached_file(gfid) {
+            zeros.last_page.wait_for_raised_size();
         }
     }
 

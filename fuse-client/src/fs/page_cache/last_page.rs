@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use mortar_sys::{Mutex, MutexGuard};
+use mortar_sys::{Mutex, MutexGuard, Signal};
 
 /// Maximum number of threads that are remembered for one file. The least recent one is forgotten.
 const READERS_MAX: usize = 256;
@@ -19,13 +19,18 @@ const READER_RUN_NS: u64 = 100_000;
 
 /// The state of one open file, shared by its handles.
 #[derive(Debug, Default)]
-pub struct LastPage(Mutex<State>);
+pub struct LastPage {
+    state: Mutex<State>,
+    size_raised: Signal,
+}
 
 #[derive(Debug, Default)]
 struct State {
     may_be_cached: bool,
     has_reads: bool,
     has_appends: bool,
+    /// The size that is being passed to the kernel.
+    raising_to: Option<u64>,
     /// The kernel's offset of each append in flight.
     appending: Vec<u64>,
     /// Each thread with the time of its last request, oldest first.
@@ -75,6 +80,24 @@ impl LastPage {
         self.lock().appending.iter().copied().min()
     }
 
+    /// Runs `raise`, which reads the file's size and passes it to the kernel. It is at most `size`.
+    pub fn while_raising_size(&self, size: u64, raise: impl FnOnce()) {
+        self.lock().raising_to = Some(size);
+        raise();
+        self.lock().raising_to = None;
+        self.size_raised.notify_all();
+    }
+
+    /// Blocks until a size from before a truncation can no longer reach the kernel. The wait is bounded,
+    /// because that notification may need a page whose writeback the truncation holds up.
+    pub fn wait_for_raised_size(&self) {
+        let is_raising = |it: &mut State| it.raising_to.is_some();
+        drop(
+            self.size_raised
+                .wait_timeout_while(self.lock(), READER_WAIT_MAX, is_raising),
+        );
+    }
+
     /// Returns whether the page may have been cached since the last call. If so, the caller must
     /// invalidate it.
     pub fn take_cached(&self) -> bool {
@@ -102,7 +125,7 @@ impl LastPage {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+        self.state.lock()
     }
 }
 

@@ -72,6 +72,11 @@ impl File {
             })
     }
 
+    /// Returns the size that a mapping or a read in progress would see.
+    pub fn cached_size(&self) -> u64 {
+        self.inode.as_ref().expect("the file is open").size()
+    }
+
     pub fn is_writable(&self) -> bool {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY
     }

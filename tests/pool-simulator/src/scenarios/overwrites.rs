@@ -12,6 +12,7 @@ scenarios! {
     an_overwrite_that_keeps_the_mtime_is_read {}
     an_overwrite_that_keeps_the_mtime_is_read as without_leases { mount_options: NO_LEASES }
     listings_do_not_keep_old_data_beyond_the_timeout { mount_options: "attribute-timeout=1" }
+    a_truncation_is_not_undone_by_an_earlier_refresh {}
 }
 
 const PATH: &str = "/top/file";
@@ -52,4 +53,16 @@ fn listings_do_not_keep_old_data_beyond_the_timeout(world: &World, _: &mut Rando
         reader.app.list("/top").unwrap();
     }
     assert_eq!(reader.read().unwrap(), b"new");
+}
+
+fn a_truncation_is_not_undone_by_an_earlier_refresh(world: &World, _: &mut Random) {
+    let [reader, writer] = open_on_two_mounts(world);
+    writer.write(0, b"new").unwrap();
+    reader.app.mount.delay_stores(Duration::from_millis(400));
+    std::thread::scope(|scope| {
+        scope.spawn(|| reader.stat().unwrap());
+        sleep(Duration::from_millis(100));
+        reader.truncate(1).unwrap();
+    });
+    assert_eq!(reader.cached_size(), 1);
 }

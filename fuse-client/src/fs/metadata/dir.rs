@@ -365,6 +365,10 @@ impl Fs {
             return Ok(Some(sink.add(listed)));
         };
         let entry = self.tentative_entry(caller, (dir.gfid, name), object, sent_at)?;
+        if self.would_expose_padding(gfid, &entry.attrs) {
+            self.forget(entry.node, 1);
+            return Ok(Some(sink.add(listed)));
+        }
         listed.plus = Some((entry.node, entry.attrs));
         listed.kind = entry.attrs.file_type();
         listed.timeout = entry.entry_timeout.min(entry.attr_timeout);

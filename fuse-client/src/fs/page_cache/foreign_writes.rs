@@ -56,6 +56,13 @@ impl Fs {
                 .has_other_pages(self.inodes.node(gfid), attrs.data_counter)
     }
 
+    /// Returns whether `attrs` may raise the kernel's size above the padding of a cached page. A listing
+    /// cannot wait until that page is dropped, so it must leave them out.
+    pub(in crate::fs) fn would_expose_padding(&self, gfid: Gfid, attrs: &Attrs) -> bool {
+        self.inodes.settled_size(self.inodes.node(gfid)) < attrs.size
+            && self.is_open_and_disturbed(gfid)
+    }
+
     /// Returns whether [`Fs::refresh_pages`] must precede the reply that reports `attrs`.
     pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs, purpose: AttrPurpose) -> bool {
         self.inodes.gfid(node).is_ok_and(|gfid| {

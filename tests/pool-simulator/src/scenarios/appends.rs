@@ -16,6 +16,7 @@ scenarios! {
     readers_see_every_acknowledged_append as without_leases { seeds: 2, mount_options: NO_LEASES }
     an_append_at_an_outdated_offset_is_not_hidden_by_the_next {}
     a_blocked_append_does_not_hide_that_of_another_mount {}
+    a_listing_does_not_expose_the_padding_of_a_page { seeds: 3, mount_options: NO_LEASES }
 }
 
 fn readers_see_every_acknowledged_append(world: &World, random: &mut Random) {
@@ -88,5 +89,24 @@ fn a_blocked_append_does_not_hide_that_of_another_mount(world: &World, _: &mut R
         scope.spawn(|| own.write(0, b"c").unwrap());
         sleep(SEND_TIME);
         assert_eq!(reader.read().unwrap(), b"ab");
+    });
+}
+
+/// Readers have fetched the size, and get to the page cache while the listing's reply is being applied.
+fn a_listing_does_not_expose_the_padding_of_a_page(world: &World, _: &mut Random) {
+    let [own, _, other] = open_log(world);
+    let readers = Vec::from_iter((0..20).map(|_| own.app.open(PATH, libc::O_RDONLY).unwrap()));
+    assert_eq!(readers[0].read().unwrap(), b"a");
+    std::thread::scope(|scope| {
+        for (millis, mut reader) in (0..).zip(readers) {
+            reader.app.read_delay = CONTENTION + Duration::from_millis(2 * millis);
+            scope.spawn(move || assert!(!reader.read().unwrap().contains(&0), "read NUL bytes"));
+        }
+        scope.spawn(|| {
+            sleep(SEND_TIME);
+            other.write(0, b"b").unwrap();
+        });
+        sleep(CONTENTION + Duration::from_millis(5));
+        own.app.list("/top").unwrap();
     });
 }

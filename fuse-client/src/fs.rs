@@ -38,7 +38,7 @@ pub use coherence::recalls::RecallNotifier;
 pub use coherence::syscall_retries::SyscallRetries;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
 pub use file_io::range_ops::{RangeOutcome, page_bytes};
-pub use file_io::read_write::{READ_BYTES_MAX, WriteFlags, WriteOutcome};
+pub use file_io::read_write::{READ_BYTES_MAX, StalePages, WriteFlags, WriteOutcome};
 pub use locking::lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
 pub use locking::pending_releases::PendingReleases;
 pub use metadata::attr::{AttrChange, TimeChange};
@@ -47,6 +47,7 @@ pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
 pub use metadata::setgid::supplementary_groups;
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
+pub(crate) use page_cache::last_page::is_runnable;
 
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.

@@ -3,7 +3,8 @@
 pub(super) mod eof_zero_ranges;
 pub(super) mod failed_direct_write;
 mod foreign_writes;
-mod last_page;
+pub(super) mod last_page;
 pub(super) mod own_appends;
 pub(super) mod range_changes;
 pub(super) mod range_set;
+pub(super) mod size_growth;

@@ -20,7 +20,7 @@ use crate::cache::{AttrPurpose, NodeId};
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
-    NewNode, OpenOutcome, PendingReleases, RangeOutcome, WriteOutcome, XattrReply,
+    NewNode, OpenOutcome, PendingReleases, RangeOutcome, StalePages, WriteOutcome, XattrReply,
 };
 use crate::options::{InodeWidth, MountOptions, WritePolicy};
 
@@ -213,29 +213,38 @@ impl Handler {
         self.fs.invalidations().push(note);
     }
 
-    fn finish_write(
+    fn finish_write<R: Responder>(
         &self,
         node: NodeId,
         outcome: FsResult<WriteOutcome>,
-        response: impl Responder,
+        response: R,
     ) {
-        match outcome {
-            Ok(WriteOutcome {
-                len,
-                stale_pages: Some(range),
-                append,
-            }) => {
-                let then = Box::new(move || {
-                    if let Some(append) = append {
-                        append.finish();
-                    }
-                    response.complete(Reply::Written(len));
-                });
+        let WriteOutcome {
+            len,
+            stale_pages,
+            append,
+        } = match outcome {
+            Ok(outcome) => outcome,
+            Err(error) => return response.complete_and_return(Reply::Error(error)),
+        };
+        let then = |response: R, append| {
+            Box::new(move || {
+                drop(append);
+                response.complete(Reply::Written(len));
+            })
+        };
+        match stale_pages {
+            StalePages::None => {
+                drop(append);
+                response.complete_and_return(Reply::Written(len));
+            }
+            StalePages::Overwritten(range) => {
+                let then = then(response, append);
                 self.fs
                     .invalidations()
                     .push(Invalidation::Range { node, range, then });
             }
-            outcome => response.complete_and_return(or_error(outcome, |it| Reply::Written(it.len))),
+            StalePages::Extended(growth) => self.fs.grow(node, growth, then(response, append)),
         }
     }
 
@@ -417,6 +426,7 @@ impl Handler {
             } => {
                 let mut listing = CountingSink {
                     fs: &self.fs,
+                    thread: caller.pid,
                     sink: response.dir_buffer(),
                     entries: 0,
                 };
@@ -458,6 +468,7 @@ impl Handler {
                     return response.complete_and_return(reply);
                 };
                 self.fs.hide_running_appends(node, attrs);
+                self.fs.record_size_query(caller.pid, node);
                 let attrs = *attrs;
                 let purpose = match op {
                     Operation::GetAttr { has_handle: true } => AttrPurpose::Io,
@@ -477,16 +488,21 @@ impl Handler {
 /// Wraps a readdir buffer, corrects the sizes, and counts the entries that it accepts.
 struct CountingSink<'a> {
     fs: &'a Fs,
+    thread: u32,
     sink: &'a mut dyn DirSink,
     entries: usize,
 }
 
 impl DirSink for CountingSink<'_> {
     fn add(&mut self, mut entry: ListedEntry<'_>) -> AddOutcome {
-        if let Some((node, attrs)) = &mut entry.plus {
+        let reported = entry.plus.as_mut().map(|(node, attrs)| {
             self.fs.hide_running_appends(*node, attrs);
-        }
+            *node
+        });
         let space = self.sink.add(entry);
+        if let Some(node) = reported.filter(|_| space == AddOutcome::Added) {
+            self.fs.record_size_query(self.thread, node);
+        }
         self.entries += usize::from(space == AddOutcome::Added);
         space
     }

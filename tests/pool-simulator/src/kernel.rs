@@ -9,7 +9,7 @@ mod mappings;
 mod names;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -47,6 +47,8 @@ struct Connection {
     attr_version: AtomicU64,
     /// How long the notification that raises a size takes.
     store_time: Mutex<Duration>,
+    /// Whether that notification has raised the size, and waits for the page.
+    is_extension_blocked: AtomicBool,
 }
 
 /// A single-threaded application on one mount. Its methods are system calls.
@@ -88,6 +90,7 @@ impl Mount {
                 inodes: Mutex::default(),
                 attr_version: AtomicU64::new(1),
                 store_time: Mutex::default(),
+                is_extension_blocked: AtomicBool::new(false),
             });
             // A RELEASE is registered before close(2) returns.
             fs.pending_releases().set_queue_barrier(|| {});
@@ -378,7 +381,13 @@ impl RecallNotifier for Connection {
         }
         if let Some(inode) = self.inode(node) {
             inode.record_write(offset + 1);
+            self.is_extension_blocked.store(true, Ordering::Relaxed);
             drop(inode.lock_pages(inode::pages_of(&(offset..offset + 1))));
+            self.is_extension_blocked.store(false, Ordering::Relaxed);
         }
+    }
+
+    fn is_extension_blocked(&self) -> bool {
+        self.is_extension_blocked.load(Ordering::Relaxed)
     }
 }

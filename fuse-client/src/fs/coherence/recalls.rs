@@ -24,6 +24,8 @@ pub trait RecallNotifier: std::fmt::Debug + Send + Sync {
     fn recall_dentry(&self, parent: NodeId, name: &[u8]);
     /// Raises the size of an inode to include the byte at `offset`. Blocks while its page is locked.
     fn extend_to(&self, node: NodeId, offset: u64);
+    /// Returns whether a call of `extend_to` is blocked. It has then raised the size.
+    fn is_extension_blocked(&self) -> bool;
 }
 
 #[derive(Debug)]

@@ -287,6 +287,11 @@ pub struct Readers {
 }
 
 impl Readers {
+    /// Returns whether such a handle is open.
+    pub fn exist(self) -> bool {
+        self.current > 0
+    }
+
     /// Returns whether no handle could have read the file into the page cache between the earlier
     /// snapshot `then` and this one. If so, a direct write in that interval has left no stale pages
     /// to invalidate.
@@ -410,6 +415,13 @@ impl Handles {
         let files = self.files.read();
         if let Some(inode) = files.by_object.get(&gfid) {
             inode.eof_zeros.record_reported_size(size, thread);
+        }
+    }
+
+    /// Records that `thread` is given the size of the file `gfid`. Does nothing unless the file is open.
+    pub fn record_size_query(&self, gfid: Gfid, thread: u32) {
+        if let Some(inode) = self.files.read().by_object.get(&gfid) {
+            inode.eof_zeros.last_page.record_size_query(thread);
         }
     }
 

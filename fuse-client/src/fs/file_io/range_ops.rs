@@ -3,7 +3,7 @@
 use mortar_common::FsError;
 use mortar_proto::data::{Caller, CopyRange, Fallocate, Seek, Whence, op, result};
 
-use super::handles::{File, OpenPurpose};
+use super::handles::File;
 use crate::cache::{NodeId, WriteOrigin};
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
 use crate::fs::{Fs, FsResult, is_unprivileged, object_of};
@@ -97,11 +97,7 @@ impl Fs {
     /// of its handles is open read-write.
     pub fn may_have_dirty_pages(&self, handle: u64) -> bool {
         let file = self.handles.file(handle);
-        let all = file.map(|file| self.handles.files_of(file.gfid));
-        all.is_ok_and(|all| {
-            all.iter()
-                .any(|file| file.purpose == OpenPurpose::ReadWrite)
-        })
+        file.is_ok_and(|it| self.can_be_dirtied(it.gfid))
     }
 
     /// Returns the offset of the next data or hole (SEEK_DATA, SEEK_HOLE). The kernel handles the

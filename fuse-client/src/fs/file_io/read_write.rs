@@ -8,13 +8,14 @@ use mortar_common::FsError;
 use mortar_proto::UPDATE_BYTES_MAX;
 use mortar_proto::data::{Caller, Read, Write, op, result};
 
-use super::handles::File;
+use super::handles::{File, Readers};
 use super::write_behind::Change;
 use crate::cache::{NodeId, WriteOrigin};
 use crate::fs::coherence::invalidations::{Invalidation, PageRange};
 use crate::fs::locking::lock_fence::NeededLocks;
 use crate::fs::page_cache::own_appends::RunningAppend;
 use crate::fs::page_cache::range_set::RangeSet;
+use crate::fs::page_cache::size_growth::Growth;
 use crate::fs::{Fs, FsResult, PageCacheMode, object_of};
 use mortar_client::session::Idempotency;
 
@@ -44,12 +45,22 @@ pub struct WriteFlags {
 pub struct WriteOutcome {
     /// Number of bytes written.
     pub len: u32,
-    /// The range that the kernel may have read into its page cache during a direct write. It must
-    /// be invalidated before the reply, because the kernel invalidates nothing when an asynchronous
-    /// write completes.
-    pub stale_pages: Option<PageRange>,
-    /// Set for a direct append. It must be finished between that invalidation and the reply.
+    /// What must happen before the reply.
+    pub stale_pages: StalePages,
+    /// Set for a direct append, or a direct write that acts like one. It must live until then.
     pub append: Option<RunningAppend>,
+}
+
+/// The pages that the kernel may have read during a direct write. The kernel itself invalidates nothing
+/// when an asynchronous write completes.
+#[derive(Debug)]
+pub enum StalePages {
+    /// There are none.
+    None,
+    /// They must be invalidated.
+    Overwritten(PageRange),
+    /// They must be invalidated, and the size raised.
+    Extended(Growth),
 }
 
 impl Fs {
@@ -66,7 +77,9 @@ impl Fs {
     ) -> FsResult<Bytes> {
         let file = self.handles.file(handle)?;
         // Even a direct handle fills the page cache, for a mapping.
-        file.eof_zeros.last_page.record_read(caller.pid);
+        file.eof_zeros
+            .last_page
+            .record_read(caller.pid, || self.is_raise_blocked());
         let bytes = self.read_from_handle(caller, node, &file, offset, len)?;
         if file.pages != PageCacheMode::Direct {
             let pages = offset..offset.saturating_add(u64::from(len));
@@ -133,8 +146,21 @@ impl Fs {
     ) -> FsResult<WriteOutcome> {
         let file = self.handles.file(handle)?;
         let readers = || self.handles.readers(file.gfid);
-        let append = (flags.direct && flags.append).then(|| RunningAppend::begin(&file, offset));
         let readers_before = (flags.direct && !flags.append).then(readers);
+        let has_cached_readers = readers_before.is_some_and(Readers::exist);
+        let may_be_mapped = !(flags.from_page_cache || flags.append)
+            && (file.eof_zeros.is_padded_page_mapped()
+                || has_cached_readers && self.can_be_dirtied(file.gfid));
+        // Set if this write extends a page that may be mapped.
+        let old_size = may_be_mapped
+            .then(|| self.buffered_size(node, file.gfid))
+            .filter(|it| *it < offset.saturating_add(bytes.len() as u64));
+        let from = old_size.unwrap_or(offset);
+        if flags.direct && flags.append {
+            file.eof_zeros.last_page.mark_appended();
+        }
+        let append = (flags.direct && (flags.append || old_size.is_some()))
+            .then(|| RunningAppend::begin(&file, from));
         let outcome = match flags.from_page_cache {
             true => self.write_back_pages(caller, node, &file, offset, bytes, flags),
             false => {
@@ -176,18 +202,36 @@ impl Fs {
         let len = outcome?;
         let end = offset.saturating_add(len.into());
         self.inodes.record_write_end(node, end);
+        if let Some(old_size) = old_size.filter(|_| !flags.direct) {
+            self.grow_buffered(node, &file, old_size, end);
+        }
+        let extended = |pages| {
+            StalePages::Extended(Growth {
+                pages,
+                from,
+                to: end,
+            })
+        };
         let stale_pages = if append.is_none() {
             let had_readers = readers_before.is_some_and(|before| !readers().none_since(before));
             let len = u64::from(len);
-            (had_readers && len > 0).then_some(PageRange { offset, len })
+            match had_readers && len > 0 {
+                true => StalePages::Overwritten(PageRange { offset, len }),
+                false => StalePages::None,
+            }
         } else if self.inodes.last_attrs(node).is_some_and(|it| it.size < end) {
             // Another mount has truncated the file. An invalidation after this reply could make the
             // kernel discard the attributes that correct its size.
-            Some(PageRange::ALL)
+            extended(PageRange::ALL)
+        } else if (file.eof_zeros.last_page.take_cached() || self.can_be_dirtied(file.gfid))
+            && self.inodes.may_have_pages(node)
+        {
+            extended(PageRange {
+                offset: from.min(offset),
+                len: 0,
+            })
         } else {
-            let is_cached =
-                file.eof_zeros.last_page.take_cached() && self.inodes.may_have_pages(node);
-            is_cached.then_some(PageRange { offset, len: 0 })
+            StalePages::None
         };
         Ok(WriteOutcome {
             len,

@@ -365,7 +365,9 @@ impl Fs {
             return Ok(Some(sink.add(listed)));
         };
         let entry = self.tentative_entry(caller, (dir.gfid, name), object, sent_at)?;
-        if self.would_expose_padding(gfid, &entry.attrs) {
+        // Waiting for an append would make the timeouts of the other entries outlast their lease.
+        if self.would_expose_padding(gfid, &entry.attrs) || self.size_during_appends(gfid).is_some()
+        {
             self.forget(entry.node, 1);
             return Ok(Some(sink.add(listed)));
         }

@@ -47,6 +47,12 @@ struct State {
     reported_sizes: VecDeque<(u64, u32, Instant)>,
     /// Recent appends by this mount.
     appends: VecDeque<AppendBurst>,
+    /// The former size of each growth during which the kernel may zero a cached page from there.
+    growing_from: Vec<u64>,
+    /// A writeback has shown that the file is mapped for writing.
+    is_mapped: bool,
+    /// A READ or a writeback has shown that the padded last page is cached.
+    has_padded_page: bool,
 }
 
 /// A burst of consecutive appends.
@@ -63,7 +69,7 @@ impl EofZeroRanges {
     /// page writeback does not store those zeros over data appended later.
     pub fn record_eof(&self, size: u64) {
         self.last_page.mark_cached();
-        add_eof_padding(&mut self.lock().ranges, size);
+        self.lock().ranges.add(eof_padding(size));
     }
 
     /// Records that `thread` appended at `offset`, bypassing the page cache. Page writeback uses
@@ -81,7 +87,6 @@ impl EofZeroRanges {
     /// replacing that thread's earlier report. The kernel then zeroes its last cached page from
     /// `size`. Writeback uses the record to keep those zeros from overwriting a concurrent append.
     pub fn record_reported_size(&self, size: u64, thread: u32) {
-        self.last_page.record_size_query(thread);
         let reported = &mut self.lock().reported_sizes;
         reported.retain(|(_, of, _)| *of != thread);
         push_bounded(reported, (size, thread, mortar_sys::now()));
@@ -91,9 +96,34 @@ impl EofZeroRanges {
     /// The rest is the kernel's zero padding after EOF, which page writeback must skip.
     pub fn record_read(&self, range: Range<u64>, bytes_read: u64) {
         let end = range.start.saturating_add(bytes_read).min(range.end);
-        let ranges = &mut self.lock().ranges;
-        ranges.remove(range.clone());
-        ranges.add(end..range.end);
+        let mut state = self.lock();
+        state.has_padded_page |= end < range.end;
+        state.ranges.remove(range.clone());
+        state.ranges.add(end..range.end);
+    }
+
+    /// Returns whether a mapping probably has the padded last page.
+    pub fn is_padded_page_mapped(&self) -> bool {
+        let state = self.lock();
+        state.is_mapped && state.has_padded_page
+    }
+
+    /// Records that the padded last page has been invalidated.
+    pub fn forget_padded_page(&self) {
+        self.lock().has_padded_page = false;
+    }
+
+    /// Treats the rest of the page at `size` as padding, whatever READs return, until [`Self::end_growth`].
+    pub fn begin_growth(&self, size: u64) {
+        self.lock().growing_from.push(size);
+    }
+
+    /// Ends a [`Self::begin_growth`]. The page must have been invalidated since the size was raised.
+    pub fn end_growth(&self, size: u64) {
+        let sizes = &mut self.lock().growing_from;
+        if let Some(at) = sizes.iter().position(|it| *it == size) {
+            sizes.swap_remove(at);
+        }
     }
 
     /// Records a buffered write to `range`, which therefore no longer holds zero padding.
@@ -112,18 +142,21 @@ impl EofZeroRanges {
         if let Some(cut) = state.erased_append_offset(end, bytes) {
             state.ranges.add(cut..end);
         }
-        let ranges = &mut state.ranges;
+        state.is_mapped = true;
+        state.has_padded_page |= !eof_padding(end).is_empty();
         let mut stored = RangeSet::from_range(offset..end);
-        for padding in &ranges.0 {
-            for zeros in padding_zero_runs(padding, offset, bytes) {
+        let growing = state.growing_from.iter().copied().map(eof_padding);
+        for padding in state.ranges.0.iter().cloned().chain(growing) {
+            for zeros in padding_zero_runs(&padding, offset, bytes) {
                 stored.remove(zeros);
             }
         }
+        let ranges = &mut state.ranges;
         for range in &stored.0 {
             ranges.remove(range.clone());
         }
         // Writeback ends inside a page only at EOF.
-        add_eof_padding(ranges, end);
+        ranges.add(eof_padding(end));
         stored.0
     }
 
@@ -170,10 +203,9 @@ impl State {
     }
 }
 
-/// Adds the range from `size` to the next page boundary to `ranges`.
-fn add_eof_padding(ranges: &mut RangeSet, size: u64) {
-    let page_end = size.next_multiple_of(page_bytes() as u64);
-    ranges.add(size..page_end);
+/// Returns the range from `size` to the next page boundary.
+pub fn eof_padding(size: u64) -> Range<u64> {
+    size..size.next_multiple_of(page_bytes() as u64)
 }
 
 fn push_bounded<T>(recent: &mut VecDeque<T>, one: T) {

@@ -7,8 +7,9 @@
 //! Both notifications make the kernel discard the reply itself. A reply that shrinks the file or changes
 //! its permissions therefore goes first, and the pages are dropped at the next one.
 //!
-//! Without leases, all this applies only after a local append. Otherwise the kernel is left to notice a
-//! change, and the client steps in when size and mtime do not show it.
+//! Without leases, all this applies only after a local append, and to the growth of a file that can be
+//! mapped for writing. Otherwise the kernel is left to notice a change, and the client steps in when size
+//! and mtime do not show it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,9 +19,10 @@ use mortar_client::session::Session;
 use mortar_common::Gfid;
 use mortar_sys::now_ms;
 
+use super::size_growth::Growth;
 use crate::cache::{AttrPurpose, Attrs, NodeId};
 use crate::fs::Fs;
-use crate::fs::coherence::invalidations::{Completion, Invalidation};
+use crate::fs::coherence::invalidations::PageRange;
 use crate::fs::file_io::handles::OpenPurpose;
 
 /// A smaller file has no read-ahead to lose.
@@ -59,14 +61,16 @@ impl Fs {
     /// Returns whether `attrs` may raise the kernel's size above the padding of a cached page. A listing
     /// cannot wait until that page is dropped, so it must leave them out.
     pub(in crate::fs) fn would_expose_padding(&self, gfid: Gfid, attrs: &Attrs) -> bool {
+        let may_be_mapped = || !self.uses_leases(gfid) && self.can_be_dirtied(gfid);
         self.inodes.settled_size(self.inodes.node(gfid)) < attrs.size
-            && self.is_open_and_disturbed(gfid)
+            && (self.is_open_and_disturbed(gfid) || may_be_mapped())
     }
 
     /// Returns whether [`Fs::refresh_pages`] must precede the reply that reports `attrs`.
     pub fn must_refresh_pages(&self, node: NodeId, attrs: &Attrs, purpose: AttrPurpose) -> bool {
         self.inodes.gfid(node).is_ok_and(|gfid| {
-            self.is_open_and_disturbed(gfid) && self.inodes.needs_refresh(node, attrs)
+            (self.is_open_and_disturbed(gfid) || self.would_expose_padding(gfid, attrs))
+                && self.inodes.needs_refresh(node, attrs)
                 || self.has_stale_pages(gfid, attrs)
                     && self.inodes.begin_unnoticed_refresh(node, purpose)
         })
@@ -82,12 +86,8 @@ impl Fs {
         then: impl FnOnce() + Send + 'static,
     ) {
         let fs = self.clone();
-        let then: Completion = Box::new(move || {
-            if let Ok(gfid) = fs.inodes.gfid(node)
-                && (fs.uses_leases(gfid) || fs.must_see_readers(gfid))
-            {
-                size.into_iter()
-                    .for_each(|size| fs.raise_size(node, gfid, size));
+        let then = Box::new(move || {
+            if let Ok(gfid) = fs.inodes.gfid(node) {
                 fs.session_of(gfid).iter().for_each(|it| {
                     it.lease_cache()
                         .validate_pages(gfid, data_counter, now_ms())
@@ -96,38 +96,12 @@ impl Fs {
             fs.record_pages_invalidated(node, data_counter);
             then();
         });
-        self.invalidations.push(Invalidation::Pages {
-            node,
-            then: Some(then),
-        });
-    }
-
-    fn raise_size(&self, node: NodeId, gfid: Gfid, size: u64) {
-        let raise = || {
-            // The file may have been truncated meanwhile.
-            let size = self
-                .inodes
-                .last_attrs(node)
-                .map_or(size, |it| it.size.min(size));
-            if let (Some(recalls), Some(last)) = (self.recalls.get(), size.checked_sub(1)) {
-                recalls.notifier.extend_to(node, last);
-                self.inodes.record_size_raised(node, size);
-            }
+        let growth = Growth {
+            pages: PageRange::ALL,
+            from: self.inodes.settled_size(node),
+            to: size.unwrap_or(0),
         };
-        let Some(zeros) = self.zeros_of_cached_file(gfid) else {
-            return raise();
-        };
-        if size > self.inodes.settled_size(node) {
-            zeros.last_page.wait_for_readers();
-        }
-        zeros.last_page.while_raising_size(size, raise);
-    }
-
-    /// Must precede the reply to a truncation, once the new size is cached.
-    pub(in crate::fs) fn wait_for_raised_size(&self, gfid: Gfid) {
-        if let Some(zeros) = self.zeros_of_cached_file(gfid) {
-            zeros.last_page.wait_for_raised_size();
-        }
+        self.grow(node, growth, then);
     }
 
     /// Records that the kernel can map files that are open for direct I/O.

@@ -16,6 +16,9 @@ const READER_WAIT_MAX: Duration = Duration::from_secs(1);
 const READER_POLL_INTERVAL: Duration = Duration::from_micros(20);
 /// A thread that has run for this long has looked at the size.
 const READER_RUN_NS: u64 = 100_000;
+/// Maximum time for which a [`ReadGate`] delays a request.
+const GATE_WAIT_MAX: Duration = READER_WAIT_MAX.saturating_mul(2);
+const GATE_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// The state of one open file, shared by its handles.
 #[derive(Debug, Default)]
@@ -27,8 +30,10 @@ pub struct LastPage {
 #[derive(Debug, Default)]
 struct State {
     may_be_cached: bool,
-    has_reads: bool,
+    /// Number of READs so far.
+    reads: u64,
     has_appends: bool,
+    is_gate_closed: bool,
     /// The size that is being passed to the kernel.
     raising_to: Option<u64>,
     /// The kernel's offset of each append in flight.
@@ -37,17 +42,66 @@ struct State {
     readers: VecDeque<(u32, Instant)>,
 }
 
+/// Delays READs and size queries until the size is raised, or until it is dropped.
+#[derive(Debug)]
+pub struct ReadGate<'a>(&'a LastPage);
+
+impl Drop for ReadGate<'_> {
+    fn drop(&mut self) {
+        self.0.lock().is_gate_closed = false;
+        self.0.size_raised.notify_all();
+    }
+}
+
 impl LastPage {
     /// Records a change that can leave a padded page in the cache.
     pub fn mark_cached(&self) {
         self.lock().may_be_cached = true;
     }
 
-    /// Records a READ of `thread`, before its data is fetched.
-    pub fn record_read(&self, thread: u32) {
-        let mut state = self.lock();
-        state.has_reads = true;
+    /// Passes the gate, and records a READ of `thread` before its data is fetched.
+    pub fn record_read(&self, thread: u32, is_raise_blocked: impl Fn() -> bool) {
+        let mut state = self.lock_after_gate(is_raise_blocked);
+        state.reads += 1;
         state.record_reader(thread);
+    }
+
+    /// Returns the number of READs so far.
+    pub fn reads(&self) -> u64 {
+        self.lock().reads
+    }
+
+    /// Closes the gate, unless there have been more than `reads` READs.
+    pub fn close_gate(&self, reads: u64) -> Option<ReadGate<'_>> {
+        let mut state = self.lock();
+        state.is_gate_closed = state.reads == reads;
+        state.is_gate_closed.then(|| ReadGate(self))
+    }
+
+    /// Blocks while the gate is closed and the kernel has the old size. The notification that raises it
+    /// then waits for the page that a delayed READ has locked, which `is_raise_blocked` must detect.
+    pub fn pass_gate(&self, is_raise_blocked: impl Fn() -> bool) {
+        drop(self.lock_after_gate(is_raise_blocked));
+    }
+
+    fn lock_after_gate(&self, is_raise_blocked: impl Fn() -> bool) -> MutexGuard<'_, State> {
+        let (mut state, mut began) = (self.lock(), None);
+        while state.is_gate_closed
+            && began.get_or_insert_with(mortar_sys::now).elapsed() < GATE_WAIT_MAX
+        {
+            let raising_to = state.raising_to;
+            drop(state);
+            let is_raised = raising_to.is_some() && is_raise_blocked();
+            state = self.lock();
+            if is_raised && state.raising_to == raising_to {
+                break;
+            }
+            let is_closed = |it: &mut State| it.is_gate_closed;
+            state = self
+                .size_raised
+                .wait_timeout_while(state, GATE_POLL_INTERVAL, is_closed);
+        }
+        state
     }
 
     /// Records that `thread` is given the file's size. It may go on to read, or to pad the last page.
@@ -57,9 +111,12 @@ impl LastPage {
 
     /// Records an append at the kernel's `offset`, until [`LastPage::end_append`].
     pub fn begin_append(&self, offset: u64) {
-        let mut state = self.lock();
-        state.has_appends = true;
-        state.appending.push(offset);
+        self.lock().appending.push(offset);
+    }
+
+    /// Records a write with `O_APPEND`.
+    pub fn mark_appended(&self) {
+        self.lock().has_appends = true;
     }
 
     /// Ends a [`LastPage::begin_append`].
@@ -75,9 +132,11 @@ impl LastPage {
         self.lock().has_appends
     }
 
-    /// Returns the size that the kernel had before the appends in flight.
+    /// Returns the size that the kernel had before the appends in flight, or is being given.
     pub fn size_before_appends(&self) -> Option<u64> {
-        self.lock().appending.iter().copied().min()
+        let state = self.lock();
+        let size = state.appending.iter().copied().min()?;
+        Some(size.max(state.raising_to.unwrap_or(0)))
     }
 
     /// Runs `raise`, which reads the file's size and passes it to the kernel. It is at most `size`.
@@ -86,6 +145,11 @@ impl LastPage {
         raise();
         self.lock().raising_to = None;
         self.size_raised.notify_all();
+    }
+
+    /// Returns whether a size is being passed to the kernel.
+    pub fn is_raising_size(&self) -> bool {
+        self.lock().raising_to.is_some()
     }
 
     /// Blocks until a size from before a truncation can no longer reach the kernel. The wait is bounded,
@@ -131,7 +195,7 @@ impl LastPage {
 
 impl State {
     fn record_reader(&mut self, thread: u32) {
-        self.may_be_cached |= self.has_reads;
+        self.may_be_cached |= self.reads > 0;
         self.readers.retain(|it| it.0 != thread);
         if self.readers.len() == READERS_MAX {
             self.readers.pop_front();
@@ -143,11 +207,16 @@ impl State {
 /// Returns the CPU time of `thread` in nanoseconds, if it is running or waits for a CPU. A reader does
 /// not sleep between its lookup of the last page and its look at the size.
 fn run_time_if_runnable(thread: u32) -> Option<u64> {
-    let read = |name| std::fs::read(format!("/proc/{thread}/task/{thread}/{name}")).ok();
-    let stat = read("stat")?;
-    // The state follows the command name, which may contain any byte.
-    let name_end = stat.iter().rposition(|it| *it == b')')?;
-    stat.get(name_end + 2).filter(|it| **it == b'R')?;
-    let times = String::from_utf8(read("schedstat")?).ok()?;
+    let task = format!("/proc/{thread}/task/{thread}");
+    let times = is_runnable(&task).then(|| std::fs::read_to_string(task + "/schedstat"));
+    let times = times?.ok()?;
     times.split(' ').next()?.parse().ok()
+}
+
+/// Returns whether the thread with the `/proc` directory `task` is running or waits for a CPU.
+pub fn is_runnable(task: &str) -> bool {
+    let stat = std::fs::read(format!("{task}/stat")).unwrap_or_default();
+    // The state follows the command name, which may contain any byte.
+    let name_end = stat.iter().rposition(|it| *it == b')');
+    name_end.is_some_and(|it| stat.get(it + 2) == Some(&b'R'))
 }

@@ -5,9 +5,8 @@
 //!
 //! | rule | the failure that it prevents |
 //! |---|---|
-//! | The page is dropped before the reply. | Readers and mappings see zeros in place of the new bytes. |
-//! | The reply waits for the threads that hold the page. | A preempted reader still sees them. |
-//! | The kernel does not cache the file's attributes. | Such a thread sends no request, and is unknown. |
+//! | The client [raises the size](super::size_growth) before the reply. | Readers and mappings see zeros in place of the new bytes. |
+//! | The kernel does not cache the file's attributes. | A reader that holds the page has sent no request, and is unknown. |
 //! | Other replies report the old size until then. | A concurrent stat(2) raises the size first. |
 
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::cache::{Attrs, NodeId};
 use crate::fs::Fs;
 use crate::fs::file_io::handles::File;
 
-/// An append in flight. It must live until the stale pages are invalidated.
+/// An append in flight. It must live until the size is raised.
 #[derive(Debug)]
 pub struct RunningAppend {
     zeros: Arc<EofZeroRanges>,
@@ -32,11 +31,6 @@ impl RunningAppend {
         file.eof_zeros.last_page.begin_append(offset);
         let zeros = file.eof_zeros.clone();
         RunningAppend { zeros, offset }
-    }
-
-    /// Blocks until the kernel may raise the size. Call this after the invalidation.
-    pub fn finish(self) {
-        self.zeros.last_page.wait_for_readers();
     }
 }
 
@@ -61,7 +55,7 @@ impl Fs {
     }
 
     /// Returns the size that the kernel certainly has, if appends are in flight and it may have pages.
-    pub(super) fn size_during_appends(&self, gfid: Gfid) -> Option<u64> {
+    pub(in crate::fs) fn size_during_appends(&self, gfid: Gfid) -> Option<u64> {
         let zeros = self.zeros_of_cached_file(gfid)?;
         let size = zeros.last_page.size_before_appends()?;
         Some(size.max(self.inodes.settled_size(self.inodes.node(gfid))))
@@ -70,11 +64,24 @@ impl Fs {
     /// Removes the appends in flight from the size in `attrs`, which the kernel is about to get. If
     /// another mount may have extended the file too, [`Fs::refresh_pages`] is needed instead.
     pub fn hide_running_appends(&self, node: NodeId, attrs: &mut Attrs) {
-        if let Ok(gfid) = self.inodes.gfid(node)
-            && let Some(size) = self.size_during_appends(gfid)
+        let Ok(gfid) = self.inodes.gfid(node) else {
+            return;
+        };
+        let is_growing = |it: &Arc<EofZeroRanges>| it.last_page.size_before_appends().is_some();
+        if let Some(zeros) = self.zeros_of_cached_file(gfid).filter(is_growing) {
+            zeros.last_page.pass_gate(|| self.is_raise_blocked());
+        }
+        if let Some(size) = self.size_during_appends(gfid)
             && !self.is_open_and_disturbed(gfid)
         {
             attrs.size = attrs.size.min(size);
+        }
+    }
+
+    /// Records that a reply to `thread` gives the kernel the size of `node`.
+    pub fn record_size_query(&self, thread: u32, node: NodeId) {
+        if let Ok(gfid) = self.inodes.gfid(node) {
+            self.handles.record_size_query(gfid, thread);
         }
     }
 }

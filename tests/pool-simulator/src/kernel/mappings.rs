@@ -6,7 +6,38 @@ use fuse_client::fs::WriteFlags;
 use fuse_client::kernel::Operation;
 
 use super::inode::{Inode, PAGE_BYTES};
+use super::{Failed, File};
 use crate::os::scheduler::sleep;
+
+impl File {
+    /// Stores `byte` at `offset` through a shared mapping. The file must stay open until it is written back.
+    pub fn store(&self, offset: u64, byte: u8) -> Result<(), Failed> {
+        let index = offset / PAGE_BYTES;
+        self.syscall(&format!("store {offset}"), |inode| {
+            loop {
+                let locked = inode.lock_pages(index..index + 1);
+                let mut state = inode.state();
+                if let Some(page) = state.pages.get_mut(&index) {
+                    page[(offset % PAGE_BYTES) as usize] = byte;
+                    state.dirty.insert(index, (self.app.clone(), self.handle));
+                    return Ok(());
+                }
+                drop((state, locked));
+                self.read_ahead(inode, index)?;
+            }
+        })
+    }
+
+    /// Writes back the page at `offset`. The thread is preempted for `delay` before it sends the page.
+    pub fn write_back(&self, offset: u64, delay: Duration) -> Result<(), Failed> {
+        self.syscall(&format!("write back {offset}"), |inode| {
+            let index = offset / PAGE_BYTES;
+            drop(inode.lock_pages(index..index + 1));
+            inode.write_back(index, delay);
+            Ok(())
+        })
+    }
+}
 
 impl Inode {
     /// Writes back the page `index` if it is dirty. As in Linux 6.17, the cached page is first zeroed

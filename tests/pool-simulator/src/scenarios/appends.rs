@@ -1,5 +1,6 @@
 //! Appends and reads of one file overlap on every mount.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::{NO_LEASES, scenarios};
@@ -17,6 +18,13 @@ scenarios! {
     an_append_at_an_outdated_offset_is_not_hidden_by_the_next {}
     a_blocked_append_does_not_hide_that_of_another_mount {}
     a_listing_does_not_expose_the_padding_of_a_page { seeds: 3, mount_options: NO_LEASES }
+    writeback_does_not_erase_an_append { seeds: 2 }
+    writeback_does_not_erase_an_append as without_leases { mount_options: NO_LEASES }
+    writeback_does_not_erase_the_append_of_another_mount {}
+    writeback_does_not_erase_the_append_of_another_mount as without_leases { seeds: 2, mount_options: NO_LEASES }
+    writeback_does_not_erase_a_direct_write {}
+    writeback_does_not_erase_a_buffered_write { mount_options: NO_LEASES }
+    a_direct_write_across_the_end_does_not_shrink_the_file {}
 }
 
 fn readers_see_every_acknowledged_append(world: &World, random: &mut Random) {
@@ -28,6 +36,8 @@ const PATH: &str = "/top/log";
 const CONTENTION: Duration = Duration::from_secs(3);
 /// After this time, a request has reached the primary.
 const SEND_TIME: Duration = Duration::from_millis(100);
+/// Several requests fit into this time.
+const STEP: Duration = Duration::from_millis(20);
 
 fn open_to_append(app: &App) -> File {
     app.open(PATH, libc::O_CREAT | libc::O_WRONLY | libc::O_APPEND)
@@ -108,5 +118,99 @@ fn a_listing_does_not_expose_the_padding_of_a_page(world: &World, _: &mut Random
         });
         sleep(CONTENTION + Duration::from_millis(5));
         own.app.list("/top").unwrap();
+    });
+}
+
+/// Runs `append` a few times, while a slow writeback keeps zeroing the log's page beyond the kernel's size.
+fn append_during_writeback(world: &World, reader: &File, mut append: impl FnMut()) {
+    const APPENDS: usize = 6;
+    let mapped = reader.app.open(PATH, libc::O_RDWR).unwrap();
+    let is_done = AtomicBool::new(false);
+    reader.app.mount.delay_stores(3 * STEP);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                mapped.store(0, b'a').unwrap();
+                mapped.write_back(0, 10 * STEP).unwrap();
+                sleep(STEP);
+            }
+        });
+        for _ in 0..APPENDS {
+            append();
+            let log = reader.read();
+            is_done.store(
+                log.as_ref().is_ok_and(|it| it.contains(&0)),
+                Ordering::Relaxed,
+            );
+            assert!(!log.unwrap().contains(&0), "read NUL bytes");
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    let [.., third] = world.apps();
+    let stored = third.open(PATH, libc::O_RDONLY).unwrap().read().unwrap();
+    assert!(stored.len() > APPENDS && !stored.contains(&0), "{stored:?}");
+}
+
+fn writeback_does_not_erase_an_append(world: &World, _: &mut Random) {
+    let [mut own, reader, _] = open_log(world);
+    own.app.resume_delay = 5 * STEP;
+    append_during_writeback(world, &reader, || own.write(0, b"b").unwrap());
+}
+
+fn writeback_does_not_erase_the_append_of_another_mount(world: &World, _: &mut Random) {
+    let [own, reader, other] = open_log(world);
+    let app = own.app.clone();
+    drop((own, reader));
+    sleep(SEND_TIME);
+    let reader = app.open(PATH, libc::O_RDONLY).unwrap();
+    append_during_writeback(world, &reader, || {
+        other.write(0, b"b").unwrap();
+        // The page is dropped, and then read with a byte beyond the kernel's size.
+        reader.stat().unwrap();
+        other.write(0, b"b").unwrap();
+        sleep(2 * STEP);
+    });
+}
+
+fn writeback_does_not_erase_a_direct_write(world: &World, _: &mut Random) {
+    let [own, reader, _] = open_log(world);
+    let mut direct = own.app.open(PATH, libc::O_WRONLY | libc::O_DIRECT).unwrap();
+    direct.app.resume_delay = 5 * STEP;
+    append_during_writeback(world, &reader, || {
+        direct.write(direct.cached_size(), b"b").unwrap()
+    });
+}
+
+/// The writeback zeroes the new byte in the cached page, and overtakes the WRITE that stores it.
+fn writeback_does_not_erase_a_buffered_write(world: &World, _: &mut Random) {
+    let [own, _, other] = open_log(world);
+    let [mapped, mut writer] = [(); 2].map(|()| own.app.open(PATH, libc::O_RDWR).unwrap());
+    writer.stat().unwrap();
+    mapped.store(0, b'A').unwrap();
+    writer.app.queue_time = 2 * SEND_TIME;
+    std::thread::scope(|scope| {
+        scope.spawn(|| writer.write(1, b"b").unwrap());
+        // The write begins with a GETATTR.
+        sleep(3 * SEND_TIME);
+        mapped.write_back(0, Duration::ZERO).unwrap();
+    });
+    mapped.store(0, b'B').unwrap();
+    mapped.write_back(0, Duration::ZERO).unwrap();
+    let stored = other.app.open(PATH, libc::O_RDONLY).unwrap().read();
+    assert_eq!(stored.unwrap(), b"Bb");
+}
+
+fn a_direct_write_across_the_end_does_not_shrink_the_file(world: &World, _: &mut Random) {
+    let ([app, ..], block) = (world.apps(), block_changes(world));
+    let file = app.open(PATH, libc::O_CREAT | libc::O_RDWR).unwrap();
+    let direct = app.open(PATH, libc::O_WRONLY | libc::O_DIRECT).unwrap();
+    file.write(0, b"abc").unwrap();
+    file.store(0, b'A').unwrap();
+    file.write_back(0, Duration::ZERO).unwrap();
+    std::thread::scope(|scope| {
+        let _blocked = block();
+        scope.spawn(|| direct.write(1, b"BCD").unwrap());
+        sleep(SEND_TIME);
+        assert_eq!(file.stat().unwrap().size, 3);
     });
 }

@@ -46,55 +46,70 @@ fn copy_file_range_preserves_mmap_stores_to_the_same_page() {
     cluster.assert_logs_clean(&[]);
 }
 
-/// The kernel writes back the page at the old end of the file, up to the file size that it has
-/// cached.
-#[test]
+/// Writeback zeroes the cached page beyond the kernel's size, which an append or a stat(2) raises at
+/// any moment.
+#[test(busy)]
 fn append_survives_mmap_stores_to_the_same_page() {
-    const RECORDS: usize = 1_500;
-    const HEADER: usize = 64;
     let cluster = Cluster::two_hosts();
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    for round in 0..2 {
-        let path = mount.join(format!("records-{round}"));
-        fs::write(&path, [b'.'; HEADER]).unwrap();
-        let ended = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                let mapping = Mapping::new(&opened(&path), HEADER, Access::Write).unwrap();
-                while !ended.load(Ordering::Relaxed) {
-                    mapping.store(0, b"!");
-                    std::thread::sleep(Duration::from_micros(300));
-                }
-            });
-            scope.spawn(|| {
-                let (file, mut bytes) = (File::open(&path).unwrap(), vec![0; 1 << 20]);
-                while !ended.load(Ordering::Relaxed) {
-                    file.read_at(&mut bytes, 0).unwrap();
-                    fs::metadata(&path).unwrap();
-                }
-            });
-            let appended = (|| {
-                let mut log = File::options().append(true).open(&path)?;
-                (0..RECORDS).try_for_each(|it| log.write_all(format!("{it:015}\n").as_bytes()))
-            })();
-            ended.store(true, Ordering::Relaxed);
-            appended.unwrap();
-        });
-        let kept = fs::read(&path).unwrap();
-        let records: Vec<_> = kept[HEADER..].chunks(16).collect();
-        for (record, line) in records.iter().enumerate() {
-            let wanted = format!("{record:015}\n");
-            assert_eq!(
-                String::from_utf8_lossy(line),
-                wanted,
-                "round {round}, record {record}"
-            );
-        }
-        assert_eq!(records.len(), RECORDS);
+    let [mount, unleased] =
+        ["", "attribute-timeout=0"].map(|it| cluster.mount("client", "gfs01,gfs02:/v01", it));
+    let pairs = [(&mount, &mount), (&mount, &unleased), (&unleased, &mount)];
+    for (round, (mapper, appender)) in pairs.into_iter().enumerate() {
+        let name = format!("records-{round}");
+        append_while_mapped(&mapper.join(&name), &appender.join(&name));
     }
     mount.unmount();
+    unleased.unmount();
     cluster.assert_healed_and_equal();
     cluster.assert_logs_clean(&[]);
+}
+
+/// Appends to a file through `appended`, while it is mapped, read and reopened through `path`.
+fn append_while_mapped(path: &Path, appended: &Path) {
+    const RECORDS: usize = 250;
+    const HEADER: usize = 64;
+    fs::write(path, [b'.'; HEADER]).unwrap();
+    let ended = AtomicBool::new(false);
+    let repeat = |pause_us, step: &dyn Fn()| {
+        while !ended.load(Ordering::Relaxed) {
+            step();
+            std::thread::sleep(Duration::from_micros(pause_us));
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mapping = Mapping::new(&opened(path), HEADER, Access::Write).unwrap();
+            repeat(100, &|| mapping.store(0, b"!"));
+        });
+        scope.spawn(|| {
+            let file = File::open(path).unwrap();
+            repeat(0, &|| {
+                file.read_at(&mut [0; 4_096], 0).unwrap();
+                fs::metadata(path).unwrap();
+            });
+        });
+        // Each close writes the page back.
+        scope.spawn(|| repeat(200, &|| drop(opened(path))));
+        scope.spawn(|| {
+            let file = opened(path);
+            // This starts a writeback, and does not wait for it.
+            let advice = rustix::fs::Advice::DontNeed;
+            repeat(30, &|| rustix::fs::fadvise(&file, 0, None, advice).unwrap());
+        });
+        let appended = (|| {
+            let mut log = File::options().append(true).open(appended)?;
+            (0..RECORDS).try_for_each(|it| log.write_all(format!("{it:015}\n").as_bytes()))
+        })();
+        ended.store(true, Ordering::Relaxed);
+        appended.unwrap();
+    });
+    let kept = fs::read(path).unwrap();
+    let records: Vec<_> = kept[HEADER..].chunks(16).collect();
+    for (record, line) in records.iter().enumerate() {
+        let wanted = format!("{record:015}\n");
+        assert_eq!(String::from_utf8_lossy(line), wanted, "{}", path.display());
+    }
+    assert_eq!(records.len(), RECORDS);
 }
 
 /// The page was cached before the append, and nothing refreshes the file size.

@@ -1,0 +1,156 @@
+//! Raises the kernel's size of an open file that has grown, before a reply does.
+//!
+//! | step | the failure that it prevents |
+//! |---|---|
+//! | The pages are dropped first. | Readers and mappings see the zeros that pad the last page. |
+//! | The threads that hold the last page get to run. | A preempted reader still sees them. |
+//! | If the file can be mapped, no page is read until the size is raised. | See below. |
+//!
+//! Writeback zeroes the cached page beyond the kernel's size. If the page already holds the new bytes,
+//! they turn into zeros. The kernel checks the size again when it sends the page, so those zeros can
+//! even reach the bricks.
+
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+use mortar_common::Gfid;
+
+use super::eof_zero_ranges::{EofZeroRanges, eof_padding};
+use crate::cache::NodeId;
+use crate::fs::Fs;
+use crate::fs::coherence::invalidations::{Completion, Invalidation, PageRange};
+use crate::fs::file_io::handles::{File, OpenPurpose};
+
+/// How often the pages are dropped again, because a READ has overlapped their invalidation.
+const REPEATS_MAX: u32 = 8;
+/// Maximum wait of a buffered write for the invalidation. The write itself holds the lock of a page that
+/// the kernel has evicted.
+const BUFFERED_WRITE_WAIT_MAX: Duration = Duration::from_millis(10);
+const BUFFERED_WRITE_POLL_INTERVAL: Duration = Duration::from_micros(200);
+
+/// A change of the kernel's size, and of the pages that it outdates.
+#[derive(Clone, Copy, Debug)]
+pub struct Growth {
+    /// The pages to drop. They include the one at `from`.
+    pub pages: PageRange,
+    /// The kernel's size is at least this.
+    pub from: u64,
+    /// The new size. It has no effect unless it exceeds the kernel's.
+    pub to: u64,
+}
+
+impl Fs {
+    /// Drops the pages of `node` and raises its size in the background. Then calls `then`.
+    pub fn grow(self: &Arc<Self>, node: NodeId, growth: Growth, then: Completion) {
+        self.try_to_grow(node, growth, REPEATS_MAX, then);
+    }
+
+    /// Must precede the reply to a buffered write that has grown `file` from the size `from` to `to`.
+    /// The kernel has put the new bytes into the cached last page, where a writeback may have zeroed them.
+    pub(in crate::fs) fn grow_buffered(
+        self: &Arc<Self>,
+        node: NodeId,
+        file: &File,
+        from: u64,
+        to: u64,
+    ) {
+        let zeros = &file.eof_zeros;
+        if to <= from || eof_padding(from).is_empty() {
+            return;
+        }
+        let pages = PageRange {
+            offset: from,
+            len: 1,
+        };
+        let ((done, finished), began) = (sync_channel(1), mortar_sys::now());
+        // The wait may have ended.
+        let then = Box::new(move || done.send(()).unwrap_or_default());
+        self.grow(node, Growth { pages, from, to }, then);
+        while finished.recv_timeout(BUFFERED_WRITE_POLL_INTERVAL).is_err()
+            && !(zeros.last_page.is_raising_size() && self.is_raise_blocked())
+            && began.elapsed() < BUFFERED_WRITE_WAIT_MAX
+        {}
+        // READs of the page wait for this write.
+        zeros.forget_padded_page();
+    }
+
+    fn try_to_grow(self: &Arc<Self>, node: NodeId, growth: Growth, repeats: u32, then: Completion) {
+        let Ok(gfid) = self.inodes.gfid(node) else {
+            return then();
+        };
+        let reads = self
+            .zeros_of_cached_file(gfid)
+            .map(|it| it.last_page.reads());
+        let fs = self.clone();
+        self.drop_pages(node, growth, move || {
+            let zeros = fs.zeros_of_cached_file(gfid);
+            let grows = growth.to > fs.inodes.settled_size(node);
+            let Some(zeros) = zeros.clone().filter(|_| grows && fs.can_be_dirtied(gfid)) else {
+                fs.raise_size(node, zeros.as_deref(), growth.to);
+                return then();
+            };
+            if let Some(gate) = zeros.last_page.close_gate(reads.unwrap_or(0)) {
+                fs.raise_size(node, Some(&zeros), growth.to);
+                drop(gate);
+                return then();
+            }
+            if repeats > 0 {
+                return fs.try_to_grow(node, growth, repeats - 1, then);
+            }
+            // A reader can see zeros for a moment, but they are not stored.
+            zeros.begin_growth(growth.from);
+            fs.raise_size(node, Some(&zeros), growth.to);
+            fs.drop_pages(node, growth, move || {
+                zeros.end_growth(growth.from);
+                then();
+            });
+        });
+    }
+
+    fn drop_pages(&self, node: NodeId, growth: Growth, then: impl FnOnce() + Send + 'static) {
+        let (range, then) = (growth.pages, Box::new(then));
+        self.invalidations
+            .push(Invalidation::Range { node, range, then });
+    }
+
+    fn raise_size(&self, node: NodeId, zeros: Option<&EofZeroRanges>, size: u64) {
+        let raise = || {
+            // The file may have been truncated meanwhile.
+            let size = self
+                .inodes
+                .last_attrs(node)
+                .map_or(size, |it| it.size.min(size));
+            if let (Some(recalls), Some(last)) = (self.recalls.get(), size.checked_sub(1)) {
+                recalls.notifier.extend_to(node, last);
+                self.inodes.record_size_raised(node, size);
+            }
+        };
+        let Some(zeros) = zeros else {
+            return raise();
+        };
+        if size > self.inodes.settled_size(node) {
+            zeros.last_page.wait_for_readers();
+        }
+        zeros.last_page.while_raising_size(size, raise);
+    }
+
+    /// Returns whether an application may have a writable shared mapping of `gfid`.
+    pub(in crate::fs) fn can_be_dirtied(&self, gfid: Gfid) -> bool {
+        let files = self.handles.files_of(gfid);
+        files.iter().any(|it| it.purpose == OpenPurpose::ReadWrite)
+    }
+
+    /// Returns whether the size notification in progress has taken effect, and only waits for a page.
+    pub(in crate::fs) fn is_raise_blocked(&self) -> bool {
+        let recalls = self.recalls.get();
+        recalls.is_some_and(|it| it.notifier.is_extension_blocked())
+    }
+
+    /// Must precede the reply to a truncation, once the new size is cached.
+    pub(in crate::fs) fn wait_for_raised_size(&self, gfid: Gfid) {
+        if let Some(zeros) = self.zeros_of_cached_file(gfid) {
+            zeros.last_page.wait_for_raised_size();
+        }
+    }
+}

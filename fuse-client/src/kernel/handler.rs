@@ -5,6 +5,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
@@ -467,6 +468,7 @@ impl Handler {
                 let Some((node, attrs)) = reported else {
                     return response.complete_and_return(reply);
                 };
+                let ready_at = mortar_sys::now();
                 self.fs.hide_running_appends(node, attrs);
                 self.fs.record_size_query(caller.pid, node);
                 let attrs = *attrs;
@@ -475,9 +477,9 @@ impl Handler {
                     _ => AttrPurpose::Other,
                 };
                 if !self.fs.must_refresh_pages(node, &attrs, purpose) {
-                    return response.complete_and_return(reply);
+                    return response.complete_and_return(aged(reply, ready_at));
                 }
-                let then = move || response.complete(reply);
+                let then = move || response.complete(aged(reply, ready_at));
                 self.fs
                     .refresh_pages(node, attrs.data_counter, Some(attrs.size), then);
             }
@@ -506,6 +508,22 @@ impl DirSink for CountingSink<'_> {
         self.entries += usize::from(space == AddOutcome::Added);
         space
     }
+}
+
+/// Deducts the time since `ready_at` from the timeouts in `reply`. The kernel counts them from its arrival,
+/// and must not cache beyond the lease.
+fn aged(mut reply: Reply, ready_at: Instant) -> Reply {
+    let delay = ready_at.elapsed();
+    let shorten = |timeout: &mut Duration| *timeout = timeout.saturating_sub(delay);
+    match &mut reply {
+        Reply::Attrs(_, timeout) => shorten(timeout),
+        Reply::Entry(entry) => {
+            shorten(&mut entry.entry_timeout);
+            shorten(&mut entry.attr_timeout);
+        }
+        _ => {}
+    }
+    reply
 }
 
 fn or_error<T>(outcome: FsResult<T>, reply: impl FnOnce(T) -> Reply) -> Reply {

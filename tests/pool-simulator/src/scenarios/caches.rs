@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{BUFFERING, scenarios};
+use mortar_common::FsError;
+
+use super::{BUFFERING, assert_fails, scenarios};
 use crate::faults::both_ways;
 use crate::os::network::{Cut, while_congested};
 use crate::os::scheduler::sleep;
@@ -15,6 +17,7 @@ scenarios! {
     no_cache_hit_is_stale_on_a_congested_network { seeds: 2 }
     no_cache_hit_is_stale_after_a_failover {}
     a_late_reply_grants_no_lease {}
+    a_lookup_that_waits_for_an_invalidation_does_not_outlast_its_lease {}
     a_read_that_a_change_overtakes_is_not_cached { replicas: 1 }
     a_writer_that_finds_the_new_primary_late_keeps_its_writes { parts: BUFFERING }
 }
@@ -99,4 +102,21 @@ fn a_late_reply_grants_no_lease(world: &World, random: &mut Random) {
             file.truncate(1).unwrap();
         });
     }
+}
+
+fn a_lookup_that_waits_for_an_invalidation_does_not_outlast_its_lease(
+    world: &World,
+    _: &mut Random,
+) {
+    let [reader, writer, _] = world.apps();
+    reader.store("/top/file", b"old").unwrap();
+    let file = reader.open("/top/file", libc::O_RDONLY).unwrap();
+    file.read().unwrap();
+    writer.store("/top/file", b"longer").unwrap();
+    sleep(Duration::from_secs(4));
+    reader.mount.delay_stores(Duration::from_secs(1));
+    reader.stat("/top/file").unwrap();
+    reader.mount.delay_stores(Duration::ZERO);
+    writer.remove("/top/file").unwrap();
+    assert_fails(reader.stat("/top/file"), FsError::NotFound);
 }

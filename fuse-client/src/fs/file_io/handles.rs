@@ -407,17 +407,6 @@ impl Handles {
         }
     }
 
-    /// Records the `size` of the file `gfid` that a reply is about to report to the kernel. The
-    /// kernel may then zero its cached data beyond `size`. Writeback uses the record to avoid
-    /// writing those zeros over appended data. `thread` is the id of the thread that receives the
-    /// reply. Does nothing unless the file is open.
-    pub fn record_reported_size(&self, gfid: Gfid, size: u64, thread: u32) {
-        let files = self.files.read();
-        if let Some(inode) = files.by_object.get(&gfid) {
-            inode.eof_zeros.record_reported_size(size, thread);
-        }
-    }
-
     /// Records that `thread` is given the size of the file `gfid`. Does nothing unless the file is open.
     pub fn record_size_query(&self, gfid: Gfid, thread: u32) {
         if let Some(inode) = self.files.read().by_object.get(&gfid) {

@@ -167,8 +167,6 @@ impl Fs {
                 if !flags.direct {
                     let end = offset.saturating_add(bytes.len() as u64);
                     file.eof_zeros.record_buffered_write(offset..end);
-                } else if flags.append {
-                    file.eof_zeros.record_append(offset, caller.pid);
                 }
                 let origin = match flags.append {
                     true => WriteOrigin::Append,
@@ -335,7 +333,6 @@ impl Fs {
         origin: WriteOrigin,
     ) -> FsResult<u32> {
         let len = u32::try_from(bytes.len()).map_err(|_| FsError::Invalid)?;
-        let caller_thread = caller.pid;
         let write = Write {
             gfid: Some(file.gfid),
             offset,
@@ -371,9 +368,6 @@ impl Fs {
         }
         match result.ok {
             Some(result::Ok::Offset(chosen)) if chosen != offset => {
-                if flags.direct {
-                    file.eof_zeros.record_append(chosen, caller_thread);
-                }
                 // The data was written at a different offset than the kernel assumes, so the kernel's
                 // size will not include it.
                 if let Ok(session) = self.session_of(file.gfid) {

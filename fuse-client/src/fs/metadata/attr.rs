@@ -47,8 +47,6 @@ impl Fs {
         let report = |attrs: Attrs, sent_at| {
             self.inodes.record_reported(node, &attrs);
             self.inodes.record_acl_refresh(node, &attrs);
-            self.handles
-                .record_reported_size(gfid, attrs.size, caller.pid);
             Ok((attrs, self.attr_timeout(gfid, &attrs, sent_at)?))
         };
         if let Some((attrs, sent_at)) = self.cached_attrs(node, gfid) {

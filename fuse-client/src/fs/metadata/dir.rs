@@ -378,8 +378,6 @@ impl Fs {
         match outcome {
             AddOutcome::Added => {
                 self.inodes.record_reported(entry.node, &entry.attrs);
-                self.handles
-                    .record_reported_size(gfid, entry.attrs.size, caller.pid);
                 if let Some(old) = self.record_dentry(dir.node, dir.gfid, name, &entry, gfid) {
                     self.names.lock().mark_displaced(entry.node, old);
                 }

@@ -57,8 +57,6 @@ impl Fs {
                     it.record_lookup((parent, name), Some(entry.node), now)
                 });
                 let gfid = object.gfid.ok_or(FsError::Io)?;
-                self.handles
-                    .record_reported_size(gfid, entry.attrs.size, caller.pid);
                 let displaced = self.names.lock().take_displaced(entry.node);
                 if let Some(old) = self.record_dentry(parent, parent_gfid, name, &entry, gfid) {
                     self.names.lock().mark_displaced(entry.node, old.clone());

@@ -5,14 +5,8 @@
 //! page cache, by an append or on another mount, the padding stays until the page is read again. If
 //! an application dirties the page through a mapping in the meantime, the kernel writes it back up
 //! to the new EOF. Zeros in the padding are therefore not treated as changes and are not written.
-//!
-//! When a reply reports a new size, the kernel zeroes the last page from that offset, but not
-//! immediately. It may thereby erase the bytes of an append that came in between. Zeros from such a
-//! size up to EOF are not written either.
 
-use std::collections::VecDeque;
-use std::ops::{Range, RangeInclusive};
-use std::time::{Duration, Instant};
+use std::ops::Range;
 
 use mortar_sys::{Mutex, MutexGuard};
 
@@ -23,12 +17,6 @@ use crate::fs::file_io::range_ops::page_bytes;
 /// A shorter run of zeros between modified bytes is treated as part of the stored value and is
 /// written.
 const GAP_BYTES_MIN: u64 = 16;
-/// Time within which the kernel is assumed to have finished processing a reply.
-const REPLY_PROCESSING_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of recent size reports, and of append bursts, that are kept.
-const RECENT_MAX: usize = 64;
-/// Appends within this interval form one burst: a busy log appends thousands of times per second.
-const BURST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The byte ranges of one file where cached pages hold zero padding, because the file ended there
 /// when the kernel read them.
@@ -42,11 +30,6 @@ pub struct EofZeroRanges {
 #[derive(Debug, Default)]
 struct State {
     ranges: RangeSet,
-    /// Sizes reported to the kernel, each for a thread that has not appended or received another
-    /// size since.
-    reported_sizes: VecDeque<(u64, u32, Instant)>,
-    /// Recent appends by this mount.
-    appends: VecDeque<AppendBurst>,
     /// The former size of each growth during which the kernel may zero a cached page from there.
     growing_from: Vec<u64>,
     /// A writeback has shown that the file is mapped for writing.
@@ -55,41 +38,12 @@ struct State {
     has_padded_page: bool,
 }
 
-/// A burst of consecutive appends.
-#[derive(Debug)]
-struct AppendBurst {
-    /// The start offsets of the first and the last append.
-    offsets: RangeInclusive<u64>,
-    began: Instant,
-    ended: Instant,
-}
-
 impl EofZeroRanges {
     /// Records that the file's last cached page is padded with zeros from `size` (EOF), so that
     /// page writeback does not store those zeros over data appended later.
     pub fn record_eof(&self, size: u64) {
         self.last_page.mark_cached();
         self.lock().ranges.add(eof_padding(size));
-    }
-
-    /// Records that `thread` appended at `offset`, bypassing the page cache. Page writeback uses
-    /// the record to avoid overwriting the appended data with zeros from a cached page.
-    ///
-    /// Also forgets the file size last reported to `thread`, because the kernel has finished
-    /// processing that reply.
-    pub fn record_append(&self, offset: u64, thread: u32) {
-        let mut state = self.lock();
-        state.reported_sizes.retain(|(_, of, _)| *of != thread);
-        state.add_to_burst(offset, mortar_sys::now());
-    }
-
-    /// Records that the file size `size` is being reported to the kernel in a reply to `thread`,
-    /// replacing that thread's earlier report. The kernel then zeroes its last cached page from
-    /// `size`. Writeback uses the record to keep those zeros from overwriting a concurrent append.
-    pub fn record_reported_size(&self, size: u64, thread: u32) {
-        let reported = &mut self.lock().reported_sizes;
-        reported.retain(|(_, of, _)| *of != thread);
-        push_bounded(reported, (size, thread, mortar_sys::now()));
     }
 
     /// Records a read of `range` into the page cache. The first `bytes_read` bytes are file data.
@@ -139,9 +93,6 @@ impl EofZeroRanges {
     pub fn filter_writeback(&self, offset: u64, bytes: &[u8]) -> Vec<Range<u64>> {
         let end = offset.saturating_add(bytes.len() as u64);
         let mut state = self.lock();
-        if let Some(cut) = state.erased_append_offset(end, bytes) {
-            state.ranges.add(cut..end);
-        }
         state.is_mapped = true;
         state.has_padded_page |= !eof_padding(end).is_empty();
         let mut stored = RangeSet::from_range(offset..end);
@@ -165,54 +116,9 @@ impl EofZeroRanges {
     }
 }
 
-impl State {
-    fn add_to_burst(&mut self, offset: u64, now: Instant) {
-        let last = self.appends.back_mut();
-        if let Some(last) = last.filter(|last| now.duration_since(last.began) < BURST_INTERVAL) {
-            let (start, end) = (*last.offsets.start(), *last.offsets.end());
-            last.offsets = start.min(offset)..=end.max(offset);
-            last.ended = now;
-            return;
-        }
-        let burst = AppendBurst {
-            offsets: offset..=offset,
-            began: now,
-            ended: now,
-        };
-        push_bounded(&mut self.appends, burst);
-    }
-
-    /// Returns the file offset from which the kernel may have zeroed recently appended data in a
-    /// cached page, or `None` if there is no sign of that. `bytes` is the data being written back,
-    /// and ends at file offset `end`.
-    ///
-    /// When a reply reports a file size, the kernel zeroes the cached page beyond that size, which
-    /// can erase a concurrent append. The sign is that `bytes` has only zeros after a size that was
-    /// reported, and appended at, in the last second.
-    fn erased_append_offset(&mut self, end: u64, bytes: &[u8]) -> Option<u64> {
-        let zeros = bytes.iter().rev().take_while(|byte| **byte == 0);
-        let lost = end - zeros.count() as u64..end;
-        let is_recent = |at: &Instant| at.elapsed() < REPLY_PROCESSING_MAX;
-        self.reported_sizes.retain(|(.., at)| is_recent(at));
-        self.appends.retain(|burst| is_recent(&burst.ended));
-        let reported = self.reported_sizes.iter().map(|(size, ..)| *size);
-        reported
-            .filter(|size| lost.contains(size))
-            .filter(|size| self.appends.iter().any(|it| it.offsets.contains(size)))
-            .min()
-    }
-}
-
 /// Returns the range from `size` to the next page boundary.
 pub fn eof_padding(size: u64) -> Range<u64> {
     size..size.next_multiple_of(page_bytes() as u64)
-}
-
-fn push_bounded<T>(recent: &mut VecDeque<T>, one: T) {
-    if recent.len() == RECENT_MAX {
-        recent.pop_front();
-    }
-    recent.push_back(one);
 }
 
 /// Returns the file ranges that a page writeback must skip because they still hold the kernel's
@@ -373,46 +279,6 @@ mod tests {
             model.apply(&Event::Drop);
             prop_assert_eq!(model.file, model.expected);
         }
-    }
-
-    #[test]
-    fn append_zeroed_late_by_the_kernel_is_not_overwritten() {
-        let eof_zeros = EofZeroRanges::default();
-        eof_zeros.record_reported_size(100, 1);
-        eof_zeros.record_append(100, 2);
-        let mut page = vec![b'r'; 132];
-        let end = page_bytes() as u64;
-        eof_zeros.record_read(0..end, 132);
-        assert_eq!(eof_zeros.filter_writeback(0, &page), one(0..132));
-        page[101..].fill(0);
-        assert_eq!(
-            eof_zeros.filter_writeback(0, &page),
-            one(0..132),
-            "zeroed by an application"
-        );
-        page[100] = 0;
-        assert_eq!(eof_zeros.filter_writeback(0, &page), one(0..100));
-        // If one thread stats, appends and zeroes the record, its zeros are written.
-        let eof_zeros = EofZeroRanges::default();
-        eof_zeros.record_reported_size(100, 1);
-        eof_zeros.record_append(100, 1);
-        eof_zeros.record_read(0..end, 132);
-        assert_eq!(eof_zeros.filter_writeback(0, &page), one(0..132));
-    }
-
-    #[test]
-    fn append_burst_zeroed_by_the_kernel_is_not_overwritten() {
-        const RECORD_BYTES: u64 = 16;
-        let eof_zeros = EofZeroRanges::default();
-        let end = page_bytes() as u64;
-        eof_zeros.record_reported_size(RECORD_BYTES, 1);
-        for offset in (RECORD_BYTES..end).step_by(RECORD_BYTES as usize) {
-            eof_zeros.record_append(offset, 2);
-        }
-        eof_zeros.record_read(0..end, end);
-        let mut page = vec![0; page_bytes()];
-        page[0] = b's';
-        assert_eq!(eof_zeros.filter_writeback(0, &page), one(0..RECORD_BYTES));
     }
 
     #[test]

@@ -25,6 +25,7 @@ scenarios! {
     writeback_does_not_erase_a_direct_write {}
     writeback_does_not_erase_a_buffered_write { mount_options: NO_LEASES }
     a_direct_write_across_the_end_does_not_shrink_the_file {}
+    zeros_that_a_mapping_stores_over_a_recent_append_are_written {}
 }
 
 fn readers_see_every_acknowledged_append(world: &World, random: &mut Random) {
@@ -213,4 +214,19 @@ fn a_direct_write_across_the_end_does_not_shrink_the_file(world: &World, _: &mut
         sleep(SEND_TIME);
         assert_eq!(file.stat().unwrap().size, 3);
     });
+}
+
+/// Zeroes the second byte of the log through a mapping of `file`, and checks that `other` sees it.
+fn assert_zero_is_stored(file: &File, other: &App) {
+    file.store(1, 0).unwrap();
+    file.write_back(0, Duration::ZERO).unwrap();
+    assert_eq!(other.load(PATH).unwrap(), b"a\0");
+}
+
+fn zeros_that_a_mapping_stores_over_a_recent_append_are_written(world: &World, _: &mut Random) {
+    let [own, reader, other] = open_log(world);
+    let mapped = App::new(&own.app.mount).open(PATH, libc::O_RDWR).unwrap();
+    App::new(&own.app.mount).stat(&reader.path).unwrap();
+    own.write(0, b"b").unwrap();
+    assert_zero_is_stored(&mapped, &other.app);
 }

@@ -143,6 +143,7 @@ mod tests {
                 handle: 1,
                 offset,
                 len: 4_096,
+                target: crate::fs::ReadTarget::PageCache,
             },
         )
     }

@@ -133,7 +133,11 @@ impl Handler {
                 handle,
                 offset,
                 len,
-            } => or_error(fs.read(caller, node, handle, offset, len), Reply::Data),
+                target,
+            } => or_error(
+                fs.read(caller, node, handle, offset, len, target),
+                Reply::Data,
+            ),
             Operation::Flush { handle, owner } => done(fs.flush(caller, handle, owner)),
             Operation::Release { handle } => done(fs.release(caller, handle)),
             Operation::Fsync { handle, data_only } => {

@@ -4,7 +4,9 @@ use mortar_common::latency::OperationKind;
 use mortar_proto::data::Caller;
 
 use crate::cache::NodeId;
-use crate::fs::{AttrChange, KillSetId, ListingDetail, LockRequest, OpenArgs, WriteFlags};
+use crate::fs::{
+    AttrChange, KillSetId, ListingDetail, LockRequest, OpenArgs, ReadTarget, WriteFlags,
+};
 
 /// A decoded FUSE request.
 #[derive(Debug)]
@@ -89,6 +91,7 @@ pub enum Operation<'a> {
         handle: u64,
         offset: u64,
         len: u32,
+        target: ReadTarget,
     },
     Write {
         handle: u64,

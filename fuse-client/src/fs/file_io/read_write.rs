@@ -16,7 +16,7 @@ use crate::fs::locking::lock_fence::NeededLocks;
 use crate::fs::page_cache::own_appends::RunningAppend;
 use crate::fs::page_cache::range_set::RangeSet;
 use crate::fs::page_cache::size_growth::Growth;
-use crate::fs::{Fs, FsResult, PageCacheMode, object_of};
+use crate::fs::{Fs, FsResult, object_of};
 use mortar_client::session::Idempotency;
 
 /// Maximum size of one read from a brick. The kernel is configured not to request more.
@@ -24,6 +24,15 @@ pub const READ_BYTES_MAX: u32 = 1 << 20;
 
 /// Every brick supports files beyond this size, so that no batch fails with EFBIG.
 const BUFFERED_OFFSET_MAX: u64 = 1 << 40;
+
+/// Where the kernel puts the data of a READ.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadTarget {
+    /// The page cache. Even a handle for direct I/O fills it, for a mapping.
+    PageCache,
+    /// The application's memory. Only such a request has a lock owner.
+    Application,
+}
 
 /// The flags of a WRITE request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -74,16 +83,19 @@ impl Fs {
         handle: u64,
         offset: u64,
         len: u32,
+        target: ReadTarget,
     ) -> FsResult<Bytes> {
         let file = self.handles.file(handle)?;
-        // Even a direct handle fills the page cache, for a mapping.
-        file.eof_zeros
-            .last_page
-            .record_read(caller.pid, || self.is_raise_blocked());
+        let zeros = &file.eof_zeros;
+        if target == ReadTarget::PageCache {
+            zeros
+                .last_page
+                .record_read(caller.pid, || self.is_raise_blocked());
+        }
         let bytes = self.read_from_handle(caller, node, &file, offset, len)?;
-        if file.pages != PageCacheMode::Direct {
-            let pages = offset..offset.saturating_add(u64::from(len));
-            file.eof_zeros.record_read(pages, bytes.len() as u64);
+        if target == ReadTarget::PageCache {
+            let pages = offset..offset.saturating_add(len.into());
+            zeros.record_read(pages, bytes.len() as u64);
         }
         Ok(bytes)
     }

@@ -18,7 +18,7 @@ use mortar_proto::data::Caller;
 use super::convert::{caller_of, creator, lock_args, open_args, time_change};
 use super::responder::Form;
 use crate::cache::NodeId;
-use crate::fs::{AttrChange, KillSetId, ListingDetail};
+use crate::fs::{AttrChange, KillSetId, ListingDetail, ReadTarget};
 use crate::kernel::buffered_writes::BufferedWrites;
 use crate::kernel::convert::{decode_write, device_from_kernel};
 use crate::kernel::handler::{Handler, RequestHandler, serve_guarded};
@@ -239,13 +239,14 @@ impl Filesystem for Adapter {
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let op = Operation::Read {
             handle: fh.0,
             offset,
             len: size,
+            target: lock_owner.map_or(ReadTarget::PageCache, |_| ReadTarget::Application),
         };
         self.serve(caller_of(req), ino, op, Form::Data(reply));
     }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use fuse_client::cache::{Attrs, Timestamp};
 use fuse_client::fs::{
-    AttrChange, KillSetId, LockRange, LockRequest, PageCacheMode, TimeChange, WriteFlags,
+    AttrChange, KillSetId, LockRange, LockRequest, PageCacheMode, ReadTarget, TimeChange,
+    WriteFlags,
 };
 use fuse_client::kernel::{Operation, Reply, RequestHandler};
 use mortar_common::FsError;
@@ -81,13 +82,20 @@ impl File {
         self.flags & libc::O_ACCMODE != libc::O_RDONLY
     }
 
-    fn request_data(&self, inode: &Inode, offset: u64, len: u32) -> Result<Vec<u8>, FsError> {
+    fn request_data(
+        &self,
+        inode: &Inode,
+        offset: u64,
+        len: u32,
+        target: ReadTarget,
+    ) -> Result<Vec<u8>, FsError> {
         match self.app.request(
             inode.node,
             Operation::Read {
                 handle: self.handle,
                 offset,
                 len,
+                target,
             },
         )? {
             Reply::Data(data) => Ok(data.to_vec()),
@@ -103,7 +111,8 @@ impl File {
             .clamp(index + 1, index + READ_AHEAD_PAGES);
         let _locked = inode.lock_pages(index..end);
         let (version, len) = (self.app.attr_version(), (end - index) * PAGE_BYTES);
-        let mut data = self.request_data(inode, index * PAGE_BYTES, len as u32)?;
+        let mut data =
+            self.request_data(inode, index * PAGE_BYTES, len as u32, ReadTarget::PageCache)?;
         let (mut state, eof) = (inode.state(), index * PAGE_BYTES + data.len() as u64);
         if (data.len() as u64) < len
             && state.attr_version <= version
@@ -124,7 +133,7 @@ impl File {
     pub fn read(&self) -> Result<Vec<u8>, Failed> {
         self.syscall("read", |inode| {
             if self.is_direct {
-                return self.request_data(inode, 0, DIRECT_READ_BYTES);
+                return self.request_data(inode, 0, DIRECT_READ_BYTES, ReadTarget::Application);
             }
             self.app.attributes(inode, true)?;
             if !self.app.read_delay.is_zero() {

@@ -26,6 +26,7 @@ scenarios! {
     writeback_does_not_erase_a_buffered_write { mount_options: NO_LEASES }
     a_direct_write_across_the_end_does_not_shrink_the_file {}
     zeros_that_a_mapping_stores_over_a_recent_append_are_written {}
+    zeros_that_a_mapping_of_a_direct_handle_stores_are_written {}
 }
 
 fn readers_see_every_acknowledged_append(world: &World, random: &mut Random) {
@@ -229,4 +230,12 @@ fn zeros_that_a_mapping_stores_over_a_recent_append_are_written(world: &World, _
     App::new(&own.app.mount).stat(&reader.path).unwrap();
     own.write(0, b"b").unwrap();
     assert_zero_is_stored(&mapped, &other.app);
+}
+
+fn zeros_that_a_mapping_of_a_direct_handle_stores_are_written(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    let flags = libc::O_CREAT | libc::O_RDWR | libc::O_APPEND;
+    let file = app.open(PATH, flags).unwrap();
+    file.write(0, b"ab").unwrap();
+    assert_zero_is_stored(&file, &other);
 }

@@ -9,7 +9,7 @@ use super::{
     SETLK, SETLKW, TMPFILE, WRITE,
 };
 use crate::cache::NodeId;
-use crate::fs::{ListingDetail, LockRange, LockRequest, OpenArgs};
+use crate::fs::{ListingDetail, LockRange, LockRequest, OpenArgs, ReadTarget};
 use crate::kernel::convert::{decode_write, lock_type_from_kernel};
 use crate::kernel::request::{Operation, Request};
 
@@ -28,11 +28,12 @@ pub(super) fn decode<'a>(
             Operation::Open(open_how(flags, fuse_flags))
         }
         READ => {
-            let (handle, offset, len) = read_args(fields)?;
+            let (handle, offset, len, target) = read_args(fields)?;
             Operation::Read {
                 handle,
                 offset,
                 len,
+                target,
             }
         }
         WRITE => write(fields)?,
@@ -94,7 +95,7 @@ pub(super) fn read_dir<'a>(
     head: Header,
     fields: &mut Fields<'a>,
 ) -> Result<Body<'a>, DecodeError> {
-    let (handle, offset, bytes) = read_args(fields)?;
+    let (handle, offset, bytes, _) = read_args(fields)?;
     let plus = opcode == READDIRPLUS;
     let detail = match plus {
         true => ListingDetail::Attributes,
@@ -142,12 +143,17 @@ fn write<'a>(fields: &mut Fields<'a>) -> Result<Operation<'a>, DecodeError> {
 }
 
 /// Decodes the arguments of READ or READDIR (`fuse_read_in`) and returns `(handle, offset,
-/// length)`. The remaining fields are skipped.
-fn read_args(fields: &mut Fields<'_>) -> Result<(u64, u64, u32), DecodeError> {
-    let args = (fields.u64()?, fields.u64()?, fields.u32()?);
-    let (_read_flags, _lock_owner) = (fields.u32()?, fields.u64()?);
+/// length, target)`. The remaining fields are skipped.
+fn read_args(fields: &mut Fields<'_>) -> Result<(u64, u64, u32, ReadTarget), DecodeError> {
+    const LOCKOWNER: u32 = 1 << 1;
+    let (handle, offset, len) = (fields.u64()?, fields.u64()?, fields.u32()?);
+    let (read_flags, _lock_owner) = (fields.u32()?, fields.u64()?);
     let (_open_flags, _padding) = (fields.u32()?, fields.u32()?);
-    Ok(args)
+    let target = match read_flags & LOCKOWNER {
+        0 => ReadTarget::PageCache,
+        _ => ReadTarget::Application,
+    };
+    Ok((handle, offset, len, target))
 }
 
 fn fsync(fields: &mut Fields<'_>) -> Result<(u64, bool), DecodeError> {

@@ -38,7 +38,9 @@ pub use coherence::recalls::RecallNotifier;
 pub use coherence::syscall_retries::SyscallRetries;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
 pub use file_io::range_ops::{RangeOutcome, page_bytes};
-pub use file_io::read_write::{READ_BYTES_MAX, ReadTarget, StalePages, WriteFlags, WriteOutcome};
+pub use file_io::read_write::{
+    READ_BYTES_MAX, ReadOutcome, ReadTarget, StalePages, WriteFlags, WriteOutcome,
+};
 pub use locking::lock::{Interrupt, LockCallback, LockRange, LockRequest, LockWait};
 pub use locking::pending_releases::PendingReleases;
 pub use metadata::attr::{AttrChange, TimeChange};

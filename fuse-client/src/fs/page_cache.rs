@@ -1,5 +1,6 @@
 //! Protects file data from the kernel's writeback and truncation of stale cached state.
 
+mod direct_mapping;
 pub(super) mod eof_zero_ranges;
 pub(super) mod failed_direct_write;
 mod foreign_writes;

@@ -21,7 +21,8 @@ use crate::cache::{AttrPurpose, NodeId};
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
-    NewNode, OpenOutcome, PendingReleases, RangeOutcome, StalePages, WriteOutcome, XattrReply,
+    NewNode, OpenOutcome, PendingReleases, RangeOutcome, ReadOutcome, StalePages, WriteOutcome,
+    XattrReply,
 };
 use crate::options::{InodeWidth, MountOptions, WritePolicy};
 
@@ -129,15 +130,6 @@ impl Handler {
             Operation::TmpFile { mode, how } => {
                 or_error(fs.create_tmpfile(caller, node, mode, how), created_reply)
             }
-            Operation::Read {
-                handle,
-                offset,
-                len,
-                target,
-            } => or_error(
-                fs.read(caller, node, handle, offset, len, target),
-                Reply::Data,
-            ),
             Operation::Flush { handle, owner } => done(fs.flush(caller, handle, owner)),
             Operation::Release { handle } => done(fs.release(caller, handle)),
             Operation::Fsync { handle, data_only } => {
@@ -378,12 +370,51 @@ impl RequestHandler for Handler {
 }
 
 impl Handler {
+    /// Explains an ESTALE in `reply`, or else ends the caller's retry of a system call.
+    fn settle(&self, caller: Caller, node: NodeId, op: &Operation<'_>, reply: Reply) -> Reply {
+        match reply {
+            Reply::Error(FsError::Stale) => {
+                Reply::Error(self.fs.deleted_object_error(caller, node))
+            }
+            reply => {
+                if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr { .. }) {
+                    self.fs.clear_dir_retry(caller);
+                }
+                reply
+            }
+        }
+    }
+
     fn dispatch(&self, request: Request<'_>, mut response: impl Responder) {
         let Request { caller, node, op } = request;
         match op {
             Operation::Open(how) => {
                 self.finish_open(node, self.fs.open(caller, node, how), response)
             }
+            Operation::Read {
+                handle,
+                offset,
+                len,
+                target,
+            } => match self.fs.read(caller, node, handle, offset, len, target) {
+                Ok(ReadOutcome {
+                    bytes,
+                    refresh: Some(attrs),
+                }) => {
+                    let then = || response.complete(Reply::Data(bytes));
+                    self.fs
+                        .refresh_pages(node, attrs.data_counter, Some(attrs.size), then);
+                }
+                outcome => {
+                    let reply = self.settle(
+                        caller,
+                        node,
+                        &op,
+                        or_error(outcome, |it| Reply::Data(it.bytes)),
+                    );
+                    response.complete_and_return(reply);
+                }
+            },
             Operation::Write {
                 handle,
                 offset,
@@ -451,17 +482,7 @@ impl Handler {
                     .namespace_op(caller, node, op)
                     .or_else(|| self.file_op(caller, node, op))
                     .unwrap_or_else(|| self.other_op(caller, node, op));
-                let mut reply = match reply {
-                    Reply::Error(FsError::Stale) => {
-                        Reply::Error(self.fs.deleted_object_error(caller, node))
-                    }
-                    reply => {
-                        if !matches!(op, Operation::Lookup { .. } | Operation::GetAttr { .. }) {
-                            self.fs.clear_dir_retry(caller);
-                        }
-                        reply
-                    }
-                };
+                let mut reply = self.settle(caller, node, op, reply);
                 let reported = match (op, &mut reply) {
                     (Operation::GetAttr { .. }, Reply::Attrs(attrs, _)) => Some((node, attrs)),
                     (Operation::Lookup { .. }, Reply::Entry(entry)) => {

@@ -2,21 +2,22 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use mortar_common::FsError;
 use mortar_proto::UPDATE_BYTES_MAX;
-use mortar_proto::data::{Caller, Read, Write, op, result};
+use mortar_proto::data::{Caller, Object, Read, Write, op, result};
 
 use super::handles::{File, Readers};
 use super::write_behind::Change;
-use crate::cache::{NodeId, WriteOrigin};
+use crate::cache::{Attrs, NodeId, WriteOrigin};
 use crate::fs::coherence::invalidations::{Invalidation, PageRange};
 use crate::fs::locking::lock_fence::NeededLocks;
 use crate::fs::page_cache::own_appends::RunningAppend;
 use crate::fs::page_cache::range_set::RangeSet;
 use crate::fs::page_cache::size_growth::Growth;
-use crate::fs::{Fs, FsResult, object_of};
+use crate::fs::{Fs, FsResult, PageCacheMode, object_of};
 use mortar_client::session::Idempotency;
 
 /// Maximum size of one read from a brick. The kernel is configured not to request more.
@@ -32,6 +33,15 @@ pub enum ReadTarget {
     PageCache,
     /// The application's memory. Only such a request has a lock owner.
     Application,
+}
+
+/// The result of a successful read.
+#[derive(Debug)]
+pub struct ReadOutcome {
+    /// The data.
+    pub bytes: Bytes,
+    /// The file's attributes, if [`Fs::refresh_pages`] must precede the reply.
+    pub refresh: Option<Attrs>,
 }
 
 /// The flags of a WRITE request.
@@ -84,7 +94,7 @@ impl Fs {
         offset: u64,
         len: u32,
         target: ReadTarget,
-    ) -> FsResult<Bytes> {
+    ) -> FsResult<ReadOutcome> {
         let file = self.handles.file(handle)?;
         let zeros = &file.eof_zeros;
         if target == ReadTarget::PageCache {
@@ -92,14 +102,25 @@ impl Fs {
                 .last_page
                 .record_read(caller.pid, || self.is_raise_blocked());
         }
-        let bytes = self.read_from_handle(caller, node, &file, offset, len)?;
-        if target == ReadTarget::PageCache {
-            let pages = offset..offset.saturating_add(len.into());
-            zeros.record_read(pages, bytes.len() as u64);
-        }
-        Ok(bytes)
+        let (bytes, source) = self.read_from_handle(caller, node, &file, offset, len)?;
+        let mapping = &zeros.direct_mapping;
+        let refresh = match target {
+            ReadTarget::Application => source
+                .filter(|(object, _)| mapping.take_if_outdated(object.data_counter))
+                .and_then(|(object, sent_at)| self.inodes.update_attrs(&object, sent_at)),
+            ReadTarget::PageCache => {
+                let pages = offset..offset.saturating_add(len.into());
+                zeros.record_read(pages, bytes.len() as u64);
+                if let Some((object, _)) = source.filter(|_| file.pages == PageCacheMode::Direct) {
+                    mapping.record_fault(object.data_counter);
+                }
+                None
+            }
+        };
+        Ok(ReadOutcome { bytes, refresh })
     }
 
+    /// Returns the data. Unless it was prefetched, also the file's attributes and when they were requested.
     fn read_from_handle(
         &self,
         caller: Caller,
@@ -107,7 +128,7 @@ impl Fs {
         file: &File,
         offset: u64,
         len: u32,
-    ) -> FsResult<Bytes> {
+    ) -> FsResult<(Bytes, Option<(Object, Instant)>)> {
         file.check_locks()?;
         self.flush_writes(caller, file.gfid)?;
         let counter = self
@@ -119,7 +140,7 @@ impl Fs {
         if !file.eof_zeros.last_page.has_appends()
             && let Some(bytes) = file.prefetched(offset, len, counter, ttl)
         {
-            return Ok(bytes);
+            return Ok((bytes, None));
         }
         if len > READ_BYTES_MAX {
             // The reply would be short, which the kernel would interpret as EOF.
@@ -133,9 +154,10 @@ impl Fs {
         let ops = vec![op::Op::Read(read)];
         let mut reply = self.send_ops_for_files(&[file], caller, ops, &[], Idempotency::Read)?;
         let (result, payload) = (reply.take(0)?, reply.payload);
+        let source = result.objects.first().map(|it| (*it, reply.sent_at));
         match result.ok {
             Some(result::Ok::PayloadLen(got)) if got <= len && got as usize <= payload.len() => {
-                Ok(payload.slice(..got as usize))
+                Ok((payload.slice(..got as usize), source))
             }
             _ => Err(FsError::Io),
         }

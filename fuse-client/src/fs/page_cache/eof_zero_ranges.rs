@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use mortar_sys::{Mutex, MutexGuard};
 
+use super::direct_mapping::DirectMapping;
 use super::last_page::LastPage;
 use super::range_set::RangeSet;
 use crate::fs::file_io::range_ops::page_bytes;
@@ -25,6 +26,8 @@ pub struct EofZeroRanges {
     state: Mutex<State>,
     /// What keeps readers from seeing the padding.
     pub last_page: LastPage,
+    /// The pages that a handle for direct I/O has cached.
+    pub direct_mapping: DirectMapping,
 }
 
 #[derive(Debug, Default)]

@@ -27,6 +27,7 @@ scenarios! {
     a_direct_write_across_the_end_does_not_shrink_the_file {}
     zeros_that_a_mapping_stores_over_a_recent_append_are_written {}
     zeros_that_a_mapping_of_a_direct_handle_stores_are_written {}
+    a_direct_read_drops_the_outdated_pages_of_a_mapping {}
 }
 
 fn readers_see_every_acknowledged_append(world: &World, random: &mut Random) {
@@ -238,4 +239,17 @@ fn zeros_that_a_mapping_of_a_direct_handle_stores_are_written(world: &World, _: 
     let file = app.open(PATH, flags).unwrap();
     file.write(0, b"ab").unwrap();
     assert_zero_is_stored(&file, &other);
+}
+
+fn a_direct_read_drops_the_outdated_pages_of_a_mapping(world: &World, _: &mut Random) {
+    let [app, other, _] = world.apps();
+    app.store(PATH, b"old").unwrap();
+    let file = app.open(PATH, libc::O_RDWR | libc::O_APPEND).unwrap();
+    file.store(0, b'O').unwrap();
+    file.write_back(0, Duration::ZERO).unwrap();
+    other.store(PATH, b"newer").unwrap();
+    assert_eq!(file.read().unwrap(), b"newer");
+    file.store(4, b'R').unwrap();
+    file.write_back(0, Duration::ZERO).unwrap();
+    assert_eq!(other.load(PATH).unwrap(), b"neweR");
 }

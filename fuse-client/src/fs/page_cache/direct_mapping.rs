@@ -1,0 +1,23 @@
+//! Keeps the mapping of a handle for direct I/O current.
+//!
+//! The kernel revalidates its pages before a buffered read, but not before a direct one. So the client
+//! drops them when a direct read returns a newer version.
+
+use mortar_sys::Mutex;
+
+/// The oldest content version that a page fault through such a handle has cached.
+#[derive(Debug, Default)]
+pub struct DirectMapping(Mutex<Option<u64>>);
+
+impl DirectMapping {
+    /// Records a page fault that has read `version`.
+    pub fn record_fault(&self, version: u64) {
+        let mut oldest = self.0.lock();
+        *oldest = Some(oldest.map_or(version, |it| it.min(version)));
+    }
+
+    /// Returns whether a page may differ from `version`. If so, the caller must invalidate all pages.
+    pub fn take_if_outdated(&self, version: u64) -> bool {
+        self.0.lock().take_if(|it| *it != version).is_some()
+    }
+}

@@ -5,6 +5,8 @@
 //! host. The fenced host's bricks are healed automatically only if it changed nothing while
 //! standalone (`standalone_changes`).
 
+mod quotas;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ use mortar_common::{BrickId, FsError, Gfid};
 use mortar_proto::control::{Done, HealAction, VolumeHealReply, VolumeHealRequest};
 use mortar_proto::data::op::Op as OpKind;
 use mortar_proto::data::{EpochRef, MergeEnd, SplitWork};
-use mortar_proto::registry::{ChangeQuotas, RescanQuotas, Volume, change_quotas, command};
+use mortar_proto::registry::Volume;
 use tracing::{info, warn};
 
 use super::BrickHost;
@@ -47,6 +49,8 @@ enum MergeFailure {
          in time that it is ready"
     )]
     NoReply(BrickId),
+    #[error("cannot move a quota to its merged directory: {0}")]
+    Quota(String),
     #[error(transparent)]
     Merge(#[from] MergeError),
 }
@@ -64,6 +68,7 @@ impl MergeFailure {
             }
             MergeFailure::Merge(_)
             | MergeFailure::VolumeUnavailable(_)
+            | MergeFailure::Quota(_)
             | MergeFailure::NoReply(_) => {
                 format!("the split-brain merge will be retried: {self}")
             }
@@ -224,38 +229,20 @@ impl BrickHost {
         let session = session.map_err(MergeFailure::VolumeUnavailable)?;
         let survivor = RemoteSurvivor(Arc::clone(&session));
         let is_open = |gfid| replica.may_be_open(gfid);
-        let merged = Merger::new(&**replica.store(), changes, &survivor, side)
-            .with_open_files(&is_open)
-            .run()
-            .and_then(|report| {
-                let end = MergeEnd {
-                    brick: side.brick.0,
-                    epoch: Some(side.epoch),
-                    incarnation: incarnation.0,
-                };
-                survivor.call(SplitWork::SplitMerge, OpKind::MergeEnd(end), &[])?;
-                Ok(report)
+        let mut merger =
+            Merger::new(&**replica.store(), changes, &survivor, side).with_open_files(&is_open);
+        let merged = merger.run().map_err(MergeFailure::from).and_then(|report| {
+            self.move_quotas_to_successors(&volume.name, &merger)?;
+            let end = OpKind::MergeEnd(MergeEnd {
+                brick: side.brick.0,
+                epoch: Some(side.epoch),
+                incarnation: incarnation.0,
             });
+            let ended = survivor.call(SplitWork::SplitMerge, end, &[]);
+            Ok(ended.map(|_| report).map_err(MergeError::from)?)
+        });
         session.close();
-        Ok(merged?)
-    }
-
-    /// Merged objects keep the project that they had on their side, which may not be their directory's.
-    fn rescan_quotas(&self, volume: &str) {
-        let view = self.registry.view();
-        let rescan = ChangeQuotas {
-            volume: volume.to_owned(),
-            what: Some(change_quotas::What::Rescan(RescanQuotas {})),
-        };
-        if view
-            .volumes
-            .get(volume)
-            .and_then(Volume::enabled_quotas)
-            .is_some()
-            && let Err(why) = self.commit(command::What::ChangeQuotas(rescan))
-        {
-            warn!(volume, %why, "merged files may be missing from their quota: run 'mortar volume check'");
-        }
+        merged
     }
 
     /// Opens an ordinary client session to one replica set of `volume`.

@@ -22,6 +22,7 @@ use super::stage::{
 };
 use super::survivor::{Dentry, Survivor, SurvivorOps};
 use crate::heal::DirtyRecords;
+use crate::heal::query::if_exists;
 use directory_moves::{NameAvailability, PendingMove};
 
 /// Maximum number of attempts to merge an entry that keeps changing concurrently. The merge then
@@ -146,7 +147,7 @@ impl<'a> Merger<'a> {
     ///
     /// # Errors
     /// Returns the reason why the merge was aborted. It is safe to run it again.
-    pub fn run(mut self) -> Result<MergeStats, MergeError> {
+    pub fn run(&mut self) -> Result<MergeStats, MergeError> {
         if self.standalone_changes.is_empty() {
             return Ok(self.report);
         }
@@ -182,6 +183,19 @@ impl<'a> Merger<'a> {
         self.remove_temporary_files()?;
         self.survivor.remove_versions_dir_if_empty()?;
         Ok(self.report)
+    }
+
+    /// Returns the directory that has received the entries of the fenced replica's `directory`, if
+    /// the surviving replica removed that one and created a new directory in its place.
+    ///
+    /// # Errors
+    /// Fails if the fenced brick cannot be read.
+    pub fn successor_of(&self, directory: Gfid) -> Result<Option<Gfid>, MergeError> {
+        let Some(&counterpart) = self.directories.get(&directory) else {
+            return Ok(None);
+        };
+        let is_new = if_exists(self.source.object(counterpart))?.is_none();
+        Ok(is_new.then_some(counterpart))
     }
 
     /// Collects the old names of objects that the fenced replica may have renamed during the

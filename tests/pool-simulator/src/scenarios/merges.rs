@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mortar_common::FsError;
 use mortar_common::destruction::Site;
 use mortar_proto::data::LockType;
+use serde_json::Value;
 
-use super::{NO_LEASES, scenarios};
+use super::{NO_LEASES, assert_fails, scenarios};
 use crate::kernel::{App, File};
 use crate::os::scheduler::sleep;
 use crate::plan::Part;
@@ -23,6 +25,8 @@ scenarios! {
         reaches: &[Site::LinkedConflict],
     }
     an_interrupted_merge_starts_its_copy_again { peers: 2, reaches: &[Site::StagedCopy] }
+    a_quota_stays_on_a_directory_that_the_other_side_created_anew { peers: 2 }
+    a_quota_does_not_pass_to_a_directory_that_the_other_side_moved_there { peers: 2 }
     a_lock_from_the_other_side_is_lost { peers: 2, seeds: 2 }
     a_lock_from_the_other_side_is_lost as in_two_sets { peers: 2, sets: 2 }
     a_lock_from_before_the_partition_is_kept { peers: 2 }
@@ -123,6 +127,55 @@ fn an_interrupted_merge_starts_its_copy_again(world: &World, random: &mut Random
     for side in 0..2 {
         assert!(world.apps()[0].load(&format!("/top/{side}")).unwrap() == data);
     }
+}
+
+/// Gives each side a directory with a quota, in which it stores a file. Meanwhile the other side removes
+/// that directory, and calls `replace` with its path. Returns both paths after the merge.
+fn replace_quota_directories(world: &World, replace: fn(&App, &str)) -> [&'static str; 2] {
+    let ([app, ..], paths) = (world.apps(), ["/top/0", "/top/1"]);
+    world.pool.run("quota v enable");
+    for path in paths {
+        app.mkdir(path).unwrap();
+        app.mkdir(&format!("{path}-unrelated")).unwrap();
+        world.pool.run(&format!("quota v limit-usage {path} 1MB"));
+    }
+    diverge(world, |app, side| {
+        app.store(&format!("{}/own", paths[side]), b"x").unwrap();
+        app.remove(paths[1 - side]).unwrap();
+        replace(app, paths[1 - side]);
+    });
+    sleep(REUNION);
+    paths
+}
+
+fn a_quota_stays_on_a_directory_that_the_other_side_created_anew(world: &World, _: &mut Random) {
+    let paths = replace_quota_directories(world, |app, path| {
+        app.mkdir(path).unwrap();
+        app.store(&format!("{path}/other"), b"x").unwrap();
+    });
+    for path in paths {
+        let listed = world.pool.run(&format!("quota v list {path} --json"));
+        let quota = &serde_json::from_str::<Value>(&listed).unwrap()["quotas"][0];
+        assert!(quota["state"] == "active" && quota["files"] == 2, "{quota}");
+        let file = world.apps()[0].open(&format!("{path}/other"), libc::O_WRONLY);
+        assert_fails(file.unwrap().truncate(2 << 20), FsError::Quota);
+    }
+    world.pool.run("quota v disable");
+}
+
+/// The clients that are confined to the quota would get access to that directory.
+fn a_quota_does_not_pass_to_a_directory_that_the_other_side_moved_there(
+    world: &World,
+    _: &mut Random,
+) {
+    replace_quota_directories(world, |app, path| {
+        app.rename(&format!("{path}-unrelated"), path).unwrap()
+    });
+    // Only the surviving side's rename has taken effect.
+    let listed = world.pool.run("quota v list --json");
+    assert_eq!(listed.matches("\"missing\"").count(), 1, "{listed}");
+    assert_eq!(world.contents("/top").unwrap(), ["x", "x"]);
+    world.pool.run("quota v disable");
 }
 
 /// Exceeds the time for a merge, a heal and a failback.

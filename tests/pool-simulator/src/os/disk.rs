@@ -145,6 +145,8 @@ impl Disk {
     pub fn free(self) {
         // A power loss may have removed the file.
         let _ = fs::remove_file(self.path().join("filler"));
+        // Otherwise a later one would bring it back.
+        self.sync();
     }
 }
 

@@ -18,8 +18,10 @@ use super::scheduler::{self, Process};
 use crate::random::Random;
 use socket::Socket;
 
-/// Interval at which lost packets are sent again.
-const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
+/// A lost packet is first sent again after this time. As in Linux, each further loss doubles it.
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Interval at which a lost SYN is sent again.
+const SYN_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the keepalive timers are checked.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Linux gives up on a connection attempt after this time.
@@ -209,9 +211,11 @@ impl Network {
         if self.is_cut(end.local, end.remote)
             || (!is_peer_open && self.is_cut(end.remote, end.local))
         {
-            match end.user_timeout.is_some_and(|it| now >= *sent_at + it) {
+            let deadline = end.user_timeout.map_or(Duration::MAX, |it| *sent_at + it);
+            let backoff = RETRANSMIT_TIMEOUT + (now - *sent_at);
+            match now >= deadline {
                 true => self.fail(id, ErrorKind::TimedOut),
-                false => self.schedule(id, now + RETRANSMIT_INTERVAL),
+                false => self.schedule(id, deadline.min(now + backoff)),
             }
             return;
         }
@@ -419,7 +423,7 @@ pub fn connect(to: SocketAddr, timeout: Duration) -> io::Result<Box<dyn Stream>>
         if let Some(socket) = lock().handshake(to) {
             return Ok(Box::new(socket?));
         }
-        delay = RETRANSMIT_INTERVAL;
+        delay = SYN_INTERVAL;
     }
     Err(ErrorKind::TimedOut.into())
 }
@@ -435,7 +439,7 @@ pub async fn connect_async(
         if let Some(socket) = lock().handshake(to) {
             return Ok(Box::new(socket?));
         }
-        delay = RETRANSMIT_INTERVAL;
+        delay = SYN_INTERVAL;
     }
     Err(ErrorKind::TimedOut.into())
 }

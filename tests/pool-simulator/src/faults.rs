@@ -183,7 +183,7 @@ fn hold(_cut: Cut, lasts: Duration) {
 }
 
 impl ServerFault {
-    fn run(self, world: &World, host: Host, lasts: Duration) {
+    pub fn run(self, world: &World, host: Host, lasts: Duration) {
         let pool = &world.pool;
         match self {
             ServerFault::Stop => pool.while_stopped(&[host], || sleep(lasts)),

@@ -61,7 +61,11 @@ fn resize(world: &World, random: &mut Random) {
             !set.replace(old, "")
                 .contains(&address_of(*host).to_string())
         };
-        let new = pool.new_brick(random.any(PEERS.into_iter().filter(is_free)).unwrap());
+        let new = pool.new_brick(
+            random
+                .any(world.plan.brick_hosts().iter().copied().filter(is_free))
+                .unwrap(),
+        );
         let _excuse = world.checker.excuse(Excuse::Replacement);
         // A command that has failed may have begun all the same.
         drop(pool.volume(&format!("replace-brick v {old} {new} commit force")));

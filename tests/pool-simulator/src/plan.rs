@@ -31,6 +31,8 @@ pub enum Part {
     Quota,
     /// The volume begins with two peers, and a merge.
     SplitBrain,
+    /// The last peer gets no bricks.
+    Witness,
     Workload(Workload),
     Maintenance(Task),
     Fault {
@@ -68,6 +70,7 @@ impl Plan {
         parts.push(Part::Workload(Workload::Tree));
         let replicas = random.pick(&[2, 2, 2, 3]);
         parts.extend((replicas == 2 && random.percent(20)).then_some(Part::SplitBrain));
+        parts.extend((replicas == 2 && random.percent(40)).then_some(Part::Witness));
         // A few kinds of fault per seed meet each other more often than all kinds would.
         let kinds = [(); 3].map(|()| random.below(Fault::KINDS));
         for _ in 0..random.within(1..8) {
@@ -106,6 +109,11 @@ impl Plan {
 
     pub fn has(&self, part: &Part) -> bool {
         self.parts.iter().any(|it| it.1 == *part)
+    }
+
+    /// Returns the peers that may have bricks.
+    pub fn brick_hosts(&self) -> &'static [Host] {
+        &PEERS[..self.peers - usize::from(self.has(&Part::Witness))]
     }
 
     /// Returns the times at which faults begin.

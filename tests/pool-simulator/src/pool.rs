@@ -26,6 +26,7 @@ pub struct Pool {
     /// By peer.
     servers: [Mutex<Option<(Process, Server)>>; PEERS.len()],
     peers: AtomicUsize,
+    brick_hosts: &'static [Host],
     commands: AtomicUsize,
     bricks: AtomicUsize,
 }
@@ -58,6 +59,13 @@ pub fn eventually<T, E: std::fmt::Debug>(
 }
 
 impl Pool {
+    pub fn new(brick_hosts: &'static [Host]) -> Pool {
+        Pool {
+            brick_hosts,
+            ..Pool::default()
+        }
+    }
+
     /// Starts the next peer, and joins it to the pool.
     pub fn add_peer(&self) {
         let host = PEERS[self.peers.load(Ordering::Relaxed)];
@@ -97,11 +105,14 @@ impl Pool {
         disk::close_files(host);
     }
 
-    /// Stops the servers of `hosts` as SIGTERM does, runs `work`, and starts them again.
+    /// Stops the server of `host` as SIGTERM does.
+    pub fn stop(&self, host: Host) {
+        self.end(host, Server::stop, network::close_sockets);
+    }
+
+    /// Stops the servers of `hosts`, runs `work`, and starts them again.
     pub fn while_stopped<T>(&self, hosts: &[Host], work: impl FnOnce() -> T) -> T {
-        for host in hosts {
-            self.end(*host, Server::stop, network::close_sockets);
-        }
+        hosts.iter().for_each(|it| self.stop(*it));
         let result = work();
         hosts.iter().for_each(|it| self.start(*it));
         result
@@ -149,6 +160,31 @@ impl Pool {
         eventually(&format!("'{words}' succeeds"), || self.volume(words))
     }
 
+    /// Repeats `mortar WORDS` on `host` until it succeeds.
+    pub fn run_on(&self, host: Host, words: &str) -> String {
+        eventually(&format!("'{words}' succeeds"), || {
+            self.mortar_on(host, words)
+        })
+    }
+
+    /// Repeats `mortar WORDS` on `host` until its output or its error contains `text`.
+    pub fn wait_for_text(&self, host: Host, words: &str, text: &str) -> String {
+        eventually(&format!("'{words}' prints '{text}'"), || {
+            let (Ok(output) | Err(output)) = self.mortar_on(host, words);
+            if output.contains(text) {
+                Ok(output)
+            } else {
+                Err(output)
+            }
+        })
+    }
+
+    /// Returns the epoch of the first replica set.
+    pub fn epoch(&self) -> Value {
+        let mut info: Value = serde_json::from_str(&self.run("info v --json")).unwrap();
+        info["volumes"][0]["sets"][0]["epoch"].take()
+    }
+
     /// Returns the replicas of the replica set number `set`, the primary first.
     pub fn replicas_of(&self, set: u32) -> Vec<Replica> {
         let info: Value = serde_json::from_str(&self.run("info v --json")).unwrap();
@@ -194,7 +230,10 @@ impl Pool {
 
     /// Returns the bricks for one more replica set, whose first replica is on peer number `first`.
     pub fn new_set(&self, first: usize, replicas: usize) -> String {
-        let peers = self.peers.load(Ordering::Relaxed);
+        let peers = self
+            .peers
+            .load(Ordering::Relaxed)
+            .min(self.brick_hosts.len());
         Vec::from_iter((first..first + replicas).map(|it| self.new_brick(PEERS[it % peers])))
             .join(" ")
     }

@@ -3,10 +3,13 @@
 
 mod administration;
 mod appends;
+mod bricks;
 mod caches;
 mod crashes;
+mod failovers;
 mod links;
 mod losses;
+mod lost_hosts;
 mod merges;
 mod migrations;
 mod open_files;
@@ -14,6 +17,7 @@ mod overwrites;
 mod removed_sets;
 mod renames;
 mod repairs;
+mod restored_sets;
 mod restores;
 mod write_behind;
 
@@ -23,14 +27,14 @@ use std::time::Duration;
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
-use crate::kernel::Failed;
+use crate::kernel::{App, Failed};
 use crate::os::disk::Disk;
 use crate::os::log::reached;
 use crate::os::scheduler::sleep;
 use crate::plan::{PEERS, Part, WRITE_BEHIND};
 use crate::pool::eventually;
 use crate::random::Random;
-use crate::world::World;
+use crate::world::{TOP, World};
 
 /// The places that destroy data, but need a kind of disk or of peer that is not simulated.
 const UNREACHABLE: [Site; 3] = [
@@ -89,10 +93,13 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
     [
         administration::ALL,
         appends::ALL,
+        bricks::ALL,
         caches::ALL,
         crashes::ALL,
+        failovers::ALL,
         links::ALL,
         losses::ALL,
+        lost_hosts::ALL,
         merges::ALL,
         migrations::ALL,
         open_files::ALL,
@@ -100,6 +107,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,
+        restored_sets::ALL,
         restores::ALL,
         write_behind::ALL,
     ]
@@ -147,6 +155,16 @@ fn wait_until_reached(site: Site) {
     eventually(&format!("{} is destroyed", site.data()), || {
         reached().contains(&site).then_some(()).ok_or_else(reached)
     });
+}
+
+impl App {
+    /// Durably creates the file `name` below [`TOP`], with its name as its content.
+    fn commit(&self, name: &str) {
+        let path = format!("{TOP}/{name}");
+        let file = self.open(&path, libc::O_CREAT | libc::O_WRONLY).unwrap();
+        file.write(0, name.as_bytes()).unwrap();
+        file.fsync().and_then(|()| self.fsync_dir(TOP)).unwrap();
+    }
 }
 
 impl World {
@@ -238,6 +256,16 @@ impl World {
         }
         found.sort();
         Ok(found)
+    }
+
+    /// Waits until [`World::contents`] returns `expected`.
+    fn wait_for_contents(&self, path: &str, expected: &[&str]) {
+        eventually(&format!("{path} holds {expected:?}"), || {
+            match self.contents(path) {
+                Ok(seen) if seen == expected => Ok(()),
+                seen => Err(seen),
+            }
+        });
     }
 
     fn wait_until_migrated(&self, path: &str, from: u32) {

@@ -43,7 +43,7 @@ impl World {
             sleep(DURATION + 4 * PATIENCE);
             panic!("a system call hangs");
         });
-        let pool = Pool::default();
+        let pool = Pool::new(plan.brick_hosts());
         let (first_peers, first_sets) = match plan.has(&Part::SplitBrain) {
             true => (2, 1),
             false => (plan.peers, plan.sets),
@@ -107,7 +107,7 @@ impl World {
             let mut disturbers = vec![scope.spawn(|| self.watch_evictions())];
             for (number, part, random) in self.plan.parts.iter().cloned() {
                 match part {
-                    Part::VolumeOption(_) | Part::Quota | Part::SplitBrain => {}
+                    Part::VolumeOption(_) | Part::Quota | Part::SplitBrain | Part::Witness => {}
                     Part::Workload(workload) => {
                         scope.spawn(move || workload.run(self, &format!("{TOP}/{number}"), random));
                     }
@@ -159,6 +159,22 @@ impl World {
         std::thread::scope(|scope| {
             scope.spawn(|| workload.run(self, &format!("{TOP}/flat-out"), random.fork()));
             sleep(lasts);
+            self.has_recovered.store(true, Ordering::Relaxed);
+        });
+    }
+
+    /// Runs `script` while applications change a tree, sync files and contend for a lock. They must
+    /// not notice what the script does to single replicas.
+    pub fn under_load(&self, random: &mut Random, script: impl FnOnce()) {
+        let _degraded = self.checker.excuse(Excuse::Degraded);
+        std::thread::scope(|scope| {
+            for workload in [Workload::Tree, Workload::Ledger, Workload::Counter] {
+                let random = random.fork();
+                scope.spawn(move || workload.run(self, &format!("{TOP}/{workload:?}"), random));
+            }
+            sleep(Duration::from_secs(1));
+            script();
+            self.pool.wait_healed();
             self.has_recovered.store(true, Ordering::Relaxed);
         });
     }

@@ -15,6 +15,7 @@ use mortar_proto::data::{LockKind, LockType};
 use super::inode::{Inode, PAGE_BYTES, pages_of};
 use super::{App, Failed};
 
+const WRITE_BYTES_MAX: usize = 1 << 20;
 const READ_AHEAD_PAGES: u64 = 4;
 const DIRECT_READ_BYTES: u32 = 1 << 20;
 
@@ -163,6 +164,11 @@ impl File {
 
     /// Calls pwrite(2). With `O_APPEND`, it ignores `offset`.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Failed> {
+        if bytes.len() > WRITE_BYTES_MAX {
+            let (first, rest) = bytes.split_at(WRITE_BYTES_MAX);
+            self.write(offset, first)?;
+            return self.write(offset + first.len() as u64, rest);
+        }
         self.syscall(&format!("write {offset}+{}", bytes.len()), |inode| {
             let _locked = inode.rwsem.lock();
             if !self.is_direct {

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{NO_LEASES, assert_fails, scenarios};
 use crate::kernel::{App, File};
 use crate::os::scheduler::sleep;
-use crate::plan::Part;
+use crate::plan::{PEERS, Part};
 use crate::pool::eventually;
 use crate::random::Random;
 use crate::split_brain::partition;
@@ -25,6 +25,8 @@ scenarios! {
         reaches: &[Site::LinkedConflict],
     }
     an_interrupted_merge_starts_its_copy_again { peers: 2, reaches: &[Site::StagedCopy] }
+    restarts_in_a_partition_neither_lose_changes_nor_cause_conflicts { peers: 2, seeds: 2 }
+    a_quota_survives_the_removal_of_its_directory_on_one_side { peers: 2 }
     a_quota_stays_on_a_directory_that_the_other_side_created_anew { peers: 2 }
     a_quota_does_not_pass_to_a_directory_that_the_other_side_moved_there { peers: 2 }
     a_lock_from_the_other_side_is_lost { peers: 2, seeds: 2 }
@@ -39,7 +41,7 @@ scenarios! {
 }
 
 /// Calls `change` on each side of a partition, with the side's number.
-fn diverge(world: &World, change: impl Fn(&App, usize) + Sync) {
+pub(super) fn diverge(world: &World, change: impl Fn(&App, usize) + Sync) {
     sleep(Duration::from_secs(1));
     let (_cut, change) = (partition(), &change);
     std::thread::scope(|scope| {
@@ -91,10 +93,9 @@ fn the_chosen_side_replaces_the_other(world: &World, random: &mut Random) {
     diverge(world, |app, side| {
         app.store(&format!("/top/{side}"), b"data").unwrap()
     });
-    eventually("the split-brain is reported", || {
-        let status = world.pool.run("status v");
-        status.contains("split-brain").then_some(()).ok_or(status)
-    });
+    world
+        .pool
+        .wait_for_text(PEERS[0], "volume status v", "split-brain");
     let chosen = random.any(world.pool.replicas_of(0)).unwrap();
     world
         .pool
@@ -129,6 +130,36 @@ fn an_interrupted_merge_starts_its_copy_again(world: &World, random: &mut Random
     }
 }
 
+fn restarts_in_a_partition_neither_lose_changes_nor_cause_conflicts(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    for name in [
+        "changed0", "changed1", "moved0", "moved1", "removed0", "removed1", "shared",
+    ] {
+        app.commit(name);
+    }
+    diverge(world, |app, side| {
+        let path = |name| format!("/top/{name}{side}");
+        // Each side writes the shared file at another point: before its restarts, or after them.
+        let share =
+            |turn| (side == turn).then(|| app.store("/top/shared", &b"ab"[side..]).unwrap());
+        share(0);
+        app.store(&path("changed"), b"new").unwrap();
+        app.remove(&path("removed")).unwrap();
+        pool.while_stopped(&[PEERS[side]], || ());
+        app.rename(&path("moved"), &path("renamed")).unwrap();
+        pool.kill_and_restart(PEERS[side]);
+        app.list("/top").unwrap();
+        app.commit(&format!("late{side}"));
+        share(1);
+    });
+    pool.run("heal v split-brain bigger-file /top/shared");
+    world.wait_for_contents(
+        "/top",
+        &["ab", "late0", "late1", "moved0", "moved1", "new", "new"],
+    );
+    assert!(!app.list("/top").unwrap().concat().contains("moved"));
+}
+
 /// Gives each side a directory with a quota, in which it stores a file. Meanwhile the other side removes
 /// that directory, and calls `replace` with its path. Returns both paths after the merge.
 fn replace_quota_directories(world: &World, replace: fn(&App, &str)) -> [&'static str; 2] {
@@ -153,11 +184,22 @@ fn a_quota_stays_on_a_directory_that_the_other_side_created_anew(world: &World, 
         app.mkdir(path).unwrap();
         app.store(&format!("{path}/other"), b"x").unwrap();
     });
+    assert_quotas_apply(world, paths, 2);
+}
+
+fn a_quota_survives_the_removal_of_its_directory_on_one_side(world: &World, _: &mut Random) {
+    assert_quotas_apply(world, replace_quota_directories(world, |_, _| {}), 1);
+}
+
+fn assert_quotas_apply(world: &World, paths: [&str; 2], files: u64) {
     for path in paths {
         let listed = world.pool.run(&format!("quota v list {path} --json"));
         let quota = &serde_json::from_str::<Value>(&listed).unwrap()["quotas"][0];
-        assert!(quota["state"] == "active" && quota["files"] == 2, "{quota}");
-        let file = world.apps()[0].open(&format!("{path}/other"), libc::O_WRONLY);
+        assert!(
+            quota["state"] == "active" && quota["files"] == files,
+            "{quota}"
+        );
+        let file = world.apps()[0].open(&format!("{path}/own"), libc::O_WRONLY);
         assert_fails(file.unwrap().truncate(2 << 20), FsError::Quota);
     }
     world.pool.run("quota v disable");

@@ -52,21 +52,12 @@ fn files_without_a_directory_entry_are_quarantined(world: &World, _: &mut Random
             b"in a tree",
         );
     });
-    eventually("both objects are quarantined", || {
-        let seen = world.contents(QUARANTINE);
-        seen.as_ref()
-            .is_ok_and(|it| *it == ["alone", "in a tree"])
-            .then_some(())
-            .ok_or(seen)
-    });
+    world.wait_for_contents(QUARANTINE, &["alone", "in a tree"]);
     assert_eq!(app.stat(QUARANTINE).unwrap().mode & 0o777, 0o700);
     for command in ["volume status --check", "doctor"] {
-        eventually("the quarantine is reported", || {
-            let (Ok(text) | Err(text)) = world.pool.mortar_on(PEERS[2], command);
-            text.contains("replica set 1 has quarantined 2 files")
-                .then_some(())
-                .ok_or(text)
-        });
+        world
+            .pool
+            .wait_for_text(PEERS[2], command, "replica set 1 has quarantined 2 files");
     }
     for name in app.list(QUARANTINE).unwrap() {
         app.rename(

@@ -1,0 +1,115 @@
+//! Hosts fail and return. Applications see a bounded pause, and nothing else.
+
+use std::time::Duration;
+
+use mortar_proto::data::LockType;
+
+use super::{SPREAD, scenarios};
+use crate::faults::ServerFault;
+use crate::os::Host;
+use crate::os::scheduler::{now, sleep};
+use crate::plan::{PEERS, Part};
+use crate::random::Random;
+use crate::world::World;
+
+scenarios! {
+    the_failure_of_any_host_is_a_bounded_pause { parts: &[QUICK_FAILBACK] }
+    the_failure_of_any_host_is_a_bounded_pause as without_a_witness { peers: 2, parts: &[QUICK_FAILBACK] }
+    two_hosts_with_two_sets_fail_in_turn { peers: 2, sets: 2, parts: &[SPREAD] }
+    a_rolling_restart_causes_no_error { peers: 2 }
+    without_a_quorum_changes_wait_and_locks_are_kept {}
+}
+
+const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
+/// Exceeds the time after which a silent replica or client is evicted.
+const OUTAGE: Duration = Duration::from_secs(11);
+
+/// Injects `fault` for the time `lasts`, and waits for the heal and the failback.
+fn fail_and_recover(world: &World, host: Host, fault: ServerFault, lasts: Duration) {
+    fault.run(world, host, lasts);
+    sleep(Duration::from_secs(1));
+    world.pool.wait_healed();
+    sleep(Duration::from_secs(2));
+}
+
+/// Returns the longest time that a write takes while `outage` runs.
+fn longest_pause(world: &World, outage: impl FnOnce() + Send) -> Duration {
+    let file = world.apps()[0]
+        .open("/top/file", libc::O_CREAT | libc::O_WRONLY)
+        .unwrap();
+    std::thread::scope(|scope| {
+        let (outage, mut longest) = (scope.spawn(outage), Duration::ZERO);
+        while !outage.is_finished() {
+            let began = now();
+            file.write(0, b"data").unwrap();
+            longest = longest.max(now() - began);
+            sleep(Duration::from_millis(50));
+        }
+        longest
+    })
+}
+
+fn the_failure_of_any_host_is_a_bounded_pause(world: &World, _: &mut Random) {
+    for &host in &PEERS[..world.plan.peers] {
+        // A killed host may be the registry's leader.
+        for (fault, limit) in [
+            (ServerFault::Kill, 2),
+            (ServerFault::Freeze, 10),
+            (ServerFault::Isolate, 10),
+        ] {
+            let lasts = Duration::from_secs(limit + 1);
+            let pause = longest_pause(world, || fail_and_recover(world, host, fault, lasts));
+            assert!(
+                pause.as_secs() < limit,
+                "{fault:?} of {host:?} paused a write for {pause:?}"
+            );
+        }
+    }
+}
+
+fn two_hosts_with_two_sets_fail_in_turn(world: &World, random: &mut Random) {
+    world.under_load(random, || {
+        for &host in &PEERS[..2] {
+            fail_and_recover(world, host, ServerFault::Kill, Duration::from_secs(2));
+            fail_and_recover(world, host, ServerFault::Isolate, OUTAGE);
+        }
+    });
+}
+
+/// As in `docs/administration.md`, the next host restarts as soon as `heal info` lists nothing.
+fn a_rolling_restart_causes_no_error(world: &World, random: &mut Random) {
+    world.under_load(random, || {
+        for &host in PEERS[..2].iter().cycle().take(8) {
+            world
+                .pool
+                .while_stopped(&[host], || sleep(Duration::from_millis(300)));
+            world.pool.wait_healed();
+        }
+    });
+}
+
+fn without_a_quorum_changes_wait_and_locks_are_kept(world: &World, _: &mut Random) {
+    let ([app, rival, _], pool) = (world.apps(), &world.pool);
+    let [held, wanted] =
+        [&app, &rival].map(|it| it.open("/top/lock", libc::O_CREAT | libc::O_RDWR).unwrap());
+    held.lock(LockType::LockWrite).unwrap();
+    PEERS[1..].iter().for_each(|it| pool.kill(*it));
+    let refusal = pool.volume("set v network.ping-timeout 6").unwrap_err();
+    assert!(refusal.contains("quorum"), "{refusal}");
+    assert!(pool.run("info v").contains("Status: Started"));
+    std::thread::scope(|scope| {
+        let write = scope.spawn(|| held.write(0, b"waited").unwrap());
+        let lock = scope.spawn(|| wanted.lock(LockType::LockWrite).unwrap());
+        sleep(OUTAGE);
+        assert!(
+            !write.is_finished(),
+            "one of two replicas has acknowledged a write"
+        );
+        PEERS[1..].iter().for_each(|it| pool.start(*it));
+        write.join().unwrap();
+        sleep(OUTAGE);
+        assert!(!lock.is_finished(), "the lock was lost");
+        held.lock(LockType::LockUnlock).unwrap();
+    });
+    assert_eq!(wanted.read().unwrap(), b"waited");
+}

@@ -22,7 +22,6 @@ use super::stage::{
 };
 use super::survivor::{Dentry, Survivor, SurvivorOps};
 use crate::heal::DirtyRecords;
-use crate::heal::query::if_exists;
 use directory_moves::{NameAvailability, PendingMove};
 
 /// Maximum number of attempts to merge an entry that keeps changing concurrently. The merge then
@@ -185,17 +184,11 @@ impl<'a> Merger<'a> {
         Ok(self.report)
     }
 
-    /// Returns the directory that has received the entries of the fenced replica's `directory`, if
-    /// the surviving replica removed that one and created a new directory in its place.
-    ///
-    /// # Errors
-    /// Fails if the fenced brick cannot be read.
-    pub fn successor_of(&self, directory: Gfid) -> Result<Option<Gfid>, MergeError> {
-        let Some(&counterpart) = self.directories.get(&directory) else {
-            return Ok(None);
-        };
-        let is_new = if_exists(self.source.object(counterpart))?.is_none();
-        Ok(is_new.then_some(counterpart))
+    /// Returns the other directory that has received the entries of the fenced replica's `directory`.
+    /// There is one if the surviving replica has put another directory in its place.
+    pub fn successor_of(&self, directory: Gfid) -> Option<Gfid> {
+        let counterpart = self.directories.get(&directory).copied();
+        counterpart.filter(|it| *it != directory)
     }
 
     /// Collects the old names of objects that the fenced replica may have renamed during the

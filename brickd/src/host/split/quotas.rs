@@ -2,6 +2,7 @@
 
 use brickd_pool::registry::apply;
 use brickd_repair::split::merge::Merger;
+use mortar_common::Gfid;
 use mortar_proto::registry::change_quotas::What;
 use mortar_proto::registry::{
     ChangeQuotas, Command, Quota, QuotaState, RescanQuotas, SwapQuota, View, Volume, command,
@@ -17,9 +18,32 @@ fn change(volume: &str, what: What) -> command::What {
     })
 }
 
+/// Returns the command that moves the quota `old` to the directory `root`, or the reason against it.
+fn move_quota(view: &View, volume: &str, old: &Quota, root: Gfid) -> Result<command::What, String> {
+    let mut clients = view.security.iter().flat_map(|it| it.clients.values());
+    if let Some(client) = clients.find(|it| it.projects.get(volume) == Some(&old.id)) {
+        return Err(format!(
+            "the confined client {} would get access to other files",
+            client.name
+        ));
+    }
+    let mut new = Quota {
+        root_hi: root.hi,
+        root_lo: root.lo,
+        // A claim deletes only a directory that was created for it.
+        is_provisioned: false,
+        ..old.clone()
+    };
+    new.rescan();
+    let (old, new) = (Some(old.clone()), Some(new));
+    let swap = change(volume, What::Swap(SwapQuota { old, new }));
+    let what = Some(swap.clone());
+    let refusal = apply(&mut view.clone(), &Command { what }).refusal;
+    refusal.is_empty().then_some(swap).ok_or(refusal)
+}
+
 impl BrickHost {
-    /// Moves each quota whose directory was merged into a new directory of the surviving replica. If
-    /// the other side had survived, the quota would cover the same files.
+    /// Moves each quota whose directory was merged into another directory of the surviving replica.
     ///
     /// Must succeed before the merge ends: the heal then removes the old directory.
     pub(super) fn move_quotas_to_successors(
@@ -31,25 +55,19 @@ impl BrickHost {
         let quotas = view.volumes.get(volume).and_then(Volume::enabled_quotas);
         let quotas = quotas.into_iter().flat_map(|it| it.projects.values());
         for old in quotas.filter(|it| it.state() != QuotaState::QuotaDeleting) {
-            let Some(root) = merger.successor_of(old.root())? else {
-                continue;
-            };
-            let mut new = Quota {
-                root_hi: root.hi,
-                root_lo: root.lo,
-                // A claim deletes only a directory that was created for it.
-                is_provisioned: false,
-                ..old.clone()
-            };
-            new.rescan();
-            let (old, new) = (Some(old.clone()), Some(new));
-            let swap = change(volume, What::Swap(SwapQuota { old, new }));
-            // A permanent refusal, as of a nested quota, must not stall the merge.
-            let what = Some(swap.clone());
-            let dry_run = apply(&mut View::clone(&view), &Command { what });
-            match dry_run.refusal.as_str() {
-                "" => self.commit(swap).map_err(MergeFailure::Quota)?,
-                why => warn!(volume, why, "a merged directory has lost its quota"),
+            match merger
+                .successor_of(old.root())
+                .map(|it| move_quota(&view, volume, old, it))
+            {
+                Some(Ok(swap)) => self.commit(swap).map_err(MergeFailure::Quota)?,
+                // The refusal is permanent, so it must not stall the merge.
+                Some(Err(why)) => warn!(
+                    volume,
+                    path = old.path,
+                    why,
+                    "a merged directory has lost its quota: check its files, and set its limit again"
+                ),
+                None => {}
             }
         }
         Ok(())
@@ -64,5 +82,27 @@ impl BrickHost {
         {
             warn!(volume, %why, "merged files may be missing from their quota: run 'mortar volume check'");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quota_with_a_confined_client_does_not_move() {
+        let (mut view, mut old) = (View::default(), Quota::default());
+        old.id = 7;
+        let volume = view.volumes.entry("v".to_owned()).or_default();
+        let quotas = volume.quotas.get_or_insert_default();
+        quotas.is_enabled = true;
+        quotas.projects.insert(old.id, old.clone());
+        move_quota(&view, "v", &old, Gfid::ROOT).unwrap();
+
+        let clients = &mut view.security.get_or_insert_default().clients;
+        let client = clients.entry(Default::default()).or_default();
+        client.projects.insert("v".to_owned(), old.id);
+        let refusal = move_quota(&view, "v", &old, Gfid::ROOT).unwrap_err();
+        assert!(refusal.contains("confined"), "{refusal}");
     }
 }

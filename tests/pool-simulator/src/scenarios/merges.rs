@@ -28,7 +28,6 @@ scenarios! {
     restarts_in_a_partition_neither_lose_changes_nor_cause_conflicts { peers: 2, seeds: 2 }
     a_quota_survives_the_removal_of_its_directory_on_one_side { peers: 2 }
     a_quota_stays_on_a_directory_that_the_other_side_created_anew { peers: 2 }
-    a_quota_does_not_pass_to_a_directory_that_the_other_side_moved_there { peers: 2 }
     a_lock_from_the_other_side_is_lost { peers: 2, seeds: 2 }
     a_lock_from_the_other_side_is_lost as in_two_sets { peers: 2, sets: 2 }
     a_lock_from_before_the_partition_is_kept { peers: 2 }
@@ -167,7 +166,6 @@ fn replace_quota_directories(world: &World, replace: fn(&App, &str)) -> [&'stati
     world.pool.run("quota v enable");
     for path in paths {
         app.mkdir(path).unwrap();
-        app.mkdir(&format!("{path}-unrelated")).unwrap();
         world.pool.run(&format!("quota v limit-usage {path} 1MB"));
     }
     diverge(world, |app, side| {
@@ -202,21 +200,6 @@ fn assert_quotas_apply(world: &World, paths: [&str; 2], files: u64) {
         let file = world.apps()[0].open(&format!("{path}/own"), libc::O_WRONLY);
         assert_fails(file.unwrap().truncate(2 << 20), FsError::Quota);
     }
-    world.pool.run("quota v disable");
-}
-
-/// The clients that are confined to the quota would get access to that directory.
-fn a_quota_does_not_pass_to_a_directory_that_the_other_side_moved_there(
-    world: &World,
-    _: &mut Random,
-) {
-    replace_quota_directories(world, |app, path| {
-        app.rename(&format!("{path}-unrelated"), path).unwrap()
-    });
-    // Only the surviving side's rename has taken effect.
-    let listed = world.pool.run("quota v list --json");
-    assert_eq!(listed.matches("\"missing\"").count(), 1, "{listed}");
-    assert_eq!(world.contents("/top").unwrap(), ["x", "x"]);
     world.pool.run("quota v disable");
 }
 

@@ -232,7 +232,7 @@ impl BrickHost {
         let mut merger =
             Merger::new(&**replica.store(), changes, &survivor, side).with_open_files(&is_open);
         let merged = merger.run().map_err(MergeFailure::from).and_then(|report| {
-            self.move_quotas_to_successors(&volume.name, &merger)?;
+            self.adjust_quotas(&volume.name, &merger)?;
             let end = OpKind::MergeEnd(MergeEnd {
                 brick: side.brick.0,
                 epoch: Some(side.epoch),

@@ -22,6 +22,7 @@ use mortar_proto::registry::{
 
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use crate::registry::{apply, quotas_disabled};
+pub use deletion::CLAIM_XATTR;
 use tree::{Node, Tree, components};
 
 /// How long a command waits for its scan or deletion, and for the bricks to enforce a limit.

@@ -96,6 +96,8 @@ pub struct Merger<'a> {
     conflict_directories: HashSet<Gfid>,
     /// Directory renames that could not be applied yet.
     pending_moves: Vec<PendingMove>,
+    /// Directories whose rename was given up.
+    unmoved_directories: Vec<Gfid>,
     /// New directories whose name on the survivor is still taken by a directory that will be
     /// renamed. Their contents must not be copied into that directory and move with it.
     postponed_directories: Vec<(Gfid, Bytes, Gfid)>,
@@ -127,6 +129,7 @@ impl<'a> Merger<'a> {
             differing: HashSet::new(),
             conflict_directories: HashSet::new(),
             pending_moves: Vec::new(),
+            unmoved_directories: Vec::new(),
             postponed_directories: Vec::new(),
             blocked_files: Vec::new(),
             report: MergeStats::default(),

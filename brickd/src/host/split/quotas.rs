@@ -1,5 +1,6 @@
-//! Keeps quotas in force across a split-brain merge.
+//! Keeps quotas in force across a split-brain merge, and keeps claims from deleting merged files.
 
+use brickd_pool::admin::CLAIM_XATTR;
 use brickd_pool::registry::apply;
 use brickd_repair::split::merge::Merger;
 use mortar_common::Gfid;
@@ -7,7 +8,7 @@ use mortar_proto::registry::change_quotas::What;
 use mortar_proto::registry::{
     ChangeQuotas, Command, Quota, QuotaState, RescanQuotas, SwapQuota, View, Volume, command,
 };
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::{BrickHost, MergeFailure};
 
@@ -44,9 +45,10 @@ fn move_quota(view: &View, volume: &str, old: &Quota, root: Gfid) -> Result<comm
 
 impl BrickHost {
     /// Moves each quota whose directory was merged into another directory of the surviving replica.
+    /// Makes a directory outlive its claim if the merge has left foreign files in it.
     ///
-    /// Must succeed before the merge ends: the heal then removes the old directory.
-    pub(super) fn move_quotas_to_successors(
+    /// Must succeed before the merge ends: the heal then erases the fenced side, and deletions resume.
+    pub(super) fn adjust_quotas(
         &self,
         volume: &str,
         merger: &Merger<'_>,
@@ -54,6 +56,16 @@ impl BrickHost {
         let view = self.registry.view();
         let quotas = view.volumes.get(volume).and_then(Volume::enabled_quotas);
         let quotas = quotas.into_iter().flat_map(|it| it.projects.values());
+        for claim in quotas.clone().filter(|it| it.is_provisioned) {
+            if merger.holds_foreign_files(claim.root())? {
+                merger.remove_mark(claim.root(), &CLAIM_XATTR)?;
+                info!(
+                    volume,
+                    path = claim.path,
+                    "a merged directory will be kept when its claim is deleted"
+                );
+            }
+        }
         for old in quotas.filter(|it| it.state() != QuotaState::QuotaDeleting) {
             match merger
                 .successor_of(old.root())

@@ -9,9 +9,11 @@ use mortar_common::{BrickId, FsError, VolumeId};
 use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::registry::{Limit, Quota};
 
+use super::merges::diverge;
 use super::scenarios;
 use crate::os::in_the_past;
 use crate::os::network::address_of;
+use crate::os::scheduler::sleep;
 use crate::plan::{PEERS, Part};
 use crate::pool::{KEY_DIR, eventually};
 use crate::random::Random;
@@ -23,6 +25,7 @@ scenarios! {
         parts: &[Part::Quota],
         reaches: &[Site::ClaimDirectory],
     }
+    deleting_a_claim_keeps_the_foreign_files_of_a_merge { peers: 2 }
     a_brick_that_an_interrupted_command_has_left_is_reused { reaches: &[Site::UnusedBrick] }
 }
 
@@ -68,6 +71,51 @@ fn deleting_a_claim_removes_only_its_directory(world: &World, _: &mut Random) {
         other => Err(other.map(drop)),
     });
     assert_eq!(app.load("/kept/dir/file").unwrap(), b"data");
+}
+
+/// Each side uses its own claims, and takes the directories of the other side's claims out of them.
+fn deleting_a_claim_keeps_the_foreign_files_of_a_merge(world: &World, _: &mut Random) {
+    let ([app, ..], mut claims) = (world.apps(), Vec::new());
+    for side in 0..2 {
+        for name in ["recreated", "renamed", "plain"] {
+            claims.extend(send_for_claim(
+                QuotaAction::QuotaProvision,
+                &format!("/top/{name}{side}"),
+                0,
+            ));
+        }
+        app.store(&format!("/top/renamed{side}/file"), b"renamed")
+            .unwrap();
+    }
+    diverge(world, |app, side| {
+        let other = 1 - side;
+        app.store(&format!("/top/recreated{side}/own"), b"own")
+            .unwrap();
+        app.store(&format!("/top/plain{side}/own"), b"deleted")
+            .unwrap();
+        let recreated = format!("/top/recreated{other}");
+        app.remove(&recreated)
+            .and_then(|()| app.mkdir(&recreated))
+            .unwrap();
+        app.store(&format!("{recreated}/new"), b"new").unwrap();
+        // The merge cannot replay the rename, because its target exists.
+        app.mkdir(&format!("/top/archive{side}")).unwrap();
+        app.rename(
+            &format!("/top/renamed{other}"),
+            &format!("/top/archive{other}"),
+        )
+        .unwrap();
+    });
+    sleep(Duration::from_secs(20));
+    for claim in claims {
+        send_for_claim(QuotaAction::QuotaDelete, "", claim.id);
+    }
+    sleep(Duration::from_secs(10));
+    assert_eq!(
+        world.contents("/top").unwrap(),
+        ["new", "new", "own", "own", "renamed", "renamed"]
+    );
+    world.pool.run("quota v disable");
 }
 
 fn a_brick_that_an_interrupted_command_has_left_is_reused(world: &World, _: &mut Random) {

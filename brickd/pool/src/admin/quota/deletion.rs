@@ -22,7 +22,7 @@ use crate::admin::{AdminService, Refusal};
 /// A deletion notices its cancellation within this many entries.
 const ENTRIES_PER_CHECK: usize = 32;
 /// Marks a directory that may be deleted with its claim.
-const CLAIM_XATTR: Bytes = Bytes::from_static(b"trusted.mortar-claim");
+pub const CLAIM_XATTR: Bytes = Bytes::from_static(b"trusted.mortar-claim");
 
 /// Only in a pool of two peers do both sides of a partition serve.
 fn can_split(view: &View) -> bool {

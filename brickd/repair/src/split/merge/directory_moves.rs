@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use mortar_common::{FsError, Gfid};
+use mortar_proto::Client;
 use mortar_proto::data::RenameMode;
+use mortar_proto::data::op::Op;
 
 use super::super::decide::SurvivorEntry;
 use super::super::survivor::Dentry;
@@ -203,9 +205,52 @@ impl Merger<'_> {
     /// their original names. If such a move is rejected, the directory stays in `/.split-brain`.
     fn restore_parked_directories(&mut self) -> Result<(), MergeError> {
         for it in std::mem::take(&mut self.pending_moves) {
+            self.unmoved_directories.push(it.gfid);
             if let Some(was) = it.original {
                 self.move_directory(&it.from, it.gfid, &was)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the merge has left files below the surviving replica's `directory` that the
+    /// fenced replica had elsewhere: in another directory of that name, or renamed away.
+    ///
+    /// # Errors
+    /// Fails if a request to the surviving replica fails.
+    pub fn holds_foreign_files(&self, directory: Gfid) -> Result<bool, MergeError> {
+        for &unmoved in &self.unmoved_directories {
+            if self.survivor_contains(directory, unmoved)?
+                || self.survivor_contains(unmoved, directory)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(self.merged_directories.contains_key(&directory))
+    }
+
+    /// Returns whether `directory` is `ancestor` or one of its descendants on the surviving replica.
+    fn survivor_contains(&self, ancestor: Gfid, directory: Gfid) -> Result<bool, FsError> {
+        let mut at = directory;
+        for _ in 0..DEPTH_MAX {
+            if at == ancestor || at == Gfid::ROOT || self.survivor.getattr(at)?.is_none() {
+                return Ok(at == ancestor);
+            }
+            let parent = self.survivor.call(Op::parent_of(at, 0))?.object()?;
+            at = parent.gfid.ok_or(FsError::Io)?;
+        }
+        Err(FsError::Loop)
+    }
+
+    /// Durably removes the xattr `name` from `directory` on the surviving replica.
+    ///
+    /// # Errors
+    /// Fails if a request to the surviving replica fails.
+    pub fn remove_mark(&self, directory: Gfid, name: &[u8]) -> Result<(), MergeError> {
+        let survivor = self.survivor.for_resolution();
+        if survivor.getattr(directory)?.is_some() {
+            survivor.remove_xattr(directory, name)?;
+            survivor.sync(directory)?;
         }
         Ok(())
     }

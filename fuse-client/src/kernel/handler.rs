@@ -275,6 +275,28 @@ impl Handler {
             .push(Invalidation::Range { node, range, then });
     }
 
+    /// Makes the kernel copy `range` of `node` itself. It does not revalidate its pages for that, so
+    /// outdated ones are dropped first.
+    fn refuse_copy(
+        &self,
+        caller: Caller,
+        node: NodeId,
+        range: PageRange,
+        response: impl Responder,
+    ) {
+        let refusal = Reply::Error(FsError::NotSupported);
+        match self.fs.are_pages_outdated(caller, node) {
+            Ok(true) => {
+                let then = Box::new(move || response.complete(refusal));
+                self.fs
+                    .invalidations()
+                    .push(Invalidation::Range { node, range, then });
+            }
+            Ok(false) => response.complete(refusal),
+            Err(error) => response.complete(Reply::Error(error)),
+        }
+    }
+
     /// Serves an LSEEK request (SEEK_DATA, SEEK_HOLE); `seek` is `(handle, offset, whence)`. If the
     /// file may have dirty mmap pages, they are first written back by invalidating the page cache
     /// from `offset` on, and the reply is deferred until then.
@@ -444,7 +466,12 @@ impl Handler {
             } => {
                 let (from, target) = ((handle, offset), (dest, to_handle, to_offset));
                 let outcome = self.fs.copy_range(caller, from, target, len);
-                self.finish_range_change(dest, outcome, Reply::Written, response);
+                match outcome.as_ref().and_then(|it| it.result.as_ref()) {
+                    Err(FsError::NotSupported | FsError::CrossDevice) => {
+                        self.refuse_copy(caller, node, PageRange { offset, len }, response)
+                    }
+                    _ => self.finish_range_change(dest, outcome, Reply::Written, response),
+                }
             }
             Operation::Seek {
                 handle,

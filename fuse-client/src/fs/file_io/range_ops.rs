@@ -6,7 +6,7 @@ use mortar_proto::data::{Caller, CopyRange, Fallocate, Seek, Whence, op, result}
 use super::handles::File;
 use crate::cache::{NodeId, WriteOrigin};
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
-use crate::fs::{Fs, FsResult, is_unprivileged, object_of};
+use crate::fs::{Fs, FsResult, is_unprivileged, object_of, target_object};
 use mortar_client::session::Idempotency;
 
 /// Maximum bytes copied in one request, which bounds the duration of one change. Callers repeat the
@@ -121,6 +121,20 @@ impl Fs {
             Some(result::Ok::Offset(found)) => i64::try_from(found).map_err(|_| FsError::Overflow),
             _ => Err(FsError::Io),
         }
+    }
+
+    /// Returns whether another mount has changed `node` since the kernel cached its pages.
+    pub fn are_pages_outdated(&self, caller: Caller, node: NodeId) -> FsResult<bool> {
+        let gfid = self.inodes.gfid(node)?;
+        let attrs = match self.cached_attrs(node, gfid) {
+            Some((attrs, _)) => attrs,
+            None => {
+                let (result, _, sent_at) = self.read_op(caller, op::Op::getattr(gfid))?;
+                let attrs = self.inodes.update_attrs(target_object(&result)?, sent_at);
+                attrs.ok_or(FsError::Io)?
+            }
+        };
+        Ok(self.has_stale_pages(gfid, &attrs))
     }
 
     /// Copies up to 64 MiB server-side from `from` (handle, offset) to `to` (node, handle, offset).

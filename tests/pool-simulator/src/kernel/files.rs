@@ -140,26 +140,49 @@ impl File {
             if !self.app.read_delay.is_zero() {
                 crate::os::scheduler::sleep(self.app.read_delay);
             }
-            let mut data = Vec::new();
-            while (data.len() as u64) < inode.size()
-                && (data.len() as u64).is_multiple_of(PAGE_BYTES)
-            {
-                let at = data.len() as u64;
-                let state = inode.state();
-                let (page, size) = (
-                    state.pages.get(&(at / PAGE_BYTES)).cloned(),
-                    state.attrs.size,
-                );
-                drop(state);
-                match page {
-                    Some(page) => {
-                        data.extend(&page[..size.saturating_sub(at).min(PAGE_BYTES) as usize])
-                    }
-                    None => self.read_ahead(inode, at / PAGE_BYTES)?,
-                }
-            }
-            Ok(data)
+            self.read_pages(inode)
         })
+    }
+
+    fn read_pages(&self, inode: &Inode) -> Result<Vec<u8>, FsError> {
+        let mut data = Vec::new();
+        while (data.len() as u64) < inode.size() && (data.len() as u64).is_multiple_of(PAGE_BYTES) {
+            let at = data.len() as u64;
+            let state = inode.state();
+            let (page, size) = (
+                state.pages.get(&(at / PAGE_BYTES)).cloned(),
+                state.attrs.size,
+            );
+            drop(state);
+            match page {
+                Some(page) => {
+                    data.extend(&page[..size.saturating_sub(at).min(PAGE_BYTES) as usize])
+                }
+                None => self.read_ahead(inode, at / PAGE_BYTES)?,
+            }
+        }
+        Ok(data)
+    }
+
+    /// Calls copy_file_range(2) for the whole file. `to_offset` must be within a page, so that the client
+    /// refuses. The kernel then copies its cached pages.
+    pub fn copy_unaligned(&self, to: &File, to_offset: u64) -> Result<(), Failed> {
+        let target = to.syscall("copy target", |inode| Ok(inode.node))?;
+        let data = self.syscall("copy_file_range", |inode| {
+            let op = Operation::CopyRange {
+                handle: self.handle,
+                offset: 0,
+                to: target,
+                to_handle: to.handle,
+                to_offset,
+                len: inode.size(),
+            };
+            match self.app.request(inode.node, op).unwrap_err() {
+                FsError::NotSupported => self.read_pages(inode),
+                error => Err(error),
+            }
+        })?;
+        to.write(to_offset, &data)
     }
 
     /// Calls pwrite(2). With `O_APPEND`, it ignores `offset`.

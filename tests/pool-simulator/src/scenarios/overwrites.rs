@@ -12,6 +12,8 @@ scenarios! {
     an_overwrite_that_keeps_the_mtime_is_read {}
     an_overwrite_that_keeps_the_mtime_is_read as without_leases { mount_options: NO_LEASES }
     listings_do_not_keep_old_data_beyond_the_timeout { mount_options: "attribute-timeout=1" }
+    a_copy_through_the_page_cache_is_current {}
+    a_copy_through_the_page_cache_is_current as without_leases { mount_options: NO_LEASES }
     a_truncation_is_not_undone_by_an_earlier_refresh {}
 }
 
@@ -53,6 +55,22 @@ fn listings_do_not_keep_old_data_beyond_the_timeout(world: &World, _: &mut Rando
         reader.app.list("/top").unwrap();
     }
     assert_eq!(reader.read().unwrap(), b"new");
+}
+
+fn a_copy_through_the_page_cache_is_current(world: &World, _: &mut Random) {
+    let [reader, writer] = open_on_two_mounts(world);
+    let copy = reader
+        .app
+        .open("/top/copy", libc::O_CREAT | libc::O_RDWR)
+        .unwrap();
+    // The reader's lease is recalled, or has run out.
+    for (data, idle_secs) in [(b"new", 0), (b"end", 5)] {
+        sleep(Duration::from_secs(idle_secs));
+        writer.write(0, data).unwrap();
+        reader.copy_unaligned(&copy, 1).unwrap();
+        assert_eq!(&copy.read().unwrap()[1..], data);
+        assert_eq!(reader.read().unwrap(), data);
+    }
 }
 
 fn a_truncation_is_not_undone_by_an_earlier_refresh(world: &World, _: &mut Random) {

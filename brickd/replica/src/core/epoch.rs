@@ -136,7 +136,12 @@ impl Core {
         let known = self.last_number.max(last_number);
         self.last_number = known + TAKEOVER_GAP;
         if self.epoch.number < RANGED_EPOCHS {
-            self.last_number = self.last_number.max(self.epoch.number << RANGE_BITS);
+            // Both sides of a split-brain can have an epoch of this number. Clients take equal change
+            // numbers for equal content, so each side starts at a random point in the first half.
+            let offset = self.epoch.id % (1 << (RANGE_BITS - 1));
+            self.last_number = self
+                .last_number
+                .max(self.epoch.number << RANGE_BITS | offset);
         }
         self.received.clear();
         if let Some(number) = tail {

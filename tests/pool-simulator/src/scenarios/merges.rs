@@ -32,6 +32,10 @@ scenarios! {
     a_lock_from_the_other_side_is_lost as in_two_sets { peers: 2, sets: 2 }
     a_lock_from_before_the_partition_is_kept { peers: 2 }
     a_lock_that_an_idle_mount_released_on_the_other_side_is_free { peers: 2, sets: 2, mount_options: NO_LEASES, seeds: 2 }
+    no_mount_keeps_the_pages_of_the_discarded_side {
+        peers: 2,
+        parts: &[Part::VolumeOption("cluster.split-unit volume")],
+    }
     the_chosen_side_replaces_the_other {
         peers: 2,
         parts: &[Part::VolumeOption("cluster.split-unit volume")],
@@ -102,6 +106,37 @@ fn the_chosen_side_replaces_the_other(world: &World, random: &mut Random) {
     world.pool.wait_healed();
     for app in world.apps() {
         assert_eq!(app.list("/top").unwrap(), [chosen.host.0.to_string()]);
+    }
+}
+
+/// After a restart, both sides are in epochs of the same number. The first side's changes overtake those of
+/// the second, so that some file has the same position in both.
+fn no_mount_keeps_the_pages_of_the_discarded_side(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let paths = Vec::from_iter((0..24).map(|it| format!("/top/{it}")));
+    paths.iter().for_each(|it| app.store(it, b"-").unwrap());
+    let mtime = app.stat("/top").unwrap().mtime;
+    diverge(world, |app, side| {
+        app.commit("standalone");
+        pool.while_stopped(&[PEERS[side]], || ());
+        let files = Vec::from_iter(paths.iter().map(|it| app.open(it, libc::O_WRONLY).unwrap()));
+        let write =
+            |file: &File, times| (0..times).for_each(|_| file.write(0, &[side as u8]).unwrap());
+        write(&files[0], 12 * side);
+        files.iter().for_each(|it| write(it, 2 - side));
+        files
+            .into_iter()
+            .for_each(|it| it.set_mtime(mtime).unwrap());
+        paths.iter().for_each(|it| drop(app.load(it).unwrap()));
+    });
+    pool.wait_for_text(PEERS[0], "volume status v", "split-brain");
+    pool.run(&format!(
+        "heal v split-brain source-brick {}",
+        pool.bricks()[0]
+    ));
+    sleep(REUNION);
+    for path in &paths {
+        assert_eq!(world.apps()[1].load(path).unwrap(), [0], "{path}");
     }
 }
 

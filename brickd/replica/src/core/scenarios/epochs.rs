@@ -30,14 +30,18 @@ fn taken_over(bricks: u64, number: u64, received: &[u64]) -> Harness {
 #[test]
 fn change_numbers_are_not_reused_after_a_takeover() {
     const RANGED: u64 = 1 << 23;
-    for (number, last) in [
+    for (number, first) in [
         (1, 2 << 40),
         (RANGED - 2, (RANGED - 1) << 40),
         (RANGED - 1, 8 + TAKEOVER_GAP),
     ] {
         let mut b = taken_over(2, number, &[8]);
         b.core.on_recovered(8, b.now);
-        assert_eq!(b.core.last_number(), last, "after epoch {number}");
+        let last = b.core.last_number();
+        assert!(
+            (first..first + (1 << 39)).contains(&last),
+            "{last} after epoch {number}"
+        );
         // A duplicate event is ignored.
         assert_eq!(b.core.on_recovered(9, b.now), []);
         assert_eq!(b.core.last_number(), last);

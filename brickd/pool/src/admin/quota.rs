@@ -162,7 +162,16 @@ impl AdminService {
             Resource::Objects => quota.objects = limit,
         };
         if limit.is_none() {
-            let old = self.existing_quota(volume, path).await?;
+            // Another quota's directory may have been renamed to the path of a missing one.
+            let missing = enabled(volume)?.projects.values().find(|it| {
+                it.path == path
+                    && it.state() == QuotaState::QuotaMissing
+                    && it.limit(resource).is_some()
+            });
+            let old = match missing {
+                Some(missing) => missing.clone(),
+                None => self.existing_quota(volume, path).await?,
+            };
             old.limit(resource).ok_or_else(|| {
                 Refusal(format!(
                     "{path} has no limit on {}: see 'list' and 'list-objects'",

@@ -10,7 +10,7 @@ use mortar_proto::control::{QuotaAction, VolumeQuotaRequest};
 use mortar_proto::registry::{Limit, Quota};
 
 use super::merges::diverge;
-use super::scenarios;
+use super::{assert_fails, scenarios};
 use crate::os::in_the_past;
 use crate::os::network::address_of;
 use crate::os::scheduler::sleep;
@@ -26,6 +26,7 @@ scenarios! {
         reaches: &[Site::ClaimDirectory],
     }
     deleting_a_claim_keeps_the_foreign_files_of_a_merge { peers: 2 }
+    removing_a_missing_quota_keeps_the_one_that_took_its_path {}
     a_brick_that_an_interrupted_command_has_left_is_reused { reaches: &[Site::UnusedBrick] }
 }
 
@@ -116,6 +117,22 @@ fn deleting_a_claim_keeps_the_foreign_files_of_a_merge(world: &World, _: &mut Ra
         ["new", "new", "own", "own", "renamed", "renamed"]
     );
     world.pool.run("quota v disable");
+}
+
+fn removing_a_missing_quota_keeps_the_one_that_took_its_path(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    pool.run("quota v enable");
+    for path in ["/live", "/next"] {
+        app.mkdir(path).unwrap();
+        pool.run(&format!("quota v limit-usage {path} 1MB"));
+    }
+    app.rename("/next", "/live").unwrap();
+    assert!(pool.run("quota v list").contains("missing"));
+    pool.run("quota v remove /live");
+    let file = app
+        .open("/live/file", libc::O_CREAT | libc::O_WRONLY)
+        .unwrap();
+    assert_fails(file.truncate(2 << 20), FsError::Quota);
 }
 
 fn a_brick_that_an_interrupted_command_has_left_is_reused(world: &World, _: &mut Random) {

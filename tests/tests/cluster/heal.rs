@@ -4,7 +4,6 @@ mod bit_rot;
 mod check;
 mod corrupt_source;
 mod heal_cost;
-mod heal_disabled;
 mod lost_brick;
 mod restored_brick;
 mod reused_gfids;

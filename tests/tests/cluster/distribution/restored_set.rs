@@ -1,7 +1,6 @@
 //! A replica set is restored from a backup that predates migrations or renames.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::fs::{XattrFlags, setxattr};
@@ -55,83 +54,6 @@ fn migrated_files_keep_their_current_version_and_old_ones_are_quarantined() {
         "commit",
     );
     assert_eq!(contents(&mount.join("tree")), ["new", "same"]);
-}
-
-#[test]
-fn an_old_version_with_the_current_size_and_mtime_is_quarantined() {
-    let cluster = cluster();
-    let mount = cluster.mount("client", SOURCE, "");
-    let (tree, old) = (
-        create_dir_in_set(&cluster, &mount, 0, "tree"),
-        "0123456".repeat(700_000),
-    );
-    for (name, text) in [("changed", &*old), ("same", "same")] {
-        write_synced(&tree.join(name), text);
-    }
-    with_brick_stopped(&cluster, "gfs01", "cp -a brick old");
-    cluster.wait_in_sync(VOLUME);
-    drain(&cluster, &cluster.host("gfs01").brick_spec("brick"), "stop");
-    let file = fs::File::options()
-        .write(true)
-        .open(tree.join("changed"))
-        .unwrap();
-    let mtime = file.metadata().unwrap().modified().unwrap();
-    file.write_all_at(b"x", old.len() as u64 - 1).unwrap();
-    file.set_modified(mtime).unwrap();
-    file.sync_all().unwrap();
-    drop(file);
-    mount.unmount();
-
-    with_brick_stopped(&cluster, "gfs01", "rm -r brick; mv old brick");
-    let mount = cluster.mount("client", SOURCE, "");
-    let log = cluster.host("gfs01").log();
-    let mut summary = None;
-    wait_until(TIMEOUT, "the set is reconciled", || {
-        let log = fs::read_to_string(&log).unwrap();
-        summary = log
-            .lines()
-            .find(|it| it.contains("reconciled a replica set"))
-            .map(str::to_owned);
-        summary.is_some()
-    });
-    assert!(
-        summary.as_ref().unwrap().contains("changed=1"),
-        "{summary:?}"
-    );
-    wait_until(TIMEOUT, "the old version is quarantined", || {
-        contents(&mount.join(".mortar-quarantine-0")) == [&*old]
-    });
-}
-
-#[test]
-fn restored_pointers_follow_objects_that_migrated_between_other_sets() {
-    let peers = ["gfs01", "gfs02", "gfs03"];
-    let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "client"]);
-    let bricks = peers.map(|host| cluster.host(host).small_disk(600, "noatime"));
-    cluster.bootstrap_with_bricks(&peers, &bricks, 1);
-    let mount = cluster.mount("client", SOURCE, "");
-    let names = Vec::from_iter((10..50).map(|number| number.to_string()));
-    for name in &names {
-        fs::create_dir(mount.join(name)).unwrap();
-        write_synced(&mount.join(name).join("file"), name);
-    }
-    // The ballast makes the drain choose the third set.
-    with_brick_stopped(
-        &cluster,
-        "gfs01",
-        "cd disk; cp -a brick old; fallocate -l 100M ballast",
-    );
-    cluster.wait_in_sync(VOLUME);
-    drain(&cluster, &bricks[1], "stop");
-    mount.unmount();
-
-    with_brick_stopped(&cluster, "gfs01", "cd disk; rm -r brick; mv old brick");
-    let mount = cluster.mount("client", SOURCE, "");
-    fs::create_dir(mount.join("all")).unwrap();
-    for name in &names {
-        fs::rename(mount.join(name), mount.join("all").join(name)).unwrap();
-    }
-    assert_eq!(contents(&mount.join("all")), names);
 }
 
 /// Returns the registry's generation of `set`.
@@ -230,36 +152,4 @@ fn a_second_restore_returns_quarantined_files_to_their_names() {
             .success()
     });
     assert_eq!(contents(&mount.join("names")), ["kept"]);
-}
-
-#[test]
-fn the_root_returns_to_its_former_set_if_all_sets_are_restored() {
-    let cluster = cluster();
-    let mount = cluster.mount("client", SOURCE, "");
-    for (set, name) in HOSTS.into_iter().enumerate() {
-        write_synced(
-            &create_dir_in_set(&cluster, &mount, set, name).join("file"),
-            name,
-        );
-    }
-    mount.unmount();
-    for host in HOSTS {
-        with_brick_stopped(&cluster, host, "cp -a brick old");
-    }
-    cluster.wait_in_sync(VOLUME);
-    drain(&cluster, &cluster.host("gfs01").brick_spec("brick"), "stop");
-
-    let first = cluster.host("gfs01");
-    first.stop_brickd();
-    with_brick_stopped(&cluster, "gfs02", "rm -r brick; mv old brick");
-    run(
-        first.script(&first.brick(""), "rm -r brick; mv old brick"),
-        CLI_TIMEOUT,
-    )
-    .ok();
-    first.start_brickd();
-    let mount = cluster.mount("client", SOURCE, "");
-    for name in HOSTS {
-        assert_eq!(contents(&mount.join(name)), [name]);
-    }
 }

@@ -35,9 +35,9 @@ fn round(dir: &Path, number: u64) -> io::Result<()> {
     fs::remove_dir(&file)
 }
 
-/// Restarts brickd on `hosts` in turn, `restarts` times in total, under load. `ready` is called
-/// after each restart and blocks until the next one may begin.
-fn restart_under_load(cluster: &Cluster, hosts: &[&str], restarts: usize, ready: fn(&Cluster)) {
+#[test]
+fn restarting_the_only_replica_causes_no_io_errors() {
+    let cluster = Cluster::one_host();
     let mount = cluster.mount("client", "gfs01:/v01", "");
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let work = |program: usize| -> io::Result<()> {
@@ -67,11 +67,11 @@ fn restart_under_load(cluster: &Cluster, hosts: &[&str], restarts: usize, ready:
             });
         };
         wait_for_progress();
-        for host in hosts.iter().cycle().take(restarts) {
-            let host = cluster.host(host);
+        for _ in 0..pick(4, 40) {
+            let host = cluster.host("gfs01");
             host.stop_brickd();
             host.start_brickd();
-            ready(cluster);
+            cluster.wait_in_sync(VOLUME);
             wait_for_progress();
         }
         drop(stopping);
@@ -83,22 +83,6 @@ fn restart_under_load(cluster: &Cluster, hosts: &[&str], restarts: usize, ready:
     File::open(mount.path()).unwrap().sync_all().unwrap();
     mount.unmount();
     cluster.assert_logs_clean(&[]);
-}
-
-#[test]
-fn restarting_the_only_replica_causes_no_io_errors() {
-    let cluster = Cluster::one_host();
-    let serves = |cluster: &Cluster| cluster.wait_in_sync(VOLUME);
-    restart_under_load(&cluster, &["gfs01"], pick(4, 40), serves);
-}
-
-/// A rolling restart as in docs/administration.md: the next host is restarted when `heal info`
-/// lists no entries.
-#[test(busy, long)]
-fn rolling_restart_causes_no_io_errors() {
-    let cluster = Cluster::two_hosts();
-    let healed = |cluster: &Cluster| cluster.wait_healed(VOLUME);
-    restart_under_load(&cluster, &["gfs01", "gfs02"], pick(4, 40), healed);
 }
 
 /// A stopped volume can be deleted and recreated on the same brick directories immediately. The

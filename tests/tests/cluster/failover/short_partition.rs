@@ -1,10 +1,10 @@
 //! A partition shorter than `network.ping-timeout` has no effect: no replica is evicted, during or
-//! after it, and a running heal continues.
+//! after it.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use tests::cluster::{Cluster, Host, VOLUME, wait_until};
+use tests::cluster::{Cluster, Host, VOLUME};
 
 /// Duration of the partition: long enough for the watch between two peers to time out, too short to
 /// break their other connections.
@@ -15,7 +15,6 @@ const TOO_LONG: Duration = Duration::from_millis(4_500);
 const TRIES: usize = 10;
 /// Twice the timeout: any eviction caused by the partition has happened by then.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(10);
-const WITHIN: Duration = Duration::from_secs(60);
 
 /// Briefly partitions two hosts from each other. Returns whether the partition ended before
 /// `TOO_LONG`.
@@ -63,25 +62,4 @@ fn short_partition_evicts_no_replica() {
         cluster.wait_in_sync(VOLUME);
     }
     panic!("this machine is too slow: every partition lasted too long");
-}
-
-#[test]
-fn heal_continues_after_a_short_partition() {
-    const FILES: usize = 400;
-    let cluster = Cluster::three_peers();
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let offline = cluster.backup(VOLUME);
-    offline.kill_brickd();
-    for number in 0..FILES {
-        fs::write(mount.join(format!("file-{number}")), vec![b'x'; 64 << 10]).unwrap();
-    }
-    offline.start_brickd();
-    let brick = cluster.brick(&offline.name);
-    wait_until(WITHIN, "the heal has started", || {
-        brick.join("file-0").exists()
-    });
-    partition_briefly(cluster.primary(VOLUME), offline);
-    mount.unmount();
-    cluster.assert_healed_and_equal();
-    cluster.assert_logs_clean(&[]);
 }

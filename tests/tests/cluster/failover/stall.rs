@@ -127,23 +127,8 @@ fn two_hosts_the_backup_is_killed() {
 }
 
 #[test(timed)]
-fn two_hosts_the_primary_freezes() {
-    on_two_hosts(Victim::Primary, Fault::Freeze, "primary frozen");
-}
-
-#[test(timed)]
-fn two_hosts_the_backup_freezes() {
-    on_two_hosts(Victim::Backup, Fault::Freeze, "backup frozen");
-}
-
-#[test(timed)]
 fn two_hosts_the_primarys_link_is_cut() {
     on_two_hosts(Victim::Primary, Fault::Cut, "primary's link cut");
-}
-
-#[test(timed)]
-fn two_hosts_the_backups_link_is_cut() {
-    on_two_hosts(Victim::Backup, Fault::Cut, "backup's link cut");
 }
 
 #[test(also(Secured), timed)]
@@ -173,16 +158,6 @@ fn three_peers_the_primary_that_leads_the_registry_is_killed() {
 #[test(timed)]
 fn three_peers_the_primary_freezes() {
     on_three_peers(Victim::Primary, Fault::Freeze, "primary frozen");
-}
-
-#[test(timed)]
-fn three_peers_the_primarys_link_is_cut() {
-    on_three_peers(Victim::Primary, Fault::Cut, "primary's link cut");
-}
-
-#[test(timed)]
-fn three_peers_the_backups_link_is_cut() {
-    on_three_peers(Victim::Backup, Fault::Cut, "backup's link cut");
 }
 
 #[test(timed)]

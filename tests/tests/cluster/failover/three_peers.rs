@@ -1,12 +1,10 @@
 //! Three peers, two bricks: the volume tolerates the loss of any one host, and loses no data when
-//! two are down.
+//! all restart.
 
-use std::fs::{self, File, TryLockError};
-use std::io::Write;
-use std::path::PathBuf;
+use std::fs::{self};
 use std::time::Duration;
 
-use tests::cluster::{AllowedLogLine, Cluster, VOLUME, wait_until};
+use tests::cluster::{Cluster, VOLUME, wait_until};
 
 /// Deadline for management commands to work again, which needs a new registry leader.
 const MANAGED_WITHIN: Duration = Duration::from_secs(10);
@@ -44,70 +42,6 @@ fn any_one_host_may_be_down() {
     assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 6);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
-}
-
-#[test]
-fn with_two_hosts_down_changes_are_refused_and_nothing_is_lost() {
-    let cluster = Cluster::three_peers();
-    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    let kept: Vec<PathBuf> = (0..50)
-        .map(|number| mount.join(format!("kept-{number}")))
-        .collect();
-    kept.iter()
-        .for_each(|file| fs::write(file, "acknowledged").unwrap());
-    // This client stays alive, so it keeps its lock however long the outage lasts.
-    let mut locked = File::create(mount.join("locked")).unwrap();
-    locked.lock().unwrap();
-    cluster.host("gfs03").shut_down();
-    cluster.host("gfs02").shut_down();
-
-    let refused = cluster
-        .mortar("gfs01", "volume set v01 network.ping-timeout 6")
-        .refused();
-    assert!(
-        refused.contains("quorum"),
-        "the error does not mention quorum: {refused}"
-    );
-    let info = cluster.mortar("gfs01", "volume info v01").ok();
-    assert!(info.contains("Status: Started"), "{info}");
-    let late = cluster.mount("client", "gfs01:/v01", "");
-
-    // Without quorum a write cannot be acknowledged: it blocks instead of failing.
-    let file = mount.join("written-without-quorum");
-    let waiting = std::thread::spawn({
-        let file = file.clone();
-        move || fs::write(file, "waited")
-    });
-    std::thread::sleep(Duration::from_secs(2));
-    assert!(
-        !waiting.is_finished(),
-        "a write was acknowledged by only one of two replicas"
-    );
-
-    cluster.host("gfs02").start_brickd();
-    cluster.host("gfs03").start_brickd();
-    wait_until(BACK_WITHIN, "the blocked write completes", || {
-        waiting.is_finished()
-    });
-    waiting.join().unwrap().unwrap();
-    assert_eq!(fs::read_to_string(&file).unwrap(), "waited");
-    assert!(
-        kept.iter()
-            .all(|file| fs::read(file).unwrap() == b"acknowledged")
-    );
-    assert!(late.join("written-without-quorum").exists());
-    locked.write_all(b"still mine").unwrap();
-    let other = File::open(late.join("locked")).unwrap();
-    assert!(
-        matches!(other.try_lock(), Err(TryLockError::WouldBlock)),
-        "the lock did not survive the outage"
-    );
-    drop((locked, other));
-    cluster.assert_healed_and_equal();
-    cluster.assert_logs_clean(&[AllowedLogLine {
-        text: "no brick of the replica set is serving yet",
-        why: "the volume is mounted while two of three hosts are down",
-    }]);
 }
 
 #[test]

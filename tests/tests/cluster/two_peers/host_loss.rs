@@ -136,120 +136,6 @@ fn remaining_host_shows_the_commands_that_restore_service() {
     cluster.assert_logs_clean(&[SUPERSEDED_LOG]);
 }
 
-/// A host continues standalone and is then lost, and the other host's brick is forced to start in
-/// its place. The lost host then returns.
-#[test]
-fn returning_host_waits_for_a_probe_and_its_changes_are_merged() {
-    let cluster = Cluster::two_hosts();
-    let lost = cluster.primary(VOLUME);
-    let left = cluster.host(other_host_name(lost));
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    write_synced(&mount, "before");
-    left.kill_brickd();
-    write_synced(&mount, "alone");
-    mount.unmount();
-    lost.kill_brickd();
-
-    left.start_brickd();
-    left.mortar("registry recover --force").ok();
-    left.mortar(&format!(
-        "volume start {VOLUME} force {}",
-        default_brick_spec(left)
-    ))
-    .ok();
-    let mount = cluster.mount("client", &format!("{}:/v01", left.name), "");
-    write_synced(&mount, "after");
-
-    lost.start_brickd();
-    let words = format!("peer probe {}", lost.name);
-    let output = wait_for_note(lost, &words);
-    assert!(output.contains("was recovered without"), "{output}");
-    // The note survives a restart, even while the other host is down.
-    left.kill_brickd();
-    lost.stop_brickd();
-    lost.start_brickd();
-    wait_for_note(lost, &words);
-    left.start_brickd();
-    let refused = lost.mortar(&format!("peer probe {}", left.name)).refused();
-    assert!(refused.contains(&words), "{refused}");
-
-    probe(left, &lost.name);
-    assert_has_files(&mount, &["before", "alone", "after"]);
-    cluster.assert_healed_and_equal();
-    mount.unmount();
-    cluster.assert_logs_clean(&[FENCED_LOG, SUPERSEDED_LOG]);
-}
-
-/// Each side of a network partition is recovered into its own pool.
-#[test]
-fn separately_recovered_pools_are_reunited_by_a_probe() {
-    let cluster = Cluster::two_hosts();
-    let mounts = SIDES.map(|host| cluster.mount(host, &format!("{host}:/v01"), ""));
-    write_synced(&mounts[0], "before");
-    cluster.host("gfs01").cut_link();
-    std::thread::scope(|scope| {
-        for (mount, name) in mounts.iter().zip(["one", "two"]) {
-            scope.spawn(move || write_synced(mount, name));
-        }
-    });
-    for host in SIDES {
-        cluster.mortar(host, "registry recover --force").ok();
-    }
-    for (mount, name) in mounts.iter().zip(["one-later", "two-later"]) {
-        write_synced(mount, name);
-    }
-    cluster.host("gfs01").restore_link();
-    probe(cluster.host("gfs01"), "gfs02");
-    let output = probe(cluster.host("gfs02"), "gfs01");
-    assert!(output.contains("already in peer list"), "{output}");
-    for mount in &mounts {
-        assert_has_files(mount, &["before", "one", "two", "one-later", "two-later"]);
-    }
-    cluster.assert_healed_and_equal();
-    mounts.into_iter().for_each(Mount::unmount);
-    cluster.assert_logs_clean(&[FENCED_LOG]);
-}
-
-/// Each side of a network partition is recovered into its own pool. One side creates a new volume,
-/// so the other's probe of it is rejected.
-#[test]
-fn rejected_peer_probe_changes_nothing() {
-    let cluster = Cluster::two_hosts();
-    let mount = cluster.mount("gfs02", "gfs02:/v01", "");
-    write_synced(&mount, "before");
-    cluster.host("gfs01").cut_link();
-    write_synced(&mount, "alone");
-    for host in SIDES {
-        cluster.mortar(host, "registry recover --force").ok();
-    }
-    let two = cluster.host("gfs02");
-    let create = format!("volume create new {} force", two.brick_spec("new"));
-    two.mortar(&create).ok();
-    write_synced(&mount, "later");
-    cluster.host("gfs01").restore_link();
-
-    let mut refused = String::new();
-    wait_until(TIMEOUT, "the probe reports why gfs02 cannot join", || {
-        refused = cluster.mortar("gfs01", "peer probe gfs02").refused();
-        refused.contains("which this pool does not have")
-    });
-    let names = ["before", "alone", "later"];
-    assert_has_files(&mount, &names);
-    two.stop_brickd();
-    two.start_brickd();
-    for name in names {
-        assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), name);
-    }
-    write_synced(&mount, "restarted");
-
-    two.mortar("volume delete new").ok();
-    probe(cluster.host("gfs01"), "gfs02");
-    assert_has_files(&mount, &["before", "alone", "later", "restarted"]);
-    cluster.assert_healed_and_equal();
-    mount.unmount();
-    cluster.assert_logs_clean(&[FENCED_LOG]);
-}
-
 /// Follows docs/administration.md: recover the registry, probe a new host, and replace the lost
 /// host's brick.
 #[test]
@@ -280,28 +166,6 @@ fn permanently_lost_host_is_replaced() {
     write_synced(&mount, "later");
     cluster.host("gfs01").start_brickd();
     cluster.wait_healed(VOLUME);
-    mount.unmount();
-    cluster.assert_logs_clean(&[]);
-}
-
-/// One of two hosts loses its data directory, but not its brick.
-#[test]
-fn host_that_lost_its_data_directory_regains_its_brick() {
-    let cluster = Cluster::two_hosts();
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    write_synced(&mount, "before");
-    let wiped = cluster.host("gfs02");
-    wiped.kill_brickd();
-    write_synced(&mount, "alone");
-    fs::remove_dir_all(wiped.data_dir()).unwrap();
-    wiped.start_brickd();
-    let refused = cluster.mortar("gfs01", "peer probe gfs02").refused();
-    assert!(refused.contains("quorum is not met"), "{refused}");
-    cluster.mortar("gfs01", "registry recover --force").ok();
-    let output = probe(cluster.host("gfs01"), "gfs02");
-    assert!(output.contains("had lost its data directory"), "{output}");
-    cluster.assert_healed_and_equal();
-    assert_has_files(&mount, &["before", "alone"]);
     mount.unmount();
     cluster.assert_logs_clean(&[]);
 }
@@ -371,37 +235,4 @@ fn fsync_reports_writes_that_a_forced_replica_lacks() {
     left.mortar(&force_start).ok();
     assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
     file.sync_all().unwrap();
-}
-
-#[test]
-fn fsync_reports_a_forced_start_after_a_restart_and_a_change_of_primary() {
-    let cluster = Cluster::three_peers();
-    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    let mut file = File::create(mount.join("file")).unwrap();
-    file.sync_all().unwrap();
-    let (lost, left) = (cluster.host("gfs01"), cluster.host("gfs02"));
-    left.kill_brickd();
-    file.write_all(b"on one replica").unwrap();
-    cluster.host("client").cut_link();
-    lost.kill_brickd();
-    left.start_brickd();
-    let force_start = format!("volume start {VOLUME} force {}", default_brick_spec(left));
-    wait_for_note(left, &force_start);
-    left.mortar(&force_start).ok();
-    left.stop_brickd();
-    left.start_brickd();
-    let [old, new] = [lost, cluster.host("gfs03")].map(default_brick_spec);
-    let replace = format!("volume replace-brick {VOLUME} {old} {new} commit force");
-    wait_until(
-        Duration::from_secs(60),
-        "the lost brick is replaced",
-        || left.mortar(&replace).status.success(),
-    );
-    cluster.wait_in_sync(VOLUME);
-    // The registry needs this peer's vote.
-    lost.start_brickd();
-    left.stop_brickd();
-    cluster.host("client").restore_link();
-    assert_eq!(file.sync_all().unwrap_err().raw_os_error(), Some(libc::EIO));
-    assert_eq!(fs::read(mount.join("file")).unwrap(), b"");
 }

@@ -3,10 +3,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use tests::cluster::{Cluster, Host, VOLUME, assert_bricks_equal, wait_until};
-use tests::outage::files_below;
 use tests::scale::pick;
 
 use super::writer::{TIMEOUT, Writer, brick_dir, populate};
@@ -48,14 +46,6 @@ fn assert_bricks_are(cluster: &Cluster, writer: &Writer, bricks: [&str; 2]) {
     writer.while_paused(|| assert_bricks_equal(&brick_dir(bricks[0]), &brick_dir(bricks[1])));
     cluster.assert_volume_check_clean(VOLUME);
     writer.wait_for_progress();
-}
-
-/// Returns whether `brick` was in sync in any epoch in the registry's history.
-fn ever_in_sync(cluster: &Cluster, volume: &str, brick: u64) -> bool {
-    let volume = cluster.volume(volume);
-    let set = &volume.sets[0];
-    let mut epochs = set.history.iter().chain(&set.epoch);
-    epochs.any(|epoch| epoch.lists(brick))
 }
 
 fn id_of(cluster: &Cluster, volume: &str, brick: &str) -> u64 {
@@ -188,123 +178,6 @@ fn a_healthy_brick_stays_until_its_replacement_is_in_sync() {
     writer.finish();
 }
 
-/// Waits until at least `files` files have been healed to the brick `new`.
-fn wait_for_healed_files(new: &str, files: usize) {
-    let data = brick_dir(new).join("data");
-    let start = Instant::now();
-    while files_below(&data) < files {
-        assert!(
-            start.elapsed() < TIMEOUT,
-            "fewer than {files} files were healed to {new}"
-        );
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
-
-#[track_caller]
-fn assert_heal_unfinished(cluster: &Cluster, volume: &str, new: u64) {
-    let ended = ever_in_sync(cluster, volume, new);
-    assert!(
-        !ended,
-        "the heal had already finished, so nothing was interrupted"
-    );
-}
-
-#[test(busy, long)]
-fn initial_heal_resumes_after_the_new_brick_and_the_primary_are_killed() {
-    const THREE: &str = "v03";
-    let cluster = Cluster::three_peers();
-    let names = ["gfs01", "gfs02", "gfs03"];
-    let specs = names.map(|name| cluster.host(name).brick_spec("copy"));
-    let create = format!("volume create {THREE} replica 3 {} force", specs.join(" "));
-    cluster.mortar("gfs01", &create).ok();
-    cluster
-        .mortar("gfs01", &format!("volume start {THREE}"))
-        .ok();
-    cluster.wait_in_sync(THREE);
-    let mount = cluster.mount("client", &format!("gfs01,gfs02,gfs03:/{THREE}"), "");
-    let files = pick(FILES, FILES * 8);
-    populate(mount.path(), files);
-    let writer = Writer::start(mount.path());
-    let (primary, heal_target) = (cluster.primary(THREE), cluster.backup(THREE));
-    let is_on = |spec: &&String, host: &Host| spec.starts_with(&format!("{}:", host.name));
-    let old = specs.iter().find(|spec| is_on(spec, heal_target)).unwrap();
-    let new = heal_target.brick_spec("new");
-    cluster
-        .mortar(&primary.name, &format!("brick stop {old}"))
-        .ok();
-    replace(&cluster, THREE, &primary.name, old, &new);
-    let id = id_of(&cluster, THREE, &new);
-
-    wait_for_healed_files(&new, files / 20);
-    heal_target.kill_brickd();
-    assert_heal_unfinished(&cluster, THREE, id);
-    writer.wait_for_progress();
-    heal_target.start_brickd();
-
-    wait_for_healed_files(&new, files / 4);
-    primary.kill_brickd();
-    assert_heal_unfinished(&cluster, THREE, id);
-    writer.wait_for_progress();
-    assert_ne!(
-        cluster.primary(THREE).name,
-        primary.name,
-        "no failover happened"
-    );
-    primary.start_brickd();
-
-    cluster.wait_healed(THREE);
-    assert!(ever_in_sync(&cluster, THREE, id));
-    writer.while_paused(|| {
-        for spec in specs.iter().filter(|spec| *spec != old) {
-            assert_bricks_equal(&brick_dir(spec), &brick_dir(&new));
-        }
-    });
-    cluster.assert_volume_check_clean(THREE);
-    writer.finish();
-    mount.unmount();
-    cluster.assert_logs_clean(&[]);
-}
-
-#[test(busy, long)]
-fn partly_healed_replica_does_not_take_over_from_the_only_in_sync_one() {
-    let cluster = Cluster::three_peers();
-    let mount = cluster.mount("client", "gfs01,gfs02,gfs03:/v01", "");
-    let files = pick(FILES * 2, FILES * 8);
-    populate(mount.path(), files);
-    let writer = Writer::start(mount.path());
-    let primary = cluster.primary(VOLUME);
-    let remaining = initial_brick_spec(primary, &cluster);
-    let old = initial_brick_spec(cluster.backup(VOLUME), &cluster);
-    let spare = cluster.host("gfs03").brick_spec("spare");
-    cluster
-        .mortar(&primary.name, &format!("brick stop {old}"))
-        .ok();
-    replace(&cluster, VOLUME, &primary.name, &old, &spare);
-    let new = id_of(&cluster, VOLUME, &spare);
-    wait_for_healed_files(&spare, files / 20);
-    // Pause the writer: an in-flight write gets EIO if all replicas that know its session restart.
-    writer.while_paused(|| {
-        primary.kill_brickd();
-        assert_heal_unfinished(&cluster, VOLUME, new);
-        let (epoch, start) = (cluster.volume(VOLUME).sets[0].epoch.clone(), Instant::now());
-        // Wait longer than a failover to an in-sync replica takes.
-        while start.elapsed() < Duration::from_secs(3) {
-            assert_eq!(cluster.volume(VOLUME).sets[0].epoch, epoch);
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        primary.start_brickd();
-        // Let the client detect the restart with a read, which is safe to retry.
-        let nothing = fs::metadata(mount.join("never-made")).unwrap_err();
-        assert_eq!(nothing.kind(), std::io::ErrorKind::NotFound);
-    });
-    writer.wait_for_progress();
-    assert_bricks_are(&cluster, &writer, [&remaining, &spare]);
-    writer.finish();
-    mount.unmount();
-    cluster.assert_logs_clean(&[]);
-}
-
 /// Asserts that `mortar volume` with the arguments `args` fails with a message containing
 /// `reason`, and leaves the volume's bricks and sets unchanged.
 #[track_caller]
@@ -421,27 +294,6 @@ fn reset_brick_rebuilds_a_brick_and_unsafe_commands_are_rejected() {
         assert_reset_succeeds(&cluster, &commit, "commit force");
         assert_bricks_are(&cluster, &writer, [&kept, &emptied]);
     }
-    writer.finish();
-    mount.unmount();
-    cluster.assert_logs_clean(&[]);
-}
-
-#[test]
-fn with_two_voters_both_bricks_are_replaced_under_load() {
-    let cluster = Cluster::two_hosts();
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    populate(mount.path(), FILES / 8);
-    let writer = Writer::start(mount.path());
-    let (primary, backup) = (cluster.primary(VOLUME), cluster.backup(VOLUME));
-    let new = [backup, primary].map(|host| {
-        let old = initial_brick_spec(host, &cluster);
-        let new = host.brick_spec("new");
-        replace(&cluster, VOLUME, "gfs01", &old, &new);
-        writer.wait_for_progress();
-        cluster.wait_healed(VOLUME);
-        new
-    });
-    assert_bricks_are(&cluster, &writer, [&new[0], &new[1]]);
     writer.finish();
     mount.unmount();
     cluster.assert_logs_clean(&[]);

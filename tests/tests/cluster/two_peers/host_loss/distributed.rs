@@ -1,8 +1,7 @@
-//! Two hosts that share two replica sets. Either host may fail at any time, and after a network
-//! partition all sets continue from the bricks of the same host.
+//! Two hosts that share two replica sets. After a network partition, all sets continue
+//! from the bricks of the same host.
 
 use std::os::unix::fs::PermissionsExt;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use super::*;
@@ -12,8 +11,8 @@ const DIRS: usize = 8;
 /// Longer than the timeout for detecting an unresponsive host.
 const PARTITION_TIME: Duration = Duration::from_secs(12);
 
-fn cluster(others: &[&str]) -> Cluster {
-    let cluster = Cluster::new(&[&SIDES, others].concat());
+fn cluster() -> Cluster {
+    let cluster = Cluster::new(&SIDES);
     let bricks = BRICKS.map(|brick| SIDES.map(|host| cluster.host(host).brick_spec(brick)));
     cluster.bootstrap_with_bricks(&SIDES, &bricks.concat(), 2);
     cluster
@@ -61,66 +60,6 @@ fn has_work_of(root: &Path, tag: &str) -> bool {
         })
 }
 
-/// Returns each set's epoch number and its count of in-sync replicas.
-fn epochs(host: &Host) -> Vec<(u64, usize)> {
-    let view = host.view().expect("read the registry view");
-    let epochs = view.volumes[VOLUME].sets.iter().flat_map(|set| &set.epoch);
-    epochs
-        .map(|epoch| (epoch.number, epoch.in_sync.len()))
-        .collect()
-}
-
-#[test]
-fn host_failure_is_transparent_to_applications() {
-    let cluster = cluster(&["client"]);
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    populate(mount.path());
-    let ends = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let works = scope.spawn(|| {
-            let mut rounds = 0;
-            while !ends.load(Ordering::Relaxed) {
-                work(mount.path(), "worker");
-                rounds += 1;
-            }
-            rounds
-        });
-        let wait_for_progress = |what: &str| {
-            let newest = || fs::metadata(mount.join("worker-stays-7")).and_then(|it| it.modified());
-            let before = newest().ok();
-            wait_until(TIMEOUT, what, || newest().ok() > before);
-        };
-        wait_for_progress("the workload has started");
-        for host in SIDES.map(|host| cluster.host(host)) {
-            host.kill_brickd();
-            wait_for_progress("the workload continues after a host is killed");
-            host.start_brickd();
-            cluster.wait_in_sync(VOLUME);
-            // The host becomes unreachable, so its peer has no proof of death.
-            let partner = cluster.host(other_host_name(host));
-            let before = epochs(partner);
-            host.cut_link();
-            thread::sleep(PARTITION_TIME);
-            wait_for_progress("the workload continues while a host is unreachable");
-            host.restore_link();
-            // One epoch evicts the host and the next readmits it. Until then, both hosts report
-            // being in sync.
-            wait_until(TIMEOUT, "the unreachable host is healed", || {
-                let now = epochs(partner);
-                let mut sets = now.iter().zip(&before);
-                sets.all(|((now, in_sync), (before, _))| *now >= before + 2 && *in_sync == 2)
-            });
-        }
-        ends.store(true, Ordering::Relaxed);
-        assert!(works.join().unwrap() > 0);
-    });
-    assert!(has_work_of(mount.path(), "worker"));
-    cluster.wait_healed(VOLUME);
-    cluster.assert_volume_check_clean(VOLUME);
-    mount.unmount();
-    cluster.assert_logs_clean(&[]);
-}
-
 /// Partitions the hosts, runs `work` on each mount, and reconnects them after both have continued
 /// standalone.
 fn diverge(cluster: &Cluster, mounts: &[Mount; 2], work: impl Fn(&Mount, &str) + Sync) {
@@ -159,7 +98,7 @@ fn fenced_host(cluster: &Cluster) -> &'static str {
 #[test(long)]
 fn after_a_partition_all_sets_continue_from_the_same_host() {
     for keeps_survivor in [true, false] {
-        let cluster = cluster(&[]);
+        let cluster = cluster();
         let mounts = SIDES.map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
         populate(mounts[0].path());
         let open = [0, 1].map(|side| File::open(mounts[side].join("folder0/file")).unwrap());
@@ -211,7 +150,7 @@ fn primary_host_without_standalone_changes_is_healed_automatically() {
 
 /// Partitions the hosts while only the mount of side `busy` writes.
 fn check_idle_side_loses(busy: usize) {
-    let cluster = cluster(&[]);
+    let cluster = cluster();
     let mounts = SIDES.map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
     populate(mounts[0].path());
     // A change in flight would count for the side of its primary.

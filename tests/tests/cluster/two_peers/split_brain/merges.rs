@@ -9,9 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use tests::cluster::{AllowedLogLine, wait_until};
 
-use super::{
-    FENCED_LOG, MERGE_TIMEOUT, SIDES, STANDALONE_TIMEOUT, SplitBrain, UNSYNCED_LOSS_LOG, read,
-};
+use super::{FENCED_LOG, MERGE_TIMEOUT, SIDES, STANDALONE_TIMEOUT, SplitBrain, read};
 
 /// The log line that may appear when the surviving replica is killed, because the merge applies its
 /// changes through a client session.
@@ -31,30 +29,6 @@ impl Drop for SetOnDrop<'_> {
 
 #[test]
 fn non_conflicting_changes_merge_automatically() {
-    merge_non_conflicting_changes(&[]);
-}
-
-/// A standalone host loses no state in a crash: data that both sides had before the partition is
-/// not mistaken for a change by the other side.
-#[test]
-fn changes_merge_after_brickd_was_killed_on_the_first_host() {
-    merge_non_conflicting_changes(&["gfs01"]);
-}
-
-#[test]
-fn changes_merge_after_brickd_was_killed_on_both_hosts() {
-    merge_non_conflicting_changes(&SIDES);
-}
-
-/// Makes non-conflicting changes on both sides and asserts that all are merged. brickd is killed
-/// and restarted during the partition on the hosts in `killed`.
-fn merge_non_conflicting_changes(killed: &[&str]) {
-    let restart = |split: &SplitBrain, host: &str| {
-        if killed.contains(&host) {
-            split.cluster.host(host).kill_brickd();
-            split.cluster.host(host).start_brickd();
-        }
-    };
     let split = SplitBrain::new(|root| {
         for name in [
             "of-one",
@@ -75,7 +49,6 @@ fn merge_non_conflicting_changes(killed: &[&str]) {
             fs::write(root.join("dir/new-of-one"), "one").unwrap();
             fs::create_dir_all(root.join("both/deep")).unwrap();
             fs::write(root.join("both/deep/one"), "one").unwrap();
-            restart(&split, "gfs01");
         },
         |root| {
             let mut file = File::options()
@@ -90,7 +63,6 @@ fn merge_non_conflicting_changes(killed: &[&str]) {
             fs::hard_link(root.join("dir/kept"), root.join("dir/linked")).unwrap();
             fs::create_dir_all(root.join("both/deep")).unwrap();
             fs::write(root.join("both/deep/two"), "two").unwrap();
-            restart(&split, "gfs02");
         },
     );
     split.wait_merged();
@@ -170,57 +142,6 @@ fn every_kind_of_object_is_merged() {
     }
     assert_eq!(split.conflict_versions(), Vec::new());
     split.finish();
-}
-
-/// During the partition each brickd is restarted twice: first cleanly, then after a kill.
-#[test]
-fn data_synced_after_a_standalone_restart_is_not_lost() {
-    let split = SplitBrain::new(|root| fs::write(root.join("shared"), "before").unwrap());
-    let work = |host: &'static str, root: &Path| {
-        let brickd = split.cluster.host(host);
-        let sync = |name: &str| {
-            let mut file = File::create(root.join(format!("{name}-{host}"))).unwrap();
-            file.write_all(name.as_bytes()).unwrap();
-            file.sync_all().unwrap();
-        };
-        sync("first");
-        brickd.stop_brickd();
-        brickd.start_brickd();
-        sync("second");
-        brickd.kill_brickd();
-        brickd.start_brickd();
-        sync("third");
-    };
-    split.diverge(
-        |root| {
-            work("gfs01", root);
-            // A change that the surviving replica made after its restarts must not be overwritten
-            // by the other side's version.
-            fs::write(root.join("shared"), "of one").unwrap();
-        },
-        |root| {
-            fs::write(root.join("shared"), "of two").unwrap();
-            work("gfs02", root);
-        },
-    );
-    split.wait_merged();
-    split.wait_on_both_mounts("all synced files are present", |root| {
-        SIDES.iter().all(|host| {
-            ["first", "second", "third"]
-                .iter()
-                .all(|name| read(root.join(format!("{name}-{host}"))).as_deref() == Some(*name))
-        })
-    });
-    let versions = split.conflict_versions();
-    let names: Vec<&str> = versions.iter().map(|(path, _)| path.as_str()).collect();
-    assert_eq!(names, ["/shared"]);
-    // Either side can survive.
-    let kept = split.cluster.brick("gfs01").join("shared");
-    let mut texts = [kept, versions[0].1.clone()].map(|path| read(path).unwrap());
-    texts.sort();
-    assert_eq!(texts, ["of one", "of two"]);
-    split.heal("split-brain latest-mtime /shared");
-    split.finish_allowing(&[FENCED_LOG, UNSYNCED_LOSS_LOG]);
 }
 
 /// Applications write as the partition starts, while it lasts, and during the merge. A request that

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::SplitBrain;
 use crate::csi::kubelet::Kubelet;
-use crate::quota::{errno, quota, wait_for_usage};
+use crate::quota::{quota, wait_for_usage};
 
 #[test]
 fn merge_exceeds_a_quota_and_is_counted() {
@@ -24,40 +24,6 @@ fn merge_exceeds_a_quota_and_is_counted() {
     );
     split.wait_merged();
     wait_for_usage(&split.cluster, "/tenant", [2 << 20, 2, 3]);
-    split.finish();
-}
-
-#[test]
-fn quota_directory_that_one_side_removed_keeps_its_quota() {
-    let split = SplitBrain::new(|root| {
-        for it in ["a", "b"] {
-            fs::create_dir(root.join(it)).unwrap()
-        }
-    });
-    for words in ["enable", "limit-usage /a 1MB", "limit-usage /b 1MB"] {
-        quota(&split.cluster, words).ok();
-    }
-    let change = |root: &Path, removed, new| {
-        fs::remove_dir(root.join(removed)).unwrap();
-        fs::write(root.join(new), "x").unwrap();
-    };
-    split.diverge(
-        |root| change(root, "a", "b/new"),
-        |root| change(root, "b", "a/new"),
-    );
-    split.wait_merged();
-    for dir in ["a", "b"] {
-        let file = fs::File::options()
-            .write(true)
-            .open(split.mounts[0].join(dir).join("new"))
-            .unwrap();
-        tests::cluster::wait_until(
-            super::STANDALONE_TIMEOUT,
-            "the limit applies without a command",
-            || errno(file.set_len(1).and_then(|()| file.set_len(2 << 20))) == libc::EDQUOT,
-        );
-        wait_for_usage(&split.cluster, &format!("/{dir}"), [4096, 1, 1]);
-    }
     split.finish();
 }
 

@@ -116,10 +116,10 @@ impl Plan {
         &PEERS[..self.peers - usize::from(self.has(&Part::Witness))]
     }
 
-    /// Returns the times at which faults begin.
-    pub fn fault_times(&self) -> impl Iterator<Item = Duration> {
+    /// Returns the times at which each fault begins and ends.
+    pub fn fault_times(&self) -> impl Iterator<Item = [Duration; 2]> {
         self.parts.iter().filter_map(|(_, part, _)| match part {
-            Part::Fault { at, .. } => Some(*at),
+            Part::Fault { at, lasts, .. } => Some([*at, *at + *lasts]),
             _ => None,
         })
     }

@@ -141,14 +141,15 @@ impl World {
         }
     }
 
-    /// Sleeps for some seconds. Half of the time, it wakes soon after the next fault has begun.
+    /// Sleeps for some seconds. Half of the time, it wakes soon after the next fault has begun or ended.
     pub fn wait_for_trouble(&self, random: &mut Random) {
-        let times = self.plan.fault_times();
+        let times = self.plan.fault_times().flatten();
+        let delay_max = random.pick(&[100, 1_000]);
         let until_fault = times
             .filter_map(|at| at.checked_sub(now() - self.began))
             .min();
         sleep(match until_fault.filter(|_| random.percent(50)) {
-            Some(until_fault) => until_fault + random.millis(0..1_000),
+            Some(until_fault) => until_fault + random.millis(0..delay_max),
             None => random.millis(0..8_000),
         });
     }
@@ -238,6 +239,7 @@ impl World {
         let upcoming = self
             .plan
             .fault_times()
+            .map(|[at, _]| at)
             .filter(|at| elapsed < *at + BURST)
             .min();
         let until_burst = match self.is_flat_out.load(Ordering::Relaxed) {

@@ -17,6 +17,7 @@ scenarios! {
     readers_see_every_acknowledged_append as without_leases { seeds: 2, mount_options: NO_LEASES }
     an_append_at_an_outdated_offset_is_not_hidden_by_the_next {}
     a_blocked_append_does_not_hide_that_of_another_mount {}
+    a_reply_that_the_kernel_discards_hides_no_append { mount_options: NO_LEASES }
     a_listing_does_not_expose_the_padding_of_a_page { seeds: 3, mount_options: NO_LEASES }
     writeback_does_not_erase_an_append { seeds: 2 }
     writeback_does_not_erase_an_append as without_leases { mount_options: NO_LEASES }
@@ -103,6 +104,14 @@ fn a_blocked_append_does_not_hide_that_of_another_mount(world: &World, _: &mut R
         sleep(SEND_TIME);
         assert_eq!(reader.read().unwrap(), b"ab");
     });
+}
+
+/// The kernel discards a reply if an append of its own has ended since the request.
+fn a_reply_that_the_kernel_discards_hides_no_append(world: &World, _: &mut Random) {
+    let [_own, mut reader, other] = open_log(world);
+    other.write(0, b"b").unwrap();
+    reader.app.is_overtaken = true;
+    assert_eq!(reader.read().unwrap(), b"ab");
 }
 
 /// Readers have fetched the size, and get to the page cache while the listing's reply is being applied.
@@ -237,7 +246,11 @@ fn zeros_that_a_mapping_of_a_direct_handle_stores_are_written(world: &World, _: 
     let [app, other, _] = world.apps();
     let flags = libc::O_CREAT | libc::O_RDWR | libc::O_APPEND;
     let file = app.open(PATH, flags).unwrap();
-    file.write(0, b"ab").unwrap();
+    file.write(0, b"-").unwrap();
+    // From this writeback on, the client takes the second byte for padding.
+    file.store(0, b'a').unwrap();
+    file.write_back(0, Duration::ZERO).unwrap();
+    file.write(0, b"b").unwrap();
     assert_zero_is_stored(&file, &other);
 }
 

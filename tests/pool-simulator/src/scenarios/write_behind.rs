@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use super::{BUFFERING, scenarios};
+use crate::faults::isolate;
 use crate::os::scheduler::sleep;
 use crate::random::Random;
 use crate::world::World;
 
 scenarios! {
     a_primary_that_stalls_in_a_recall_passes_over_no_writer { parts: BUFFERING }
+    a_short_partition_of_the_primary_passes_over_no_writer { parts: BUFFERING }
     a_primary_that_may_be_cut_off_passes_over_no_writer { parts: BUFFERING }
 }
 
@@ -62,4 +64,21 @@ fn a_primary_that_stalls_in_a_recall_passes_over_no_writer(world: &World, _: &mu
 /// A frozen backup looks like a partition to the primary, whose read lease is still running.
 fn a_primary_that_may_be_cut_off_passes_over_no_writer(world: &World, _: &mut Random) {
     freeze_during_recall(world, 1, Duration::ZERO);
+}
+
+/// The partition ends just after a retransmission of the flush, so the next one is seconds away.
+fn a_short_partition_of_the_primary_passes_over_no_writer(world: &World, random: &mut Random) {
+    let [writer, reader, _] = world.apps();
+    for millis in [1_450, 3_050, 3_300, 4_000] {
+        let (path, primary) = (format!("/top/{millis}"), world.pool.primary_of(0));
+        sleep(random.millis(6_000..7_000));
+        let file = writer.open(&path, libc::O_CREAT | libc::O_WRONLY).unwrap();
+        (0..3).for_each(|_| file.write(0, b"old").and_then(|()| file.fsync()).unwrap());
+        let cut = isolate(primary);
+        file.write(0, b"new").unwrap();
+        sleep(Duration::from_millis(millis));
+        drop(cut);
+        assert_eq!(reader.load(&path).unwrap(), b"new", "after {millis} ms");
+        file.close().unwrap();
+    }
 }

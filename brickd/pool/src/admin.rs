@@ -55,7 +55,6 @@ use crate::registry::LocalBricks;
 
 pub use bricks::BrickSpec;
 pub use peer_rpc::DirectPeers;
-pub use quota::CLAIM_XATTR;
 pub use serve::{ServeError, serve_socket};
 
 /// Name of the admin socket in the data directory.

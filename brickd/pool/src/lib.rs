@@ -7,4 +7,7 @@ pub mod admin;
 pub mod auth;
 pub mod registry;
 pub mod security;
+mod volume_tree;
 pub mod web;
+
+pub use volume_tree::claims::CLAIM_XATTR;

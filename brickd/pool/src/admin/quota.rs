@@ -5,8 +5,6 @@
 mod audit;
 mod deletion;
 mod jobs;
-mod tree;
-mod walks;
 
 use std::time::Duration;
 
@@ -22,8 +20,7 @@ use mortar_proto::registry::{
 
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use crate::registry::{apply, quotas_disabled};
-pub use deletion::CLAIM_XATTR;
-use tree::{Node, Tree, components};
+use crate::volume_tree::{Node, Tree, components};
 
 /// How long a command waits for its scan or deletion, and for the bricks to enforce a limit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -458,7 +455,8 @@ impl AdminService {
                 "Volume {name} is not started: run 'mortar volume start {name}'"
             )));
         }
-        let (tree, (send, outcome)) = (Tree::new(self, volume), tokio::sync::oneshot::channel());
+        let tree = Tree::new(self.registry.clone(), self.local.clone(), volume);
+        let (send, outcome) = tokio::sync::oneshot::channel();
         mortar_sys::workers::spawn(move || drop(send.send(work(&tree))));
         outcome.await.unwrap_or(Err(FsError::Io)).map_err(|error| {
             Refusal(match error {

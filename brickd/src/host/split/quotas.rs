@@ -1,6 +1,6 @@
 //! Keeps quotas in force across a split-brain merge, and keeps claims from deleting merged files.
 
-use brickd_pool::admin::CLAIM_XATTR;
+use brickd_pool::CLAIM_XATTR;
 use brickd_pool::registry::apply;
 use brickd_repair::split::merge::Merger;
 use mortar_common::Gfid;

@@ -7,7 +7,7 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::{Object, SetProject, SyncBricks};
 use mortar_proto::registry::{Quota, VolumeStatus};
 
-use super::tree::{Node, Tree};
+use super::{Node, Tree};
 
 /// Maximum number of passes in one attempt. The second normally finds nothing.
 const PASSES_MAX: usize = 4;

@@ -1,4 +1,8 @@
-//! A volume's directory tree, as an admin command sees it through the primaries. All calls block.
+//! A volume's directory tree, as a client sees it through the primaries. Only this module of the control
+//! plane changes files. All calls block.
+
+pub mod claims;
+mod tagging;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +16,7 @@ use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, Create, DirEntry, Object, ReadDir, result};
 use mortar_proto::registry::Volume;
 
-use crate::admin::{AdminService, Registry};
+use crate::admin::Registry;
 use crate::registry::LocalBricks;
 
 /// How long one operation may wait for a primary.
@@ -58,10 +62,10 @@ pub struct Tree {
 }
 
 impl Tree {
-    pub fn new(admin: &AdminService, volume: &Volume) -> Self {
+    pub fn new(registry: Arc<dyn Registry>, local: Arc<dyn LocalBricks>, volume: &Volume) -> Self {
         Tree {
-            registry: Arc::clone(&admin.registry),
-            local: Arc::clone(&admin.local),
+            registry,
+            local,
             id: VolumeId::from_slice(&volume.id).unwrap_or(VolumeId([0; 16])),
             name: volume.name.clone(),
         }

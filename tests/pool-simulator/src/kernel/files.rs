@@ -194,9 +194,6 @@ impl File {
         }
         self.syscall(&format!("write {offset}+{}", bytes.len()), |inode| {
             let _locked = inode.rwsem.lock();
-            if !self.is_direct {
-                self.app.attributes(inode, true)?;
-            }
             let append = self.flags & libc::O_APPEND != 0;
             let offset = if append { inode.size() } else { offset };
             let range = offset..offset + bytes.len() as u64;

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod clock;
+mod disk;
 mod lock;
 pub mod net;
 mod process_local;
@@ -18,6 +19,7 @@ mod thread;
 pub mod workers;
 
 pub use clock::{FileTimes, file_clock, now, now_ms, since_boot, wall_clock};
+pub use disk::DiskAccess;
 pub use lock::{Mutex, MutexGuard, RwLock};
 pub use process_local::ProcessLocal;
 pub use random::{HashMap, HashSet, random, random_below};

@@ -2,6 +2,8 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -23,6 +25,13 @@ pub trait Simulator: Sync {
     fn file_clock(&self) -> Duration;
     /// Replaces the times that the real kernel has stamped on a file.
     fn file_times(&self, real: crate::FileTimes) -> crate::FileTimes;
+    /// Implements [`crate::DiskAccess::begin`].
+    fn access_disk(
+        &self,
+        access: crate::DiskAccess,
+        file: BorrowedFd<'_>,
+        bytes: Range<u64>,
+    ) -> rustix::io::Result<()>;
     /// Implements [`crate::status_of_thread`].
     fn status_of_thread(&self, thread: u32) -> io::Result<String>;
     /// Implements [`crate::net::listen`].

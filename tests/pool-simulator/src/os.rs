@@ -1,5 +1,6 @@
 //! The simulated operating system: processes, threads, clocks, entropy, the network and disks.
 
+pub mod bad_blocks;
 pub mod disk;
 mod libc_overrides;
 pub mod log;
@@ -10,13 +11,14 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::ops::RangeFrom;
+use std::ops::{Range, RangeFrom};
+use std::os::fd::BorrowedFd;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mortar_sys::FileTimes;
 use mortar_sys::net::{Listener, Stream};
 use mortar_sys::simulation::{Connecting, Simulator};
+use mortar_sys::{DiskAccess, FileTimes};
 
 use crate::random::Random;
 use scheduler::Process;
@@ -90,6 +92,15 @@ impl Simulator for Os {
                 ..real
             },
         }
+    }
+
+    fn access_disk(
+        &self,
+        access: DiskAccess,
+        file: BorrowedFd<'_>,
+        bytes: Range<u64>,
+    ) -> rustix::io::Result<()> {
+        bad_blocks::access(access, file, bytes)
     }
 
     /// Every application is one thread, and gets no other signal than SIGKILL.

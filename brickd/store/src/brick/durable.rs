@@ -4,6 +4,7 @@ use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
+use mortar_sys::DiskAccess;
 use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps};
 use rustix::io::Errno;
 
@@ -99,6 +100,7 @@ pub(super) fn remove_file(dir: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno>
 /// the content is then neither old nor new. ENOSPC and EDQUOT are passed through, since the write
 /// can be retried later.
 pub(super) fn write_all(fd: &OwnedFd, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
+    DiskAccess::Write.begin(fd, offset, bytes.len() as u64)?;
     let mut done = 0;
     while done < bytes.len() {
         match rustix::io::pwrite(fd, &bytes[done..], offset + done as u64) {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use mortar_common::Gfid;
 use mortar_common::name::{POINTERS_DIR, PRIVATE_DIR};
 use mortar_proto::data::{HealObjectStep, Object, StatFs, Time, Xattr};
+use mortar_sys::DiskAccess;
 use rustix::fs::{Advice, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3;
@@ -157,6 +158,7 @@ impl Inner {
         #[repr(align(4096))]
         struct Aligned([u8; BLOCK_BYTES as usize]);
         let (_, cached) = self.file(gfid)?;
+        DiskAccess::Read.begin(&cached, offset, BLOCK_BYTES)?;
         let mut block = Aligned([0; BLOCK_BYTES as usize]);
         let (name, flags) = (HandleName::of(gfid), OPEN | OFlags::DIRECT);
         let direct = rustix::fs::openat(&self.handle, name.c_str(), flags, Mode::empty());
@@ -505,6 +507,7 @@ fn seek(fd: &OwnedFd, offset: u64, hole: bool) -> Result<u64, Errno> {
 }
 
 fn read_into(fd: &OwnedFd, offset: u64, len: usize, into: &mut Vec<u8>) -> Result<(), Errno> {
+    DiskAccess::Read.begin(fd, offset, len as u64)?;
     into.reserve(len);
     let mut done = 0;
     while done < len {

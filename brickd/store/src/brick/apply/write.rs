@@ -3,6 +3,7 @@
 use std::os::fd::OwnedFd;
 
 use mortar_proto::data::{CopyRangeStep, Extent, FallocateStep, WriteStep};
+use mortar_sys::DiskAccess;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
@@ -139,6 +140,8 @@ fn size_of_file(fd: &OwnedFd) -> Result<u64, Errno> {
 
 fn copy(from: &OwnedFd, to: &OwnedFd, step: &CopyRangeStep) -> Result<(), Errno> {
     let (mut from_offset, mut to_offset) = (step.from_offset, step.to_offset);
+    DiskAccess::Read.begin(from, from_offset, step.len)?;
+    DiskAccess::Write.begin(to, to_offset, step.len)?;
     let mut left = step.len;
     while left > 0 {
         let len = usize::try_from(left).unwrap_or(usize::MAX);

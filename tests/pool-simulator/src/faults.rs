@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use crate::checker::Excuse;
-use crate::os::Host;
 use crate::os::disk::{Backup, Disk};
 use crate::os::network::{Cut, while_congested};
 use crate::os::scheduler::{set_clock_error, sleep};
+use crate::os::{Host, bad_blocks};
 use crate::plan::{CLIENTS, PEERS};
 use crate::random::Random;
 use crate::world::World;
@@ -18,6 +18,8 @@ pub enum Fault {
     Blackout,
     /// The bricks of a host are copied, and later replaced by the copies, while their partners are healthy.
     Restore(Host),
+    /// Blocks of a host become unreadable, while its partners are healthy. The seed selects them.
+    BadBlocks(Host, u64),
     /// A client can reach no peer.
     CutClient(Host),
     /// A client cannot reach one peer.
@@ -58,7 +60,7 @@ pub fn isolate(host: Host) -> Cut {
 }
 
 impl Fault {
-    pub const KINDS: usize = 15;
+    pub const KINDS: usize = 16;
 
     pub fn draw(kind: usize, random: &mut Random) -> Fault {
         let (peer, client) = (random.pick(&PEERS), random.pick(&CLIENTS));
@@ -77,6 +79,7 @@ impl Fault {
             11 => return Fault::FreezeClient(client),
             12 => return Fault::Restore(peer),
             13 => return Fault::Congestion(client),
+            14 => return Fault::BadBlocks(peer, random.next()),
             _ => {
                 return Fault::WrongClock(
                     random.pick(&[peer, client]),
@@ -95,7 +98,7 @@ impl Fault {
             Fault::Server(host, _) | Fault::FreezeClient(host) | Fault::WrongClock(host, _) => {
                 vec![host]
             }
-            Fault::Blackout | Fault::Restore(_) => PEERS.to_vec(),
+            Fault::Blackout | Fault::Restore(_) | Fault::BadBlocks(..) => PEERS.to_vec(),
             Fault::CutClient(_) | Fault::CutClientFrom(..) | Fault::Congestion(_) => Vec::new(),
         };
         let turn = Vec::from_iter(hosts.iter().map(|it| world.fault_turns[it.0].lock()));
@@ -139,6 +142,7 @@ impl Fault {
                 sleep(Duration::from_secs(1));
                 pool.wait_healed();
             }
+            Fault::BadBlocks(host, seed) => wear_out(world, host, lasts, Random::new(seed)),
             Fault::CutClient(client) => {
                 excuses.push(checker.excuse(Excuse::Eviction(client)));
                 hold(isolate(client), lasts);
@@ -178,6 +182,26 @@ impl Fault {
     }
 }
 
+/// Makes blocks of `host` unreadable for the time `lasts`. Then scrubs, which restores the redundancy.
+fn wear_out(world: &World, host: Host, lasts: Duration, mut random: Random) {
+    // A replica that has only just failed still counts as in sync.
+    sleep(Duration::from_secs(1));
+    world.pool.wait_healed();
+    for path in world.pool.stored_files() {
+        if path.starts_with(Disk(host).path()) && random.percent(50) {
+            bad_blocks::add(
+                host,
+                &path,
+                random.within(0..path.metadata().unwrap().len()),
+            );
+        }
+    }
+    sleep(lasts);
+    bad_blocks::clear();
+    world.pool.scrub();
+    world.pool.wait_healed();
+}
+
 fn hold(_cut: Cut, lasts: Duration) {
     sleep(lasts);
 }
@@ -187,11 +211,7 @@ impl ServerFault {
         let pool = &world.pool;
         match self {
             ServerFault::Stop => pool.while_stopped(&[host], || sleep(lasts)),
-            ServerFault::Kill => {
-                pool.kill(host);
-                sleep(lasts);
-                pool.start(host);
-            }
+            ServerFault::Kill => pool.while_killed(&[host], || sleep(lasts)),
             ServerFault::PowerLoss => {
                 let cut = isolate(host);
                 pool.power_off(host);

@@ -133,6 +133,11 @@ impl App {
         }
     }
 
+    /// Starts another application on the same mount.
+    pub fn fork(&self) -> App {
+        App::new(&self.mount)
+    }
+
     /// Makes the system call in progress give up as soon as the client notices.
     pub fn kill(&self) {
         crate::os::kill(self.pid);

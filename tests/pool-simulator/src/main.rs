@@ -71,7 +71,6 @@ fn run(history: &History) -> ! {
         Some(scenario) => scenario.run(&world, &mut random),
         None => world.run_plan(),
     }
-    world.check_leftovers();
     println!("reached {:?}", os::log::reached());
     println!(
         "passed after {:?} with schedule {:016x}",

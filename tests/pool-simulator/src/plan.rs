@@ -33,6 +33,8 @@ pub enum Part {
     SplitBrain,
     /// The last peer gets no bricks.
     Witness,
+    /// The volume begins with files that a scrub has repaired.
+    Archive,
     Workload(Workload),
     Maintenance(Task),
     Fault {
@@ -71,6 +73,7 @@ impl Plan {
         let replicas = random.pick(&[2, 2, 2, 3]);
         parts.extend((replicas == 2 && random.percent(20)).then_some(Part::SplitBrain));
         parts.extend((replicas == 2 && random.percent(40)).then_some(Part::Witness));
+        parts.extend(random.percent(30).then_some(Part::Archive));
         // A few kinds of fault per seed meet each other more often than all kinds would.
         let kinds = [(); 3].map(|()| random.below(Fault::KINDS));
         for _ in 0..random.within(1..8) {

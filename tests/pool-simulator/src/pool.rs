@@ -122,6 +122,14 @@ impl Pool {
         self.end(host, std::mem::forget, network::close_sockets);
     }
 
+    /// Like [`Pool::while_stopped`], with SIGKILL.
+    pub fn while_killed<T>(&self, hosts: &[Host], work: impl FnOnce() -> T) -> T {
+        hosts.iter().for_each(|it| self.kill(*it));
+        let result = work();
+        hosts.iter().for_each(|it| self.start(*it));
+        result
+    }
+
     pub fn kill_and_restart(&self, host: Host) {
         self.kill(host);
         self.start(host);
@@ -142,6 +150,11 @@ impl Pool {
             tracing::debug!("mortar {words}: {result:?}");
             result
         })
+    }
+
+    /// Returns the output or the error of `mortar WORDS`.
+    pub fn text_on(&self, host: Host, words: &str) -> String {
+        self.mortar_on(host, words).unwrap_or_else(|error| error)
     }
 
     /// Runs `mortar volume WORDS` on the next running peer in turn.
@@ -170,7 +183,7 @@ impl Pool {
     /// Repeats `mortar WORDS` on `host` until its output or its error contains `text`.
     pub fn wait_for_text(&self, host: Host, words: &str, text: &str) -> String {
         eventually(&format!("'{words}' prints '{text}'"), || {
-            let (Ok(output) | Err(output)) = self.mortar_on(host, words);
+            let output = self.text_on(host, words);
             if output.contains(text) {
                 Ok(output)
             } else {
@@ -253,6 +266,27 @@ impl Pool {
                 .iter()
                 .map(|it| it.split_once(':').unwrap().1.into()),
         )
+    }
+
+    /// Returns the regular files of all bricks that have a name and are not empty.
+    pub fn stored_files(&self) -> Vec<PathBuf> {
+        let (mut dirs, mut files) = (self.brick_paths(), Vec::new());
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+                match entry.metadata().unwrap() {
+                    it if it.is_dir() && entry.file_name() != ".mortar" => dirs.push(entry.path()),
+                    it if it.is_file() && it.len() > 0 => files.push(entry.path()),
+                    _ => {}
+                }
+            }
+        }
+        files
+    }
+
+    /// Starts a scrub, and gives it the time that a small volume needs.
+    pub fn scrub(&self) {
+        self.run("heal v full");
+        sleep(Duration::from_secs(2));
     }
 
     /// Blocks until all replicas are in sync.

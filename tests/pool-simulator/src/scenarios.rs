@@ -6,19 +6,24 @@ mod appends;
 mod bricks;
 mod caches;
 mod crashes;
+mod disasters;
 mod failovers;
 mod links;
 mod losses;
 mod lost_hosts;
 mod merges;
+mod merges_in_use;
 mod migrations;
 mod open_files;
 mod overwrites;
 mod removed_sets;
 mod renames;
 mod repairs;
+mod restored_bricks;
 mod restored_sets;
 mod restores;
+mod sessions;
+mod two_hosts;
 mod write_behind;
 
 use std::collections::BTreeSet;
@@ -36,15 +41,12 @@ use crate::pool::eventually;
 use crate::random::Random;
 use crate::world::{TOP, World};
 
-/// The places that destroy data, but need a kind of disk or of peer that is not simulated.
-const UNREACHABLE: [Site; 3] = [
-    Site::BadBlock,
-    Site::PartlyCoveredBlock,
-    Site::ForwardedCopy,
-];
+/// Only a peer of release 0.2.0 leaves the data that this place destroys.
+const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
 
 /// Spreads the files of a directory over all replica sets.
 const SPREAD: Part = Part::VolumeOption("cluster.placement file");
+const QUICK_EVICTION: Part = Part::VolumeOption("network.ping-timeout 2");
 const BUFFERING: &[Part] = &[Part::VolumeOption(WRITE_BEHIND)];
 const NO_LEASES: &str = "attribute-timeout=0,entry-timeout=0";
 
@@ -61,6 +63,14 @@ pub struct Scenario {
     pub seeds: u64,
     /// The scenario fails unless it makes these places free or overwrite data.
     reaches: &'static [Site],
+    ending: Ending,
+}
+
+#[derive(PartialEq)]
+enum Ending {
+    Clean,
+    /// `volume check` rightly reports a loss, so the leftovers are not checked.
+    Damaged,
 }
 
 const DEFAULTS: Scenario = Scenario {
@@ -73,6 +83,7 @@ const DEFAULTS: Scenario = Scenario {
     parts: &[],
     seeds: 1,
     reaches: &[],
+    ending: Ending::Clean,
 };
 
 /// Declares the scenarios of a module: each a function, with an optional variant name, and the fields
@@ -96,19 +107,24 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         bricks::ALL,
         caches::ALL,
         crashes::ALL,
+        disasters::ALL,
         failovers::ALL,
         links::ALL,
         losses::ALL,
         lost_hosts::ALL,
         merges::ALL,
+        merges_in_use::ALL,
         migrations::ALL,
         open_files::ALL,
         overwrites::ALL,
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,
+        restored_bricks::ALL,
         restored_sets::ALL,
         restores::ALL,
+        sessions::ALL,
+        two_hosts::ALL,
         write_behind::ALL,
     ]
     .into_iter()
@@ -123,6 +139,9 @@ impl Scenario {
     pub fn run(&self, world: &World, random: &mut Random) {
         (self.script)(world, random);
         self.reaches.iter().for_each(|it| wait_until_reached(*it));
+        if self.ending == Ending::Clean {
+            world.check_leftovers();
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use crate::random::Random;
 use crate::workload::content;
 
 const FILES: usize = 8;
-const VERSIONS_DIR: &str = "/.split-brain";
+pub const VERSIONS_DIR: &str = "/.split-brain";
 
 /// The last change that one side has made to each path: new content, or a removal.
 type Changes = BTreeMap<String, Option<Vec<u8>>>;

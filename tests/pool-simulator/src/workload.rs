@@ -1,5 +1,6 @@
 //! The applications. Each knows what a local disk would return, and reports anything else to the checker.
 
+pub mod archive;
 mod counter;
 mod ledger;
 mod progress;

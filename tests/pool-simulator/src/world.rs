@@ -17,6 +17,7 @@ use crate::pool::{PATIENCE, Pool, eventually};
 use crate::random::Random;
 use crate::split_brain;
 use crate::workload::Workload;
+use crate::workload::archive::Archive;
 
 /// The directory of all workloads, which may have a quota.
 pub const TOP: &str = "/top";
@@ -31,6 +32,7 @@ pub struct World {
     pub mounts: Vec<Arc<Mount>>,
     /// By host. A fault holds its host's lock.
     pub fault_turns: [mortar_sys::Mutex<()>; PEERS.len() + CLIENTS.len()],
+    archive: Archive,
     began: Duration,
     is_flat_out: AtomicBool,
     has_recovered: AtomicBool,
@@ -89,8 +91,9 @@ impl World {
             run("quota v enable");
             run(&format!("quota v limit-usage {TOP} 10GB"));
         }
-        World {
+        let mut world = World {
             plan,
+            archive: Archive::default(),
             pool,
             checker: Checker::default(),
             mounts,
@@ -98,7 +101,11 @@ impl World {
             began: now(),
             is_flat_out: AtomicBool::new(false),
             has_recovered: AtomicBool::new(false),
+        };
+        if world.plan.has(&Part::Archive) {
+            (world.archive, world.began) = (Archive::create(&world, random), now());
         }
+        world
     }
 
     /// Runs the plan's workloads, maintenance and faults, until the pool has recovered.
@@ -108,6 +115,7 @@ impl World {
             for (number, part, random) in self.plan.parts.iter().cloned() {
                 match part {
                     Part::VolumeOption(_) | Part::Quota | Part::SplitBrain | Part::Witness => {}
+                    Part::Archive => _ = scope.spawn(|| self.archive.clone().run(self, random)),
                     Part::Workload(workload) => {
                         scope.spawn(move || workload.run(self, &format!("{TOP}/{number}"), random));
                     }
@@ -124,6 +132,7 @@ impl World {
             self.pool.wait_healed();
             self.has_recovered.store(true, Ordering::Relaxed);
         });
+        self.check_leftovers();
     }
 
     /// Checks that replicas leave their sets only because of a fault or a command.
@@ -152,6 +161,13 @@ impl World {
             Some(until_fault) => until_fault + random.millis(0..delay_max),
             None => random.millis(0..8_000),
         });
+    }
+
+    /// Sleeps until just after the next fault has ended, or for some seconds if none is left.
+    pub fn wait_for_end_of_fault(&self) {
+        let ends = self.plan.fault_times().map(|[_, end]| end + BURST);
+        let delays = ends.filter_map(|it| it.checked_sub(now() - self.began));
+        sleep(delays.min().unwrap_or(Duration::from_secs(4)));
     }
 
     /// Runs `workload` without pauses for the time `lasts`.
@@ -194,7 +210,7 @@ impl World {
             check();
         }
         let app = App::new(&self.mounts[0]);
-        eventually("all files can be removed", || empty(&app, TOP));
+        eventually("all files can be removed", || app.empty(TOP));
         eventually("all unlinked files are freed", || {
             let orphans = self
                 .pool
@@ -255,19 +271,21 @@ impl World {
     }
 }
 
-/// Removes everything below the directory `path`.
-fn empty(app: &App, path: &str) -> Result<(), Failed> {
-    for name in app.list(path)? {
-        let path = format!("{path}/{name}");
-        match app.stat(&path) {
-            Ok(attrs) if attrs.mode & libc::S_IFMT == libc::S_IFDIR => empty(app, &path)?,
-            // A dangling entry, which `volume check` has reported. Creating its name replaces it.
-            Err(failed) if failed.error == FsError::NotFound => {
-                app.open(&path, libc::O_CREAT)?.close()?
+impl App {
+    /// Removes everything below the directory `path`.
+    pub fn empty(&self, path: &str) -> Result<(), Failed> {
+        for name in self.list(path)? {
+            let path = format!("{path}/{name}");
+            match self.stat(&path) {
+                Ok(attrs) if attrs.mode & libc::S_IFMT == libc::S_IFDIR => self.empty(&path)?,
+                // A dangling entry, which `volume check` has reported. Creating its name replaces it.
+                Err(failed) if failed.error == FsError::NotFound => {
+                    self.open(&path, libc::O_CREAT)?.close()?
+                }
+                other => _ = other?,
             }
-            other => _ = other?,
+            self.remove(&path)?;
         }
-        app.remove(&path)?;
+        Ok(())
     }
-    Ok(())
 }

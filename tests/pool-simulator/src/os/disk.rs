@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -61,6 +61,14 @@ pub fn close_files(host: Host) {
             unsafe { libc::close(descriptor) };
         }
     }
+}
+
+/// Zeroes the byte at `offset` of a file, as bit rot would.
+pub fn corrupt(path: &Path, offset: u64) {
+    let file = File::options().write(true).open(path).unwrap();
+    let mtime = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(&[0], offset).unwrap();
+    file.set_modified(mtime).unwrap();
 }
 
 /// The disk that holds the bricks of a host.

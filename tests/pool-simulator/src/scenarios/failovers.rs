@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use mortar_proto::data::LockType;
 
-use super::{SPREAD, scenarios};
-use crate::faults::ServerFault;
+use super::{QUICK_EVICTION, SPREAD, scenarios};
+use crate::faults::{ServerFault, both_ways};
 use crate::os::Host;
+use crate::os::network::Cut;
 use crate::os::scheduler::{now, sleep};
-use crate::plan::{PEERS, Part};
+use crate::plan::{CLIENTS, PEERS, Part};
 use crate::random::Random;
 use crate::world::World;
 
@@ -18,6 +19,8 @@ scenarios! {
     two_hosts_with_two_sets_fail_in_turn { peers: 2, sets: 2, parts: &[SPREAD] }
     a_rolling_restart_causes_no_error { peers: 2 }
     without_a_quorum_changes_wait_and_locks_are_kept {}
+    no_partition_of_three_peers_causes_a_split_brain { parts: &[QUICK_EVICTION] }
+    a_short_partition_evicts_no_replica {}
 }
 
 const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
@@ -112,4 +115,38 @@ fn without_a_quorum_changes_wait_and_locks_are_kept(world: &World, _: &mut Rando
         held.lock(LockType::LockUnlock).unwrap();
     });
     assert_eq!(wanted.read().unwrap(), b"waited");
+}
+
+/// Three peers have six one-way links. Each client shares the fate of one peer.
+fn no_partition_of_three_peers_causes_a_split_brain(world: &World, random: &mut Random) {
+    let links = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
+    world.under_load(&mut random.fork(), || {
+        for percent in [50, 50, 50, 50, 100] {
+            let links = links.into_iter().filter(|_| random.percent(percent));
+            let cut = Cut::new(links.flat_map(|(a, b)| {
+                [
+                    (PEERS[a], PEERS[b]),
+                    (CLIENTS[a], PEERS[b]),
+                    (PEERS[a], CLIENTS[b]),
+                ]
+            }));
+            // Long enough for a failover, but not for the eviction of a client.
+            sleep(Duration::from_millis(4_500));
+            drop(cut);
+            sleep(Duration::from_secs(4));
+            world.pool.wait_healed();
+        }
+    });
+}
+
+/// The watch between the two peers times out, but their other connections do not.
+fn a_short_partition_evicts_no_replica(world: &World, _: &mut Random) {
+    let epoch = world.pool.epoch();
+    longest_pause(world, || {
+        let cut = both_ways(PEERS[0], &PEERS[1..2]);
+        sleep(Duration::from_secs(3));
+        drop(cut);
+        sleep(OUTAGE);
+    });
+    assert_eq!(world.pool.epoch(), epoch);
 }

@@ -1,12 +1,11 @@
-//! Damage to one replica: leaked files, corrupt data and a full disk.
-
-use std::os::unix::fs::FileExt;
+//! Damage to one replica: leaked files, corrupt data, bad blocks and a full disk.
 
 use mortar_common::FsError;
 use mortar_common::destruction::Site;
 
 use super::{scenarios, wait_until_reached};
-use crate::os::disk::Disk;
+use crate::os::bad_blocks;
+use crate::os::disk::{Disk, corrupt};
 use crate::random::Random;
 use crate::workload::content;
 use crate::world::World;
@@ -14,6 +13,7 @@ use crate::world::World;
 scenarios! {
     a_crash_during_an_unlink_leaks_no_file { reaches: &[Site::LeakedFile] }
     a_scrub_repairs_a_corrupt_replica_by_majority { replicas: 3, reaches: &[Site::DifferingRange] }
+    bad_blocks_on_both_replicas_are_repaired { reaches: &[Site::BadBlock, Site::PartlyCoveredBlock] }
     a_fallocate_that_one_replica_cannot_hold_changes_nothing { reaches: &[Site::FailedReservation] }
 }
 
@@ -34,19 +34,27 @@ fn a_scrub_repairs_a_corrupt_replica_by_majority(world: &World, random: &mut Ran
     let ([app, observer, _], data) = (world.apps(), content(random.next(), 20_000));
     app.store(PATH, &data).unwrap();
     let replicas = world.pool.replicas_of(0);
-    let corrupt = std::fs::File::options()
-        .write(true)
-        .open(replicas[0].path.join(&PATH[1..]))
-        .unwrap();
-    let mtime = corrupt.metadata().unwrap().modified().unwrap();
-    corrupt
-        .write_all_at(&[0; 8], random.within(0..19_000))
-        .unwrap();
-    corrupt.set_modified(mtime).unwrap();
+    corrupt(&replicas[0].path.join(&PATH[1..]), random.within(0..20_000));
     world.pool.run("heal v full");
     wait_until_reached(Site::DifferingRange);
     world.pool.wait_healed();
     assert!(observer.load(PATH).unwrap() == data);
+}
+
+fn bad_blocks_on_both_replicas_are_repaired(world: &World, random: &mut Random) {
+    let ([app, observer, _], mut data) = (world.apps(), content(random.next(), 20_000));
+    app.store(PATH, &data).unwrap();
+    let replicas = world.pool.replicas_of(0);
+    for (replica, at) in replicas.iter().zip([5_000, 13_000]) {
+        bad_blocks::add(replica.host, &replica.path.join(&PATH[1..]), at);
+        let file = app.open(PATH, libc::O_WRONLY).unwrap();
+        file.write(at, b"part").unwrap();
+        data[at as usize..][..4].copy_from_slice(b"part");
+    }
+    world.pool.scrub();
+    world.pool.while_stopped(&[replicas[0].host], || {
+        assert!(observer.load(PATH).unwrap() == data);
+    });
 }
 
 fn a_fallocate_that_one_replica_cannot_hold_changes_nothing(world: &World, _: &mut Random) {

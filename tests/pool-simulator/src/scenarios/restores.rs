@@ -52,6 +52,9 @@ fn files_without_a_directory_entry_are_quarantined(world: &World, _: &mut Random
             b"in a tree",
         );
     });
+    world
+        .pool
+        .wait_for_text(PEERS[2], "volume check v", "no directory entry refers");
     world.wait_for_contents(QUARANTINE, &["alone", "in a tree"]);
     assert_eq!(app.stat(QUARANTINE).unwrap().mode & 0o777, 0o700);
     for command in ["volume status --check", "doctor"] {
@@ -67,6 +70,12 @@ fn files_without_a_directory_entry_are_quarantined(world: &World, _: &mut Random
         .unwrap();
     }
     assert_eq!(world.contents(TOP).unwrap(), ["alone", "in a tree"]);
+    eventually("'doctor' is content", || {
+        let report = world.pool.text_on(PEERS[2], "doctor");
+        (!report.contains("quarantined"))
+            .then_some(())
+            .ok_or(report)
+    });
 }
 
 /// One pointer has moved to another set than its object expects, and then that set is silent.

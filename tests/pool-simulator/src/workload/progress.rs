@@ -12,30 +12,43 @@ use crate::os::scheduler::now;
 use crate::random::Random;
 use crate::world::World;
 
+enum Role {
+    Writer,
+    Reader,
+    /// Overtakes the writes that wait for a retransmission.
+    LateReader,
+}
+
 pub fn run(world: &World, path: &str, random: &mut Random) -> Result<(), Anomaly> {
     let (began, mut files) = (now(), Vec::new());
-    for app in world.apps() {
-        world.wait_until_current(&app);
-        let path = format!("{path}-{}", app.host().0);
+    for (number, app) in [world.apps(), world.apps()].concat().iter().enumerate() {
+        world.wait_until_current(app);
+        let path = format!("{path}-{number}");
         let file = app.open(&path, libc::O_CREAT | libc::O_EXCL | libc::O_WRONLY)?;
         file.write(0, &0u64.to_le_bytes())?;
         file.fsync()?;
         files.push((file, AtomicU64::new(0)));
     }
-    let roles = files.iter().flat_map(|it| [(it, true), (it, false)]);
+    let roles = files
+        .iter()
+        .zip([Role::Reader, Role::LateReader].iter().cycle())
+        .flat_map(|(it, reader)| [(it, &Role::Writer), (it, reader)]);
     run_together(
         world,
         (random, began),
         Vec::from_iter(roles),
-        |((file, written), is_writer), random| {
-            if !*is_writer {
-                world.wait_for_trouble(random);
-                return look(world, (file, written), random);
+        |((file, written), role), random| {
+            match role {
+                Role::Writer => {
+                    let number = written.load(Ordering::Relaxed) + 1;
+                    file.write(0, &number.to_le_bytes())?;
+                    written.store(number, Ordering::Relaxed);
+                    return Ok(());
+                }
+                Role::Reader => world.wait_for_trouble(random),
+                Role::LateReader => world.wait_for_end_of_fault(),
             }
-            let number = written.load(Ordering::Relaxed) + 1;
-            file.write(0, &number.to_le_bytes())?;
-            written.store(number, Ordering::Relaxed);
-            Ok(())
+            look(world, (file, written), random)
         },
     )?;
     Ok(files.iter().try_for_each(|it| it.0.fsync())?)

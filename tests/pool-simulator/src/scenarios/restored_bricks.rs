@@ -1,0 +1,69 @@
+//! One brick is replaced by an older copy. It never serves the old state, nor overwrites its partner.
+
+use super::scenarios;
+use crate::os::disk::{Backup, corrupt};
+use crate::plan::PEERS;
+use crate::pool::Replica;
+use crate::random::Random;
+use crate::world::{TOP, World};
+
+scenarios! {
+    a_primary_that_was_rolled_back_by_seconds_does_not_take_over { peers: 2 }
+    a_brick_from_a_torn_backup_does_not_take_over { peers: 2 }
+    a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica {}
+}
+
+/// Copies the running primary between two commits. Returns the copy, and the replicas.
+fn back_up_between_commits(world: &World) -> (Backup, Vec<Replica>) {
+    let ([app, ..], replicas) = (world.apps(), world.pool.replicas_of(0));
+    app.commit("first");
+    let backup = Backup::of(replicas[0].path.clone());
+    app.commit("kept");
+    (backup, replicas)
+}
+
+fn a_primary_that_was_rolled_back_by_seconds_does_not_take_over(world: &World, _: &mut Random) {
+    let (backup, _) = back_up_between_commits(world);
+    world.pool.while_killed(&PEERS[..2], || backup.restore());
+    assert_eq!(world.contents(TOP).unwrap(), ["first", "kept"]);
+}
+
+/// The backup has read a file before a change, and `.mortar` after it.
+fn a_brick_from_a_torn_backup_does_not_take_over(world: &World, _: &mut Random) {
+    let pool = &world.pool;
+    world.apps()[0].commit("file");
+    let tear = |brick: &Replica| {
+        corrupt(&brick.path.join("top/file"), 0);
+        Backup::of(brick.path.clone()).restore();
+    };
+    let primary = &pool.replicas_of(0)[0];
+    pool.while_killed(&PEERS[..2], || tear(primary));
+    pool.wait_healed();
+    // No recent change is left for the heal log.
+    drop(["stop v", "start v"].map(|it| pool.run(it)));
+    pool.wait_healed();
+    let primary = &pool.replicas_of(0)[0];
+    pool.while_stopped(&[primary.host], || tear(primary));
+    assert_eq!(world.contents(TOP).unwrap(), ["file"]);
+}
+
+fn a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica(
+    world: &World,
+    _: &mut Random,
+) {
+    let ((backup, replicas), pool) = (back_up_between_commits(world), &world.pool);
+    pool.while_killed(&[replicas[1].host], || {
+        world.apps()[0].mkdir("/top/late").unwrap();
+        pool.while_killed(&[replicas[0].host], || backup.restore());
+        // The brick learns of the eviction, and must not trust it after a restart either.
+        pool.wait_for_text(PEERS[2], "volume status v", "waiting for");
+        pool.kill_and_restart(replicas[0].host);
+    });
+    pool.wait_for_text(
+        PEERS[2],
+        "volume status v",
+        "this brick may be more complete",
+    );
+    pool.run(&format!("start v force {}", replicas[1]));
+    assert_eq!(world.contents(TOP).unwrap(), ["first", "kept"]);
+}

@@ -1,0 +1,107 @@
+//! A client loses its session while a change is in flight.
+
+use std::time::Duration;
+
+use mortar_common::FsError;
+use mortar_proto::data::LockType;
+
+use super::{assert_fails, scenarios};
+use crate::faults::isolate;
+use crate::kernel::{Failed, File};
+use crate::os::network::Cut;
+use crate::os::scheduler::sleep;
+use crate::plan::{CLIENTS, PEERS};
+use crate::random::Random;
+use crate::world::World;
+
+scenarios! {
+    a_change_with_an_unknown_outcome_is_repeated_only_if_nobody_can_tell { replicas: 1 }
+    a_change_is_not_repeated_without_its_lock { replicas: 1 }
+    a_change_that_starting_replicas_refuse_is_applied_once {}
+}
+
+const PATH: &str = "/top/file";
+
+fn open(world: &World, flags: i32) -> File {
+    world.apps()[0]
+        .open(PATH, libc::O_CREAT | libc::O_RDWR | flags)
+        .unwrap()
+}
+
+/// Runs `call`, which must block until `meanwhile` has run.
+fn during<T: Send>(call: impl FnOnce() -> T + Send, meanwhile: impl FnOnce()) -> T {
+    std::thread::scope(|scope| {
+        let call = scope.spawn(call);
+        sleep(Duration::from_millis(300));
+        assert!(!call.is_finished());
+        meanwhile();
+        call.join().unwrap()
+    })
+}
+
+fn a_change_with_an_unknown_outcome_is_repeated_only_if_nobody_can_tell(
+    world: &World,
+    _: &mut Random,
+) {
+    let ([plain, log], pool) = ([0, libc::O_APPEND].map(|it| open(world, it)), &world.pool);
+    let lose_reply = |end_session: &dyn Fn(), call: &(dyn Fn() -> Result<(), Failed> + Sync)| {
+        // This opens the connection.
+        plain.set_mode(0o600).unwrap();
+        let cut = Cut::new([(PEERS[0], CLIENTS[0])]);
+        during(call, move || {
+            let _cuts = [cut, isolate(CLIENTS[0])];
+            end_session();
+            // The client gives up its connection, on which the reply is still being retransmitted.
+            sleep(Duration::from_secs(15));
+        })
+    };
+    let (eviction, restart) = (|| {}, || pool.kill_and_restart(PEERS[0]));
+    assert_fails(
+        lose_reply(&eviction, &|| log.write(0, b"one ")),
+        FsError::Io,
+    );
+    assert_fails(lose_reply(&restart, &|| log.write(0, b"two ")), FsError::Io);
+    assert_fails(
+        lose_reply(&eviction, &|| plain.write(0, b"ONE")),
+        FsError::Io,
+    );
+    assert_fails(lose_reply(&eviction, &|| plain.truncate(7)), FsError::Io);
+    lose_reply(&restart, &|| plain.write(0, b"One")).unwrap();
+    lose_reply(&eviction, &|| plain.fsync()).unwrap();
+    assert_eq!(plain.app.load(PATH).unwrap(), b"One two");
+
+    let reboot = || {
+        pool.power_off(PEERS[0]);
+        pool.start(PEERS[0]);
+    };
+    assert_fails(lose_reply(&reboot, &|| plain.fsync()), FsError::Io);
+    plain.fsync().unwrap();
+}
+
+fn a_change_is_not_repeated_without_its_lock(world: &World, _: &mut Random) {
+    let changes: [fn(&File) -> _; 3] = [
+        |it| it.write(0, b"no"),
+        |it| it.truncate(1),
+        |it| it.fallocate(0, 0, 8_192),
+    ];
+    for change in changes {
+        let file = open(world, 0);
+        file.lock(LockType::LockWrite).unwrap();
+        world.pool.kill(PEERS[0]);
+        assert_fails(
+            during(|| change(&file), || world.pool.start(PEERS[0])),
+            FsError::Io,
+        );
+        assert_eq!(world.apps()[1].load(PATH).unwrap(), b"");
+    }
+}
+
+fn a_change_that_starting_replicas_refuse_is_applied_once(world: &World, _: &mut Random) {
+    let (log, pool) = (open(world, libc::O_APPEND), &world.pool);
+    PEERS.iter().for_each(|it| pool.kill(*it));
+    pool.start(PEERS[0]);
+    sleep(Duration::from_secs(3));
+    let start_others = || PEERS[1..].iter().for_each(|it| pool.start(*it));
+    during(|| log.write(0, b"once"), start_others).unwrap();
+    assert_eq!(log.app.load(PATH).unwrap(), b"once");
+}

@@ -9,14 +9,10 @@
 //!   round.
 //! - With [`Features::Combined`], the volume has write-behind and a quota, `maintenance` scrubs and
 //!   drains it, and clients are evicted while they hold locks and open files (`holds`).
-//! - [`split_brain`] covers two hosts without a witness, where each may continue standalone.
-//! - [`sets`] covers faults between replica sets, and disasters that hit a whole set.
 
 pub mod check;
 pub mod history;
 pub mod plan;
-pub mod sets;
-pub mod split_brain;
 
 mod clients;
 mod counts;

@@ -2,6 +2,7 @@
 //! namespaces, shared test helpers, and the simulator of the replication logic.
 
 pub mod acl;
+pub mod aio;
 pub mod cluster;
 pub mod compare;
 pub mod counted;
@@ -22,7 +23,6 @@ pub mod scale;
 pub mod simulator;
 pub mod sqlite;
 pub mod stall;
-pub mod tickets;
 pub mod tools;
 pub mod trees;
 pub mod users;

@@ -68,6 +68,18 @@ impl Mapping {
         bytes
     }
 
+    /// Returns whether the pages can be faulted in. Otherwise an access raises SIGBUS.
+    pub fn is_readable(&self) -> bool {
+        // SAFETY: the range is exactly this mapping.
+        unsafe {
+            libc::madvise(
+                self.base.as_ptr().cast(),
+                self.len,
+                libc::MADV_POPULATE_READ,
+            ) == 0
+        }
+    }
+
     /// Writes `bytes` at offset `offset` of the mapping.
     ///
     /// # Panics

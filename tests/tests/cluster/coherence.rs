@@ -1,5 +1,6 @@
 //! Cache coherence and locks between mounts.
 
+mod async_writes;
 mod mixed_fuse_loops;
 mod old_kernel;
 mod page_cache;

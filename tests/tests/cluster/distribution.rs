@@ -12,7 +12,6 @@ mod interrupted_renames;
 mod lost_set;
 mod operation_cost;
 mod placement;
-mod quarantine;
 mod removed_set;
 mod restored_set;
 mod salvage;

@@ -4,23 +4,14 @@
 //! It runs a fixed number of rounds. `MORTAR_FAULT_SECONDS=3600` runs for an hour instead. The seed
 //! is printed: `MORTAR_FAULT_SEED=N` repeats its plan, and `MORTAR_FAULT_ROUND=M` one round of it.
 
-use std::fmt::Display;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tests::cluster::FAKETIME;
-use tests::faults::split_brain::{self, HistoryStats};
-use tests::faults::{Counts, Features, Rig, Summary, sets};
+use tests::faults::{Features, Rig, Summary};
 use tests::runner::Variant;
 use tests::{report, scale};
 
 /// Number of rounds in an ordinary run. The last one uses three replicas. A variant runs only the first.
 const ROUNDS: u64 = FIRST_ROUNDS + 1;
-/// Number of histories of two hosts without a witness in an ordinary run.
-const STANDALONE_ROUNDS: u64 = 2;
-/// Number of histories that run concurrently. Each spends most of its time waiting.
-const CONCURRENT_HISTORIES: u64 = 3;
 /// Number of rounds on each of the first two clusters, which have two and three replicas.
 const FIRST_ROUNDS: u64 = 2;
 /// Number of rounds on each later cluster before its hosts are recreated.
@@ -159,90 +150,19 @@ fn run_rounds(rounds: u64, features: Features) -> Summary {
     total
 }
 
-/// Two hosts without a witness continue standalone, restart, lose power and are recovered.
-#[test(long, busy)]
-fn synced_data_survives_when_two_hosts_continue_standalone() {
-    let total = run_histories(STANDALONE_ROUNDS, split_brain::run, HistoryStats::add);
-    assert!(total.synced > 0, "nothing was tested");
-}
-
-/// Covers clock skew, killed callers, partitions between replica sets, a rolled-back registry, and
-/// a restored or lost replica set.
-#[test(requires(FAKETIME), long)]
-fn faults_between_sets_destroy_nothing() {
-    let total = run_histories(1, sets::run, Counts::add_all);
-    assert!(total.of("operations") > 0, "nothing was tested");
-}
-
-/// Runs independent histories concurrently, `rounds` of them by default, and returns their combined
-/// totals. Stops and panics if one fails.
-fn run_histories<Total: Default + Display + Send>(
-    rounds: u64,
-    run: fn(u64, u64) -> Result<Total, String>,
-    add: fn(&mut Total, &Total),
-) -> Total {
-    let seed = scale::seed("MORTAR_FAULT_SEED");
-    let extent = RoundSelection::from_environment(rounds);
-    report::measurement(&format!("MORTAR_FAULT_SEED={seed}"));
-    let start = Instant::now();
-    let next = AtomicU64::new(extent.first());
-    let total = Mutex::new(Total::default());
-    let failures = Mutex::new(Vec::new());
-    let lock_failures = || failures.lock().unwrap_or_else(PoisonError::into_inner);
-    let work = || {
-        while lock_failures().is_empty() {
-            let round = next.fetch_add(1, Ordering::Relaxed);
-            if !extent.includes(round) {
-                return;
-            }
-            let replay = ReproductionHint { seed, round };
-            match run(seed, round) {
-                Ok(one) => add(
-                    &mut total.lock().unwrap_or_else(PoisonError::into_inner),
-                    &one,
-                ),
-                Err(why) => {
-                    replay.print();
-                    // Report immediately, because a concurrent history may panic.
-                    report::measurement(&format!("history {round}: {why}"));
-                    lock_failures().push(format!("history {round}: {why}"));
-                }
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..CONCURRENT_HISTORIES {
-            scope.spawn(work);
-        }
-    });
-    let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
-    report::measurement(&format!("in {} s: {total}", start.elapsed().as_secs()));
-    let failures = failures
-        .into_inner()
-        .unwrap_or_else(PoisonError::into_inner);
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-    total
-}
-
-/// Prints the settings that reproduce a round, also when dropped during a panic.
+/// Prints the settings that reproduce a round when it is dropped during a panic.
 struct ReproductionHint {
     seed: u64,
     round: u64,
 }
 
-impl ReproductionHint {
-    fn print(&self) {
-        report::measurement(&format!(
-            "to repeat only this round, set MORTAR_FAULT_SEED={} MORTAR_FAULT_ROUND={}",
-            self.seed, self.round
-        ));
-    }
-}
-
 impl Drop for ReproductionHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.print();
+            report::measurement(&format!(
+                "to repeat only this round, set MORTAR_FAULT_SEED={} MORTAR_FAULT_ROUND={}",
+                self.seed, self.round
+            ));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the client process: mounting, signals and request counts.
 
 mod cpu_latency;
+mod error_replies;
 mod file_handles;
 mod fstab;
 mod gluster_options;

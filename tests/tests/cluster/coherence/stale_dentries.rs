@@ -4,6 +4,7 @@
 
 use std::fs;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tests::cluster::{Cluster, VOLUME};
 
 const SETS: usize = 3;
@@ -70,4 +71,25 @@ fn long_entry_timeout_does_not_misdirect_a_write_to_a_renamed_file() {
         let saved = fs::read_to_string(one.join(name).with_extension("saved"));
         assert_eq!(saved.unwrap(), "precious", "{name}");
     }
+}
+
+/// The kernel does not look up a cached source or target again before it renames them.
+#[test]
+fn a_rename_with_a_stale_dentry_moves_the_current_entries() {
+    let cluster = Cluster::one_host();
+    let [mount, other] =
+        ["entry-timeout=600", ""].map(|it| cluster.mount("client", "gfs01:/v01", it));
+    let id = |name: &str| fs::read_to_string(mount.join(name).join("id")).unwrap();
+    for name in ["a", "b", "c", "d"] {
+        fs::create_dir(mount.join(name)).unwrap();
+        fs::write(mount.join(name).join("id"), name).unwrap();
+    }
+    for (from, to) in [("a", "old-a"), ("b", "a"), ("c", "old-c"), ("d", "c")] {
+        fs::rename(other.join(from), other.join(to)).unwrap();
+    }
+    let [a, c, aside] = ["a", "c", "aside"].map(|it| mount.join(it));
+    fs::rename(a, &aside).unwrap();
+    assert_eq!(id("aside"), "b");
+    renameat_with(CWD, &aside, CWD, c, RenameFlags::EXCHANGE).unwrap();
+    assert_eq!(["aside", "c", "old-a"].map(id), ["d", "b", "a"]);
 }

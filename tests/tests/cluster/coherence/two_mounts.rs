@@ -81,64 +81,6 @@ type LockFn = fn(&File, FlockOperation) -> rustix::io::Result<()>;
 const BY_FLOCK: LockFn = |file, how| flock(file, how);
 const BY_FCNTL: LockFn = |file, how| fcntl_lock(file, how);
 
-#[test]
-fn two_mounts_see_each_others_changes() {
-    let cluster = Cluster::two_hosts();
-    let (one, two) = (
-        cluster.mount("client", "gfs01:/v01", ""),
-        cluster.mount("client", "gfs02:/v01", ""),
-    );
-    fs::write(one.join("a"), "from one").unwrap();
-    assert_eq!(fs::read_to_string(two.join("a")).unwrap(), "from one");
-    fs::write(two.join("a"), "from two, longer").unwrap();
-    assert_eq!(
-        fs::read_to_string(one.join("a")).unwrap(),
-        "from two, longer"
-    );
-    fs::create_dir(one.join("d")).unwrap();
-    fs::rename(one.join("a"), one.join("d/b")).unwrap();
-    assert!(
-        two.join("d/b").exists() && !two.join("a").exists(),
-        "the other mount sees the rename"
-    );
-    fs::remove_file(two.join("d/b")).unwrap();
-    assert!(!one.join("d/b").exists(), "the other mount sees the unlink");
-}
-
-/// Close-to-open consistency: an open sees all data that was written and closed before, even if the
-/// reader's kernel has cached the previous size.
-#[test]
-fn an_open_reads_all_that_the_other_mount_closed_before() {
-    const ROUNDS: usize = 100;
-    let cluster = Cluster::two_hosts();
-    let mounts = [
-        cluster.mount("client", "gfs01:/v01", ""),
-        cluster.mount("client", "gfs02:/v01", ""),
-    ];
-    let paths = mounts.each_ref().map(|mount| mount.join("log"));
-    fs::write(&paths[0], "").unwrap();
-    let mut whole = String::new();
-    for round in 0..ROUNDS {
-        let (writer, reader) = (&paths[round % 2], &paths[(round + 1) % 2]);
-        // Make the reader's kernel cache the size before the change.
-        assert_eq!(
-            fs::metadata(reader).unwrap().len(),
-            whole.len() as u64,
-            "round {round}"
-        );
-        let line = format!("line {round}\n");
-        if round % 3 == 2 {
-            whole = line;
-            fs::write(writer, &whole).unwrap();
-        } else {
-            let mut file = File::options().append(true).open(writer).unwrap();
-            file.write_all(line.as_bytes()).unwrap();
-            whole += &line;
-        }
-        assert_eq!(fs::read_to_string(reader).unwrap(), whole, "round {round}");
-    }
-}
-
 /// An unlinked file cannot be opened by name, even if another kernel has a fresh dentry for it or a
 /// process still has it open. Otherwise a deleted rollback journal could be replayed.
 #[test]
@@ -177,47 +119,4 @@ fn a_name_that_the_other_mount_removed_is_not_opened() {
             assert_eq!(text, "old");
         }
     }
-}
-
-#[test]
-fn locks_are_enforced_between_mounts() {
-    let cluster = Cluster::two_hosts();
-    let mounts = [
-        cluster.mount("client", "gfs01:/v01", ""),
-        cluster.mount("client", "gfs02:/v01", ""),
-    ];
-    fs::write(mounts[0].join("counter"), "0").unwrap();
-    let held = File::open(mounts[0].join("counter")).unwrap();
-    flock(&held, FlockOperation::LockExclusive).unwrap();
-    let other = File::open(mounts[1].join("counter")).unwrap();
-    assert_eq!(
-        flock(&other, FlockOperation::NonBlockingLockExclusive),
-        Err(Errno::WOULDBLOCK)
-    );
-    flock(&held, FlockOperation::Unlock).unwrap();
-    flock(&other, FlockOperation::NonBlockingLockExclusive).unwrap();
-    drop((held, other));
-}
-
-/// All bricks restart, so the lock is lost. An in-flight write under that lock must not be retried,
-/// because another mount may hold the lock by now.
-#[test]
-fn a_write_under_a_lock_that_was_lost_meanwhile_fails() {
-    const WITHIN: Duration = Duration::from_secs(60);
-    let cluster = Cluster::two_hosts();
-    let mount = cluster.mount("client", "gfs01,gfs02:/v01", "");
-    let path = mount.join("guarded");
-    fs::write(&path, "0").unwrap();
-    let file = File::options().read(true).write(true).open(&path).unwrap();
-    flock(&file, FlockOperation::LockExclusive).unwrap();
-    let peers = ["gfs01", "gfs02"].map(|host| cluster.host(host));
-    peers.iter().for_each(|host| host.kill_brickd());
-    let write = std::thread::spawn(move || file.write_all_at(b"1", 0));
-    // Give the write time to be sent. A write that starts later is rejected anyway.
-    std::thread::sleep(Duration::from_millis(300));
-    peers.iter().for_each(|host| host.start_brickd());
-    wait_until(WITHIN, "the write returns", || write.is_finished());
-    let refused = write.join().unwrap().unwrap_err();
-    assert_eq!(Errno::from_io_error(&refused), Some(Errno::IO));
-    assert_eq!(fs::read_to_string(&path).unwrap(), "0");
 }

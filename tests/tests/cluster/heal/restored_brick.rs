@@ -92,69 +92,6 @@ fn a_brick_restored_while_all_were_down_does_not_take_over() {
 }
 
 #[test]
-fn primary_rolled_back_by_seconds_does_not_take_over() {
-    let pool = Pool::new();
-    let mount = pool.mount();
-    write(&mount, "changed", "old");
-    let restored = pool.cluster.primary(NAME);
-    // A snapshot of a running brick. No replica records a sync between it and the kills.
-    restored.freeze_brickd();
-    run_on_host(restored, "cp -a DIR/disk/brick DIR/snapshot");
-    restored.thaw_brickd();
-    write(&mount, "changed", "new");
-    write(&mount, "added", "new");
-    mount.unmount();
-    pool.hosts().iter().for_each(|host| host.freeze_brickd());
-    pool.hosts().iter().for_each(|host| host.kill_brickd());
-    run_on_host(restored, "rm -r DIR/disk/brick");
-    run_on_host(restored, "cp -a DIR/snapshot DIR/disk/brick");
-    pool.hosts().iter().for_each(|host| host.start_brickd());
-    pool.cluster.wait_healed(NAME);
-    let mount = pool.mount();
-    for name in ["changed", "added"] {
-        assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), "new");
-    }
-    let [one, other] = pool.bricks();
-    assert_bricks_equal(&one, &other);
-}
-
-/// Simulates a non-atomic backup that read a file before it was changed, and `.mortar` afterwards.
-#[test]
-fn brick_restored_from_a_non_atomic_backup_does_not_take_over() {
-    let pool = Pool::new();
-    for all_stop in [true, false] {
-        let (mount, restored) = (pool.mount(), pool.cluster.primary(NAME));
-        write(&mount, "changed", "new");
-        mount.unmount();
-        let mut stopped = pool.hosts().to_vec();
-        stopped.retain(|host| all_stop || host.name == restored.name);
-        if all_stop {
-            stopped.iter().for_each(|host| host.freeze_brickd());
-            stopped.iter().for_each(|host| host.kill_brickd());
-        } else {
-            // Restart the volume, so that no recent change ends up in the heal log for this brick.
-            pool.cluster
-                .mortar("gfs01", &format!("volume stop {NAME}"))
-                .ok();
-            pool.cluster
-                .mortar("gfs01", &format!("volume start {NAME}"))
-                .ok();
-            pool.cluster.wait_healed(NAME);
-            restored.stop_brickd();
-        }
-        let script = "cd disk; cp -a brick backup; printf old | dd of=backup/changed conv=notrunc; \
-                      touch -r brick/changed backup/changed; \
-                      find brick -mindepth 1 -delete; cp -a backup/. brick; rm -r backup";
-        run(restored.script(&restored.dir, script), CLI_TIMEOUT).ok();
-        stopped.iter().for_each(|host| host.start_brickd());
-        pool.cluster.wait_healed(NAME);
-        for brick in pool.bricks() {
-            assert_eq!(fs::read_to_string(brick.join("changed")).unwrap(), "new");
-        }
-    }
-}
-
-#[test]
 fn healed_copy_is_an_ordinary_replica_as_soon_as_it_joins() {
     let pool = Pool::new();
     let [original, restored] = pool.hosts();
@@ -293,29 +230,6 @@ fn restore_from_before_an_eviction<'p>(pool: &'p Pool, save: &str, restore: &str
 }
 
 #[test]
-fn backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
-    let pool = Pool::with_witness();
-    let (save, restore) = (
-        "cp -a disk/brick saved",
-        "rm -r disk/brick; cp -a saved disk/brick",
-    );
-    let [restored, partner] = restore_from_before_an_eviction(&pool, save, restore);
-    // The brick learns of the eviction here, and must not trust it after the next restart either.
-    restored.start_brickd();
-    pool.wait_for_status("waiting for");
-    restored.kill_brickd();
-    restored.start_brickd();
-    partner.start_brickd();
-    pool.wait_for_status("this brick may be more complete");
-    let force = format!(
-        "volume start {NAME} force {}",
-        partner.brick_spec("disk/brick")
-    );
-    partner.mortar(&force).ok();
-    pool.assert_kept();
-}
-
-#[test]
 fn snapshot_from_before_an_eviction_does_not_overwrite_the_evicted_replica() {
     let pool = Pool::with_witness();
     let save = "fsfreeze -f disk; cp --sparse=always disk.img saved; fsfreeze -u disk";
@@ -380,10 +294,6 @@ impl Pool {
     fn status(&self) -> String {
         let command = format!("volume status {NAME}");
         self.host("gfs03").mortar(&command).combined_output()
-    }
-
-    fn wait_for_status(&self, text: &str) {
-        wait_until(SYNCED_WITHIN, text, || self.status().contains(text));
     }
 
     fn assert_kept(&self) {

@@ -172,6 +172,7 @@ fn failed_mount_returns_the_mount_exit_status_and_a_reason() {
         assert_eq!(ran.status.code(), status, "{ran}");
         let output = ran.refused();
         assert!(output.contains(reason), "{reason} not in: {output}");
+        assert_eq!(output.trim().lines().count(), 1, "{output}");
         assert_eq!(mount_line(&bad), None, "{command_line}");
     };
     let at = bad.display();
@@ -181,7 +182,16 @@ fn failed_mount_returns_the_mount_exit_status_and_a_reason() {
         FAILED,
         "Volume none does not exist",
     );
-    refused(&format!("{mount} gfs09:/v01 {at}"), FAILED, "gfs09");
+    refused(
+        &format!("{mount} gfs09:/v01 {at} -o mount-timeout=2"),
+        FAILED,
+        "gfs09",
+    );
+    refused(
+        &format!("{mount} gfs01:/v01 {at} -o port=1,mount-timeout=1"),
+        FAILED,
+        "cannot reach gfs01",
+    );
     refused(
         &format!("{mount} gfs01:/v01 {at} -o attribute-timeout=soon"),
         USAGE,

@@ -93,3 +93,19 @@ fn a_volume_whose_hosts_are_all_gone_can_be_unmounted() {
     stat.arg(&point);
     run(stat, SOON).ok();
 }
+
+#[test]
+fn a_foreground_client_unmounts_at_sigterm_and_exits_with_0() {
+    let cluster = Cluster::one_host();
+    let point = cluster.scratch_dir("point");
+    let (client, program) = (
+        cluster.host("client"),
+        tests::cluster::program("mount-mortar"),
+    );
+    let script = format!(
+        "set -e; mkdir mnt; {} --foreground gfs01:/v01 mnt & \
+         until mountpoint -q mnt; do sleep 0.1; done; kill $!; wait $!; ! mountpoint -q mnt",
+        program.display()
+    );
+    tests::cluster::run(client.script(&point, &script), Duration::from_secs(60)).ok();
+}

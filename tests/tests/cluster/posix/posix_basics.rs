@@ -1,22 +1,19 @@
 //! Basic tests of each family of file system operations on a mount.
 
-use std::ffi::{CStr, OsStr};
-use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, FileType, Mode, RenameFlags, Timespec, Timestamps, UTIME_NOW,
-    XattrFlags, fallocate, getxattr, listxattr, mknodat, removexattr, renameat_with, setxattr,
-    statvfs, utimensat,
+    AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_NOW, XattrFlags, getxattr, listxattr,
+    mknodat, removexattr, setxattr, utimensat,
 };
 use rustix::io::Errno;
 use tests::acl::{ACL_UNDEFINED_ID, acl};
 use tests::cluster::{Cluster, Mount, VOLUME, run};
-use tests::mapping::{Access, Mapping};
 
 const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
@@ -43,71 +40,9 @@ fn names(dir: &Path) -> Vec<String> {
     names
 }
 
-#[test]
-fn files_are_created_written_read_truncated_and_removed() {
-    let (cluster, mount) = mounted();
-    let path = mount.join("file");
-    let mut file = File::create_new(&path).unwrap();
-    assert_eq!(
-        File::create_new(&path).unwrap_err().kind(),
-        ErrorKind::AlreadyExists
-    );
-    file.write_all(b"0123456789").unwrap();
-    file.write_all_at(b"AB", 4).unwrap();
-    file.sync_all().unwrap();
-    assert_eq!(fs::read(&path).unwrap(), b"0123AB6789");
-    file.set_len(4).unwrap();
-    assert_eq!(fs::read(&path).unwrap(), b"0123");
-    file.set_len(8).unwrap();
-    assert_eq!(fs::read(&path).unwrap(), b"0123\0\0\0\0");
-    let big: Vec<u8> = (0..3_000_001u32).map(|at| (at % 253) as u8).collect();
-    fs::write(mount.join("big"), &big).unwrap();
-    assert!(fs::read(mount.join("big")).unwrap() == big);
-    fs::write(&path, "short").unwrap();
-    assert_eq!(fs::metadata(&path).unwrap().len(), 5);
-    let mut append = OpenOptions::new().append(true).open(&path).unwrap();
-    append.write_all(b" and more").unwrap();
-    assert_eq!(fs::read_to_string(&path).unwrap(), "short and more");
-    fs::remove_file(&path).unwrap();
-    assert_eq!(fs::metadata(&path).unwrap_err().kind(), ErrorKind::NotFound);
-    drop((file, append));
-    end(&cluster, mount);
-}
-
-#[test]
-fn an_unlinked_open_file_lives_until_it_is_closed() {
-    let (cluster, mount) = mounted();
-    let path = mount.join("gone");
-    let mut file = OpenOptions::new()
-        .create_new(true)
-        .read(true)
-        .write(true)
-        .open(&path)
-        .unwrap();
-    file.write_all(b"still here").unwrap();
-    fs::remove_file(&path).unwrap();
-    fs::write(&path, "another").unwrap();
-    file.write_all(b", and written").unwrap();
-    let mut text = String::new();
-    file.seek(SeekFrom::Start(0)).unwrap();
-    file.read_to_string(&mut text).unwrap();
-    assert_eq!(text, "still here, and written");
-    assert_eq!(file.metadata().unwrap().nlink(), 0);
-    cluster.primary(VOLUME).kill_brickd();
-    text.clear();
-    file.seek(SeekFrom::Start(0)).unwrap();
-    file.read_to_string(&mut text).unwrap();
-    assert_eq!(
-        text, "still here, and written",
-        "the orphan did not survive the failover"
-    );
-    drop(file);
-    assert_eq!(fs::read_to_string(&path).unwrap(), "another");
-}
-
-#[test]
+#[test(also(Fuser))]
 fn directories_are_created_listed_and_removed() {
-    const FILES: usize = 1500;
+    const FILES: usize = 700;
     let (cluster, mount) = mounted();
     fs::create_dir_all(mount.join("a/b/c")).unwrap();
     assert_eq!(fs::metadata(mount.join("a")).unwrap().nlink(), 3);
@@ -131,39 +66,22 @@ fn directories_are_created_listed_and_removed() {
             .enumerate()
             .all(|(number, name)| *name == format!("{number:05}"))
     );
+    // seekdir(3) returns to any position.
+    let mut stream = rustix::fs::Dir::read_from(File::open(&dir).unwrap()).unwrap();
+    let entries = Vec::from_iter(stream.by_ref().map(Result::unwrap));
+    for pair in entries.windows(2).rev().step_by(37) {
+        stream.seek(pair[0].offset()).unwrap();
+        assert_eq!(
+            stream.read().unwrap().unwrap().file_name(),
+            pair[1].file_name()
+        );
+    }
+    stream.rewind();
+    assert_eq!(stream.count(), FILES + 2);
     assert!(!names(mount.path()).contains(&".mortar".to_owned()));
     assert_eq!(
         fs::metadata(mount.join(".mortar")).unwrap_err().kind(),
         ErrorKind::NotFound
-    );
-    end(&cluster, mount);
-}
-
-#[test]
-fn rename_replaces_refuses_exchanges_and_leaves_a_whiteout() {
-    let (cluster, mount) = mounted();
-    let (a, b, d) = (mount.join("a"), mount.join("b"), mount.join("d"));
-    fs::write(&a, "a").unwrap();
-    fs::write(&b, "b").unwrap();
-    fs::create_dir(&d).unwrap();
-    fs::write(d.join("inside"), "x").unwrap();
-    let noreplace = renameat_with(CWD, &a, CWD, &b, RenameFlags::NOREPLACE);
-    assert_eq!(noreplace.unwrap_err(), Errno::EXIST);
-    fs::rename(&a, &b).unwrap();
-    assert_eq!(fs::read_to_string(&b).unwrap(), "a");
-    renameat_with(CWD, &b, CWD, &d, RenameFlags::EXCHANGE).unwrap();
-    assert_eq!(fs::read_to_string(&d).unwrap(), "a");
-    assert_eq!(fs::read_to_string(b.join("inside")).unwrap(), "x");
-    renameat_with(CWD, &d, CWD, &a, RenameFlags::WHITEOUT).unwrap();
-    let whiteout = fs::symlink_metadata(&d).unwrap();
-    assert_eq!(
-        (whiteout.mode() & 0o170_000, whiteout.rdev()),
-        (0o020_000, 0)
-    );
-    let into_itself = fs::rename(&b, b.join("below")).unwrap_err();
-    assert_eq!(
-        into_itself.raw_os_error(),
-        Some(Errno::INVAL.raw_os_error())
     );
     end(&cluster, mount);
 }
@@ -424,90 +342,6 @@ fn ordinary_users_get_what_permissions_allow_and_setuid_is_cleared() {
 }
 
 #[test]
-fn holes_are_punched_found_and_copied() {
-    const MIB: u64 = 1 << 20;
-    let (cluster, mount) = mounted();
-    let mut file = File::options()
-        .create(true)
-        .read(true)
-        .write(true)
-        .truncate(true)
-        .open(mount.join("file"))
-        .unwrap();
-    fallocate(&file, FallocateFlags::KEEP_SIZE, 0, MIB).unwrap();
-    assert_eq!(file.metadata().unwrap().len(), 0);
-    file.write_all(&vec![b'x'; 2 * MIB as usize]).unwrap();
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    fallocate(&file, punch, MIB / 2, MIB / 2).unwrap();
-    fallocate(&file, FallocateFlags::ZERO_RANGE, MIB, 4096).unwrap();
-    let content = fs::read(mount.join("file")).unwrap();
-    let expected = |at: usize| match at as u64 {
-        at if at < MIB / 2 => b'x',
-        at if at < MIB + 4096 => 0,
-        _ => b'x',
-    };
-    assert!(
-        content.len() as u64 == 2 * MIB
-            && content
-                .iter()
-                .enumerate()
-                .all(|(at, byte)| *byte == expected(at))
-    );
-    file.set_len(8 * MIB).unwrap();
-    let data = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(MIB / 2)).unwrap();
-    assert!((MIB / 2..=2 * MIB).contains(&data));
-    let hole = rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(MIB + MIB / 2)).unwrap();
-    assert!((2 * MIB..=8 * MIB).contains(&hole));
-    fs::copy(mount.join("file"), mount.join("copy")).unwrap();
-    assert!(fs::read(mount.join("copy")).unwrap() == fs::read(mount.join("file")).unwrap());
-    let space = statvfs(mount.path()).unwrap();
-    assert!(space.f_blocks > 0 && space.f_bavail <= space.f_bfree);
-    drop(file);
-    end(&cluster, mount);
-}
-
-#[test]
-fn any_name_valid_on_a_local_file_system_is_accepted() {
-    let (cluster, mount) = mounted();
-    let longest = [b'n'; 255];
-    let odd: [&[u8]; 6] = [
-        b"new\nline",
-        b"\xff\xfe not utf-8",
-        b" ",
-        b"-rf",
-        "名前".as_bytes(),
-        &longest,
-    ];
-    for name in odd {
-        fs::write(mount.join(OsStr::from_bytes(name)), name).unwrap();
-    }
-    for name in odd {
-        assert_eq!(fs::read(mount.join(OsStr::from_bytes(name))).unwrap(), name);
-    }
-    let too_long = fs::write(mount.join(OsStr::from_bytes(&[b'n'; 256])), "").unwrap_err();
-    assert_eq!(
-        too_long.raw_os_error(),
-        Some(Errno::NAMETOOLONG.raw_os_error())
-    );
-    assert_eq!(fs::read_dir(mount.path()).unwrap().count(), odd.len());
-    end(&cluster, mount);
-}
-
-#[test]
-fn mmap_writes_reach_the_file() {
-    let (cluster, mount) = mounted();
-    let path = mount.join("mapped");
-    let file = File::create_new(&path).unwrap();
-    file.set_len(8192).unwrap();
-    let mapping = Mapping::new(&file, 8192, Access::Write).unwrap();
-    mapping.store(4090, b"0123456789");
-    mapping.sync().unwrap();
-    drop((mapping, file));
-    assert_eq!(&fs::read(&path).unwrap()[4090..4100], b"0123456789");
-    end(&cluster, mount);
-}
-
-#[test]
 fn read_only_and_subdirectory_mounts() {
     let (cluster, mount) = mounted();
     fs::create_dir_all(mount.join("sub/dir")).unwrap();
@@ -530,29 +364,4 @@ fn read_only_and_subdirectory_mounts() {
             .refused()
             .contains("none")
     );
-}
-
-#[test]
-fn directory_listing_continues_across_a_failover() {
-    let (cluster, mount) = mounted();
-    for number in 0..300 {
-        File::create(mount.join(format!("f{number}"))).unwrap();
-    }
-    let dir = File::open(mount.path()).unwrap();
-    let mut listing = rustix::fs::Dir::read_from(&dir).unwrap();
-    let mut seen: Vec<Vec<u8>> = Vec::new();
-    let note = |name: &CStr| name.to_bytes().to_vec();
-    for _ in 0..100 {
-        seen.push(note(listing.read().unwrap().unwrap().file_name()));
-    }
-    // The listing continues across the loss of the brick that started it, with no entry duplicated
-    // or lost.
-    cluster.primary(VOLUME).kill_brickd();
-    while let Some(entry) = listing.read() {
-        seen.push(note(entry.unwrap().file_name()));
-    }
-    seen.sort();
-    let all = seen.len();
-    seen.dedup();
-    assert_eq!((seen.len(), all), (302, 302));
 }

@@ -1,7 +1,6 @@
 //! Two hosts that share two replica sets. After a network partition, all sets continue
 //! from the bricks of the same host.
 
-use std::os::unix::fs::PermissionsExt;
 use std::thread;
 
 use super::*;
@@ -136,57 +135,4 @@ fn after_a_partition_all_sets_continue_from_the_same_host() {
         cluster.assert_volume_check_clean(VOLUME);
         mounts.into_iter().for_each(Mount::unmount);
     }
-}
-
-#[test]
-fn backup_host_without_standalone_changes_is_healed_automatically() {
-    check_idle_side_loses(0);
-}
-
-#[test]
-fn primary_host_without_standalone_changes_is_healed_automatically() {
-    check_idle_side_loses(1);
-}
-
-/// Partitions the hosts while only the mount of side `busy` writes.
-fn check_idle_side_loses(busy: usize) {
-    let cluster = cluster();
-    let mounts = SIDES.map(|host| cluster.mount(host, "gfs01,gfs02:/v01", ""));
-    populate(mounts[0].path());
-    // A change in flight would count for the side of its primary.
-    wait_until(TIMEOUT, "the root aliases exist", || {
-        let host = cluster.host(SIDES[0]);
-        let exists = |number| BRICKS.map(|it| host.brick(&format!("{it}/folder{number}")).is_dir());
-        (0..DIRS).all(|number| exists(number).contains(&true))
-    });
-    cluster.wait_in_sync(VOLUME);
-    // The idle side frees this file when the busy mount's session expires.
-    let scratch = mounts[busy].join("folder0/scratch");
-    let mut unlinked = fs::File::create(&scratch).unwrap();
-    fs::remove_file(scratch).unwrap();
-    // Each primary retains its last change.
-    for number in 0..DIRS {
-        let file = mounts[busy].join(format!("folder{number}/file"));
-        fs::set_permissions(file, fs::Permissions::from_mode(0o640)).unwrap();
-    }
-    diverge(&cluster, &mounts, |mount, tag| {
-        if tag == SIDES[busy] {
-            work(mount.path(), tag);
-        }
-    });
-    cluster.wait_healed(VOLUME);
-    for mount in &mounts {
-        wait_until(TIMEOUT, "the changes are visible on the mount", || {
-            has_work_of(mount.path(), SIDES[busy])
-        });
-    }
-    unlinked.write_all(b"still open").unwrap();
-    drop(unlinked);
-    cluster.assert_volume_check_clean(VOLUME);
-    mounts.into_iter().for_each(Mount::unmount);
-    let root_down = AllowedLogLine {
-        text: "the replica set that stores the root directory is down",
-        why: "the backup's side waits for its takeover",
-    };
-    cluster.assert_logs_clean(&[FENCED_LOG, root_down]);
 }

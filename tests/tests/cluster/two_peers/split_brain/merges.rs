@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use tests::cluster::{AllowedLogLine, wait_until};
+use tests::outage::StopWhenDropped;
 
 use super::{FENCED_LOG, MERGE_TIMEOUT, SIDES, STANDALONE_TIMEOUT, SplitBrain, read};
 
@@ -17,15 +18,6 @@ const MERGE_CLIENT_EVICTED_LOG: AllowedLogLine<'static> = AllowedLogLine {
     text: "a modification was in flight when the session was lost",
     why: "the merge is a client of the surviving replica, which was killed; the merge restarts",
 };
-
-/// Sets a flag when dropped, also if the test panics.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
 
 #[test]
 fn non_conflicting_changes_merge_automatically() {
@@ -184,7 +176,7 @@ fn continuous_writers_see_no_errors_across_split_brain_and_merge() {
         }
     };
     std::thread::scope(|scope| {
-        let _ends = stop.each_ref().map(SetOnDrop);
+        let _ends = stop.each_ref().map(StopWhenDropped);
         let mut workers = Vec::new();
         for (at, side) in SIDES.into_iter().enumerate() {
             let (rounds, stop, work) = (&rounds[at], &stop[at], &work);
@@ -279,7 +271,7 @@ fn merge_resumes_after_kills_under_write_load() {
     let live = |number: usize| format!("live-{number}");
     let written = std::thread::scope(|scope| {
         let root = split.mounts[survivor].path();
-        let end = SetOnDrop(&done);
+        let end = StopWhenDropped(&done);
         let writer = scope.spawn(|| {
             let mut written = Vec::new();
             for number in 0.. {

@@ -1,0 +1,62 @@
+//! Every read or change through a descriptor whose lock is lost fails, whichever system call it uses.
+
+use std::fs::{self, File};
+use std::time::Duration;
+
+use rustix::fs::{
+    FallocateFlags, FlockOperation, SeekFrom, copy_file_range, fallocate, fcntl_lock, fsync,
+    ftruncate, seek,
+};
+use rustix::io::{Errno, pread, pwrite};
+use tests::cluster::{Cluster, wait_until};
+use tests::mapping::{Access, Mapping};
+
+const CONTENT: [u8; 4096] = [b'a'; 4096];
+const WITHIN: Duration = Duration::from_secs(60);
+
+#[test]
+fn all_io_fails_on_a_descriptor_whose_lock_is_lost() {
+    let cluster = Cluster::one_host();
+    let mount = cluster.mount("client", "gfs01:/v01", "");
+    let [file, other] = ["locked", "other"].map(|it| File::create_new(mount.join(it)).unwrap());
+    for file in [&file, &other] {
+        pwrite(file, &CONTENT, 0).unwrap();
+    }
+    fcntl_lock(&file, FlockOperation::LockExclusive).unwrap();
+    let mapping = Mapping::new(&file, CONTENT.len(), Access::Read).unwrap();
+    assert!(mapping.is_readable());
+    cluster.host("gfs01").kill_brickd();
+    cluster.host("gfs01").start_brickd();
+    // This request starts the new session.
+    fsync(&other).unwrap();
+
+    let copy = |from, to| copy_file_range(from, Some(&mut 0), to, Some(&mut 0), 4).err();
+    let errors = [
+        pwrite(&file, b"no", 0).err(),
+        pwrite(&other, b"no", 0).err(),
+        ftruncate(&file, 1).err(),
+        fallocate(&file, FallocateFlags::empty(), 0, 8192).err(),
+        copy(&other, &file),
+        copy(&file, &other),
+        seek(&file, SeekFrom::Data(0)).err(),
+        fsync(&file).err(),
+        fcntl_lock(&file, FlockOperation::LockExclusive).err(),
+    ];
+    assert_eq!(errors, [Some(Errno::IO); 9]);
+    wait_until(WITHIN, "the cached page is dropped", || {
+        pread(&file, &mut [0; 4], 0) == Err(Errno::IO)
+    });
+    assert!(!mapping.is_readable());
+
+    // The kernel copies a write into the page cache before it fails.
+    let (reader, mut page) = (File::open(mount.join("locked")).unwrap(), [0; 4096]);
+    for _ in 0..3 {
+        assert_eq!(fs::read(mount.join("locked")).unwrap(), CONTENT);
+        pwrite(&file, b"refused", 100).unwrap_err();
+    }
+    wait_until(WITHIN, "the refused data is gone", || {
+        pread(&reader, &mut page, 0).is_ok() && page == CONTENT
+    });
+    drop((file, mapping));
+    pwrite(&other, b"goes on", 0).unwrap();
+}

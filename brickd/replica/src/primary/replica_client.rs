@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use brickd_repair::heal::TargetLost;
 use bytes::Bytes;
-use mortar_common::BrickId;
+use mortar_common::{BrickId, Incarnation};
 use mortar_net::Socket;
 use mortar_proto::data::{self, Hello, Op, Reply, Request, Role as HelloRole};
 use mortar_proto::frame::{self, Kind};
@@ -20,6 +20,8 @@ pub const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct ReplicaClient {
     replica: Weak<Replica>,
     brick: BrickId,
+    /// The only incarnation that may reply. `None` accepts any.
+    incarnation: Option<Incarnation>,
     connection: Mutex<Option<Socket>>,
 }
 
@@ -30,8 +32,23 @@ impl ReplicaClient {
         ReplicaClient {
             replica: Arc::downgrade(replica),
             brick: remote,
+            incarnation: None,
             connection: Mutex::default(),
         }
+    }
+
+    /// Creates clients for the in-sync replicas `others`. Each accepts only the incarnation that the
+    /// epoch lists: a brick that has restarted may have lost changes, and is evicted only a moment later.
+    pub fn in_sync(replica: &Arc<Replica>, others: &[BrickId]) -> Arc<[Self]> {
+        let members = replica.role().1.in_sync;
+        let client = |brick: &BrickId| ReplicaClient {
+            incarnation: members
+                .iter()
+                .find(|it| it.brick == brick.0)
+                .map(|it| Incarnation(it.incarnation)),
+            ..ReplicaClient::new(replica, *brick)
+        };
+        others.iter().map(client).collect()
     }
 
     /// Returns the brick that this client queries.
@@ -65,7 +82,7 @@ impl ReplicaClient {
         let cached = self.connection.lock().take();
         let mut connection = match cached {
             Some(connection) => connection,
-            None => connect_to(&replica, self.brick)?,
+            None => connect_to(&replica, self.brick, self.incarnation)?,
         };
         let (reply, payload) = exchange(&mut connection, ops, meanwhile)?;
         *self.connection.lock() = Some(connection);
@@ -73,7 +90,11 @@ impl ReplicaClient {
     }
 }
 
-fn connect_to(replica: &Replica, remote: BrickId) -> Result<Socket, TargetLost> {
+fn connect_to(
+    replica: &Replica,
+    remote: BrickId,
+    incarnation: Option<Incarnation>,
+) -> Result<Socket, TargetLost> {
     let hello = Hello {
         volume: replica.volume_bytes(),
         to_brick: remote.0,
@@ -85,6 +106,7 @@ fn connect_to(replica: &Replica, remote: BrickId) -> Result<Socket, TargetLost> 
         .connect(remote, hello)
         .map_err(|_| TargetLost)?;
     let ready = answer.refusal.is_empty()
+        && incarnation.is_none_or(|it| it.0 == answer.from_incarnation)
         && connection.set_read_timeout(Some(REPLY_TIMEOUT)).is_ok()
         && connection.set_write_timeout(Some(REPLY_TIMEOUT)).is_ok();
     if ready {

@@ -174,14 +174,11 @@ impl Replica {
 
 impl<'a> Scrubber<'a> {
     fn new(replica: &'a Arc<Replica>, scrub: Arc<Scrub>, epoch: u64, others: Vec<BrickId>) -> Self {
-        let copies = others
-            .into_iter()
-            .map(|brick| ReplicaClient::new(replica, brick));
         Scrubber {
             replica,
             scrub,
             epoch,
-            clients: copies.collect(),
+            clients: ReplicaClient::in_sync(replica, &others),
             paused_at: Cell::new(mortar_sys::now()),
         }
     }

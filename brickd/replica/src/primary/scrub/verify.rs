@@ -13,7 +13,7 @@ use brickd_repair::heal::checksums::{self, Checksums, Version};
 use brickd_repair::heal::query::{if_exists, sum_query};
 use brickd_repair::heal::scrub::{VoteOutcome, majority_vote};
 use brickd_store::brick::store::handle_bucket;
-use mortar_common::{BrickId, Gfid};
+use mortar_common::Gfid;
 
 use super::damaged::Damage;
 use super::{DataMismatch, KeepVersions, ObjectFindings, SUM_BYTES, ScrubError, Scrubber, sum_of};
@@ -25,6 +25,8 @@ use crate::primary::replica_client::ReplicaClient;
 pub struct Verifier {
     /// Clients for the other in-sync replicas.
     clients: Arc<[ReplicaClient]>,
+    /// The id of the epoch that lists them.
+    epoch: Option<u64>,
     /// The most recently loaded checksum bucket, with its number.
     bucket: Option<(u32, HashMap<Gfid, Checksums>)>,
     /// The last piece that was verified in full, cached because a heal sends it in several blocks.
@@ -93,12 +95,8 @@ impl Verifier {
 
     fn scrubber<'a>(&mut self, replica: &'a Arc<Replica>) -> Scrubber<'a> {
         let (epoch, others) = replica.others_in_sync();
-        let known: Vec<BrickId> = self.clients.iter().map(ReplicaClient::brick).collect();
-        if known != others {
-            self.clients = others
-                .iter()
-                .map(|it| ReplicaClient::new(replica, *it))
-                .collect();
+        if self.epoch.replace(epoch) != Some(epoch) || self.clients.len() != others.len() {
+            self.clients = ReplicaClient::in_sync(replica, &others);
         }
         Scrubber {
             replica,

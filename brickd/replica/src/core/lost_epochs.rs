@@ -46,7 +46,9 @@ impl Core {
     /// Like [`Core::record_lost_epochs`], for an `epoch` from the registry. A forced start makes a replica
     /// primary without a proposal of its own.
     pub(super) fn record_adoption(&mut self, epoch: &Epoch, history: &[EpochRef]) {
-        if epoch.primary == self.me.0 {
+        // A forced epoch has one member. One with more may name the incarnation before a restart.
+        let is_listed = history::member_incarnation(epoch, self.me) == Some(self.incarnation);
+        if epoch.primary == self.me.0 && (is_listed || epoch.in_sync.len() == 1) {
             let own = self.proposal.as_ref().filter(|it| it.next.id == epoch.id);
             let chosen_by = own.map_or(Some(ChosenBy::Operator), |it| it.chosen_by);
             self.record_lost_epochs(history, chosen_by);

@@ -23,7 +23,7 @@ scenarios! {
     a_short_partition_evicts_no_replica {}
 }
 
-const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
+pub(super) const QUICK_FAILBACK: Part = Part::VolumeOption("cluster.failback-delay 1");
 /// Exceeds the time after which a silent replica or client is evicted.
 const OUTAGE: Duration = Duration::from_secs(11);
 

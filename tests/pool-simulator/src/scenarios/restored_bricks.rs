@@ -1,7 +1,13 @@
 //! One brick is replaced by an older copy. It never serves the old state, nor overwrites its partner.
 
+use std::time::Duration;
+
+use mortar_proto::data::LockType;
+
+use super::failovers::QUICK_FAILBACK;
 use super::scenarios;
 use crate::os::disk::{Backup, corrupt};
+use crate::os::scheduler::sleep;
 use crate::plan::PEERS;
 use crate::pool::Replica;
 use crate::random::Random;
@@ -11,6 +17,7 @@ scenarios! {
     a_primary_that_was_rolled_back_by_seconds_does_not_take_over { peers: 2 }
     a_brick_from_a_torn_backup_does_not_take_over { peers: 2 }
     a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica {}
+    a_restored_primary_reports_no_loss_after_its_heal { parts: &[QUICK_FAILBACK] }
 }
 
 /// Copies the running primary between two commits. Returns the copy, and the replicas.
@@ -66,4 +73,16 @@ fn a_backup_from_before_an_eviction_does_not_overwrite_the_evicted_replica(
     );
     pool.run(&format!("start v force {}", replicas[1]));
     assert_eq!(world.contents(TOP).unwrap(), ["first", "kept"]);
+}
+
+fn a_restored_primary_reports_no_loss_after_its_heal(world: &World, _: &mut Random) {
+    let ((backup, _), pool) = (back_up_between_commits(world), &world.pool);
+    let file = world.apps()[0].open("/top/kept", libc::O_RDWR).unwrap();
+    file.lock(LockType::LockWrite).unwrap();
+    pool.kill_and_restart(PEERS[1]);
+    sleep(Duration::from_secs(5));
+    pool.while_killed(&PEERS[..1], || backup.restore());
+    sleep(Duration::from_secs(15));
+    assert_eq!(pool.primary_of(0), PEERS[0]);
+    file.write(0, b"new").and_then(|()| file.fsync()).unwrap();
 }

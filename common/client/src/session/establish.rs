@@ -16,6 +16,8 @@ use super::{MountInfo, OPEN_ATTEMPT_TIMEOUT, Session, WaitPolicy};
 
 /// Polling interval while another thread is renewing the session.
 const RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// An attempt to open a session fails at once if the view lacks its replica set.
+const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Opens the session at the primary under a new session id, and re-registers the client's open
@@ -225,7 +227,8 @@ pub(super) fn open_when_serving(weak: &Weak<Session>) {
             Err(problem) => {
                 tracing::debug!(
                     "cannot open the session with the replica set yet, retrying: {problem}"
-                )
+                );
+                session.route.sleep(OPEN_RETRY_PAUSE);
             }
         }
     }

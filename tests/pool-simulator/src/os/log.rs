@@ -20,6 +20,11 @@ static REACHED: Mutex<BTreeSet<Site>> = Mutex::new(BTreeSet::new());
 
 static EVICTIONS: AtomicUsize = AtomicUsize::new(0);
 
+/// The product logs more only if a thread retries without a pause.
+const EVENTS_PER_SECOND_MAX: usize = 10_000;
+/// The current second, and the product's events in it.
+static RATE: Mutex<(u64, usize)> = Mutex::new((0, 0));
+
 struct Log;
 
 /// Returns how often a replica has been evicted from its set.
@@ -52,6 +57,11 @@ impl Subscriber for Log {
         let is_printed = PRINTED.is_some_and(|it| level <= it);
         let is_destruction = target == "mortar_common::destruction";
         assert_ne!(target, "brickd::host::brick_shutdown", "a stop was unclean");
+        if !target.starts_with("pool_simulator") {
+            let (second, mut rate) = (scheduler::now().as_secs(), RATE.lock().unwrap());
+            *rate = (second, if rate.0 == second { rate.1 + 1 } else { 1 });
+            assert!(rate.1 < EVENTS_PER_SECOND_MAX, "{target} spins");
+        }
         if !is_printed && !is_destruction && target != "brickd_replica::heal_tracker" {
             return;
         }

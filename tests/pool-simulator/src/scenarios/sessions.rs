@@ -1,14 +1,14 @@
-//! A client loses its session while a change is in flight.
+//! A client loses its session while a change is in flight, or cannot open one.
 
 use std::time::Duration;
 
 use mortar_common::FsError;
 use mortar_proto::data::LockType;
 
-use super::{assert_fails, scenarios};
+use super::{Ending, assert_fails, scenarios};
 use crate::faults::isolate;
-use crate::kernel::{Failed, File};
-use crate::os::network::Cut;
+use crate::kernel::{App, Failed, File, Mount};
+use crate::os::network::{Cut, address_of};
 use crate::os::scheduler::sleep;
 use crate::plan::{CLIENTS, PEERS};
 use crate::random::Random;
@@ -18,6 +18,7 @@ scenarios! {
     a_change_with_an_unknown_outcome_is_repeated_only_if_nobody_can_tell { replicas: 1 }
     a_change_is_not_repeated_without_its_lock { replicas: 1 }
     a_change_that_starting_replicas_refuse_is_applied_once {}
+    a_session_with_an_unknown_set_is_retried_with_pauses { sets: 2, replicas: 1, ending: Ending::Damaged }
 }
 
 const PATH: &str = "/top/file";
@@ -104,4 +105,15 @@ fn a_change_that_starting_replicas_refuse_is_applied_once(world: &World, _: &mut
     let start_others = || PEERS[1..].iter().for_each(|it| pool.start(*it));
     during(|| log.write(0, b"once"), start_others).unwrap();
     assert_eq!(log.app.load(PATH).unwrap(), b"once");
+}
+
+fn a_session_with_an_unknown_set_is_retried_with_pauses(world: &World, _: &mut Random) {
+    let dir = world.mkdir_in(1, "/top/dir");
+    let _cut = Cut::new([(CLIENTS[0], PEERS[1])]);
+    let spec = format!("{}:/v", address_of(PEERS[0]));
+    let app = App::new(&Mount::new(CLIENTS[0], &spec, "io-timeout=2").unwrap());
+    app.list(&dir).unwrap_err();
+    drop(["stop v", "delete v"].map(|it| world.pool.run(it)));
+    // The log asserts that no thread spins.
+    sleep(Duration::from_secs(10));
 }

@@ -14,6 +14,9 @@ use mortar_sys::now_ms;
 use super::Replica;
 use super::core::{Role, StandaloneChanges};
 
+/// How long a replica waits for the state of the primary that is about to heal it.
+const STATE_TIMEOUT_MS: u64 = 1_000;
+
 impl Replica {
     /// Handles a control message from another replica: a heartbeat, a state query, or a reply to
     /// either. Replies to a state query at once, and passes the others to the replication state
@@ -109,6 +112,20 @@ impl Replica {
             for_heal: self.free_space_for_heal(),
             failed_reservations: self.space.failed_reservations(),
         })
+    }
+
+    /// Learns which changes the `primary` of `epoch` lacks, so that fsync still reports them after a
+    /// failover. A short heal would end before the next periodic query. Returns `false` on a timeout.
+    pub(crate) fn fetch_lost_epochs(&self, primary: BrickId, epoch: EpochRef) -> bool {
+        let deadline_ms = now_ms() + STATE_TIMEOUT_MS;
+        self.ports.send(primary, self.build_state_query(primary));
+        while !self.lock_core().inherit_lost_epochs(primary, epoch) {
+            if now_ms() >= deadline_ms {
+                return false;
+            }
+            self.wait_for_core_change(std::time::Duration::from_millis(5));
+        }
+        true
     }
 
     pub(super) fn build_state_query(&self, to: BrickId) -> link_message::What {

@@ -143,6 +143,10 @@ impl Replica {
         self.heal_tracker.learn_page_cache(hello);
         self.run_commands(commands);
         if !hello.joined {
+            if !self.fetch_lost_epochs(from, epoch) {
+                answer.refusal = "the primary has not reported its state".to_owned();
+                return frame::send(&mut connection, Kind::Hello, &answer, &[]);
+            }
             self.store_heal_start();
         }
         let stream = self.adopt_stream(&connection)?;

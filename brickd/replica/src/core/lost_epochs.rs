@@ -7,6 +7,7 @@
 //! A merge takes over the other side's changes, but not its locks. Those epochs are kept in memory only,
 //! like the sessions.
 
+use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
@@ -41,6 +42,14 @@ impl Core {
             let theirs = partner.merged_epochs.iter().copied();
             self.merged_epochs = history::extended(&self.merged_epochs, theirs);
         }
+    }
+
+    /// Takes over the lost epochs of `primary` before it heals this replica. Returns `false` unless it
+    /// has reported them while serving in `epoch`.
+    pub fn inherit_lost_epochs(&mut self, primary: BrickId, epoch: EpochRef) -> bool {
+        let state = self.states.get(&primary).map(|it| it.state.clone());
+        let state = state.filter(|it| it.serving && it.epoch == Some(epoch));
+        state.inspect(|it| self.adopt_lost_epochs(it)).is_some()
     }
 
     /// Like [`Core::record_lost_epochs`], for an `epoch` from the registry. A forced start makes a replica

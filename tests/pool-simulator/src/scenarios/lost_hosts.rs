@@ -5,7 +5,8 @@ use mortar_common::FsError;
 use super::merges::diverge;
 use super::{assert_fails, scenarios};
 use crate::faults::isolate;
-use crate::os::network::address_of;
+use crate::os::network::{address_of, while_congested};
+use crate::os::scheduler::sleep;
 use crate::os::{Host, disk};
 use crate::plan::PEERS;
 use crate::random::Random;
@@ -18,6 +19,7 @@ scenarios! {
     a_host_without_its_data_directory_regains_its_brick { peers: 2 }
     a_forced_start_loses_nothing_once_the_other_replica_returns {}
     fsync_reports_a_forced_start_after_a_restart_and_a_change_of_primary {}
+    fsync_reports_a_forced_start_after_a_short_heal { seeds: 3 }
 }
 
 const LOST: Host = PEERS[0];
@@ -143,5 +145,27 @@ fn fsync_reports_a_forced_start_after_a_restart_and_a_change_of_primary(
         drop(cut);
         assert_fails(file.fsync(), FsError::Io);
         assert_eq!(app.load("/top/file").unwrap(), b"");
+    });
+}
+
+fn fsync_reports_a_forced_start_after_a_short_heal(world: &World, random: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    let file = app.open("/top/file", libc::O_CREAT | libc::O_RDWR).unwrap();
+    let brick = &pool.replicas_of(0)[0];
+    let cut = pool.while_stopped(&[LEFT], || {
+        file.write(0, b"old").and_then(|()| file.fsync()).unwrap();
+        let backup = disk::Backup::of(brick.path.clone());
+        file.write(0, b"new").unwrap();
+        let cut = isolate(app.host());
+        pool.while_stopped(&[LOST], || backup.restore());
+        cut
+    });
+    sleep(random.millis(3_000..4_000));
+    // Its partner may then learn of the epoch first, and query it too early.
+    while_congested(LOST, || _ = pool.run(&format!("start v force {brick}")));
+    sleep(random.millis(4_000..5_000));
+    pool.while_stopped(&[LOST], || {
+        drop(cut);
+        assert_fails(file.fsync(), FsError::Io);
     });
 }

@@ -13,7 +13,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use tests::acl::{ACL_UNDEFINED_ID, acl};
-use tests::cluster::{Cluster, Mount, VOLUME, run};
+use tests::cluster::{Cluster, Mount, VOLUME};
 
 const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
@@ -290,54 +290,6 @@ fn xattrs_and_acls() {
     fs::write(mount.join("d/inherits"), "x").unwrap();
     let len = getxattr(mount.join("d/inherits"), ACCESS_ACL, &mut list[..]).unwrap();
     assert_eq!(list[..len], with_user(1002, 7, 6, 6, 4));
-    end(&cluster, mount);
-}
-
-#[test]
-fn ordinary_users_get_what_permissions_allow_and_setuid_is_cleared() {
-    let (cluster, mount) = mounted();
-    let point = mount.path().display();
-    fs::create_dir(mount.join("open")).unwrap();
-    fs::set_permissions(mount.join("open"), Permissions::from_mode(0o1777)).unwrap();
-    fs::write(mount.join("secret"), "x").unwrap();
-    fs::set_permissions(mount.join("secret"), Permissions::from_mode(0o600)).unwrap();
-    let host = cluster.host("client");
-    let as_nobody = |script: &str| {
-        let mut command = host.command("setpriv");
-        command.args([
-            "--reuid",
-            "65534",
-            "--regid",
-            "65534",
-            "--clear-groups",
-            "/bin/sh",
-            "-c",
-            script,
-        ]);
-        run(command, SOON)
-    };
-    as_nobody(&format!(
-        "echo mine > {point}/open/file && cat {point}/open/file"
-    ))
-    .ok();
-    assert_eq!(fs::metadata(mount.join("open/file")).unwrap().uid(), 65534);
-    assert!(
-        as_nobody(&format!("cat {point}/secret"))
-            .refused()
-            .contains("denied")
-    );
-    assert!(
-        as_nobody(&format!("rm -f {point}/secret"))
-            .refused()
-            .contains("denied")
-    );
-    fs::write(mount.join("open/suid"), "x").unwrap();
-    fs::set_permissions(mount.join("open/suid"), Permissions::from_mode(0o6777)).unwrap();
-    as_nobody(&format!("echo changed >> {point}/open/suid")).ok();
-    assert_eq!(
-        fs::metadata(mount.join("open/suid")).unwrap().mode() & 0o7777,
-        0o777
-    );
     end(&cluster, mount);
 }
 

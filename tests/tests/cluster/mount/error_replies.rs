@@ -41,9 +41,9 @@ fn a_failed_write_does_not_truncate_the_data_of_another_mount() {
                 [-i64::from(libc::ENOSPC)]
             )
         },
-        // SAFETY: the kernel rejects the pointer with EFAULT, before it sends any data.
         |file| {
             assert_eq!(
+                // SAFETY: the kernel rejects the pointer with EFAULT, before it sends any data.
                 unsafe { libc::pwrite(file.as_raw_fd(), std::ptr::null(), 4096, 4096) },
                 -1
             )

@@ -69,14 +69,8 @@ fn a_brick_serves_again_after_its_process_ran_out_of_descriptors() {
     limit(400);
     // On a loaded machine, the first connections would time out before the last are made.
     host.freeze_brickd();
-    let idle: Vec<_> = (0..450)
-        .map(|_| {
-            let mut connection = host.connect(WITHIN).unwrap();
-            // brickd may have closed the connection already.
-            let _ = connection.write_all(b"GET /metrics HTTP/1.1\r\n");
-            connection
-        })
-        .collect();
+    // They send nothing. Hundreds of threads that poll for the rest of a request would starve the listener.
+    let idle = Vec::from_iter((0..450).map(|_| host.connect(WITHIN).unwrap()));
     host.thaw_brickd();
     fs::write(mount.join("beside-idle-connections"), "kept").unwrap();
     for command in ["volume status --check", "doctor"] {

@@ -47,7 +47,7 @@ impl Machine {
             format!("needs {programs}; run: {AS_ROOT} tests/external.sh")
         };
         if case.needs_full_scale() && !scale::is_full() {
-            let command = format!("{AS_ROOT} MORTAR_TEST_SCALE=full tests/external.sh");
+            let command = format!("{AS_ROOT} MORTAR_TEST_SCALE=full {}", case.command_line());
             return Verdict::Ignore(format!("runs only at full scale; run: {command}"));
         }
         if case.is_external() && !self.runs_external {

@@ -96,7 +96,7 @@ impl Test {
     }
 
     /// Declares that the test runs only at full scale, because another one runs the same workload
-    /// with a fault.
+    /// with a fault, or on fewer files.
     pub const fn full_scale(self) -> Self {
         let scale = Scale::Full;
         Test { scale, ..self }

@@ -106,7 +106,7 @@ fn files_hidden_by_a_backdated_layout_become_reachable_again() {
     }
 }
 
-#[test(busy, long)]
+#[test(full_scale, busy, long)]
 fn misplaced_files_beyond_the_limit_are_recovered_as_the_log_says() {
     let cluster = cluster();
     let host = cluster.host(HOSTS[0]);

@@ -131,16 +131,6 @@ fn is_lock_contended(file: &File) -> bool {
 
 #[test(also(Sqlite), busy, long)]
 fn open_files_migrate_while_primaries_are_killed() {
-    migrate_open_files(|cluster, migrated_count| {
-        for (moved, host) in [(1, "gfs01"), (3, "gfs03")] {
-            wait_until(TIMEOUT, "files migrate", || migrated_count() >= moved);
-            cluster.host(host).kill_brickd();
-            cluster.host(host).start_brickd();
-        }
-    });
-}
-
-fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) {
     let cluster = Cluster::new(&["gfs01", "gfs02", "gfs03", "gfs04", "client", "other"]);
     let disk = |host: &str| cluster.host(host).small_disk(DISK_MIB, "noatime");
     let bricks = [disk("gfs01"), disk("gfs02")];
@@ -215,7 +205,11 @@ fn migrate_open_files(inject_faults: impl FnOnce(&Cluster, &dyn Fn() -> usize)) 
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
         mortar(&format!("set {VOLUME} cluster.rebal-min-file-size 5MB")).ok();
         mortar(&format!("rebalance {VOLUME} start")).ok();
-        inject_faults(&cluster, &migrated_count);
+        for (moved, host) in [(1, "gfs01"), (3, "gfs03")] {
+            wait_until(TIMEOUT, "files migrate", || migrated_count() >= moved);
+            cluster.host(host).kill_brickd();
+            cluster.host(host).start_brickd();
+        }
         let mut stored = 0;
         wait_until(TIMEOUT, "all open files have migrated", || {
             stored += 1;

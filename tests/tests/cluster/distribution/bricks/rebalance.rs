@@ -19,8 +19,6 @@ const FILES: usize = 60;
 const FILE_BYTES: usize = 2 << 20;
 /// Number of files that are modified continuously.
 const MODIFIED_FILES: usize = 10;
-/// Number of files that migrate before a host is killed.
-const MIGRATED_BEFORE_KILL: usize = 5;
 
 fn content(number: usize) -> Vec<u8> {
     pattern::blocks(number, FILE_BYTES)
@@ -103,20 +101,8 @@ fn files_migrate_to_a_new_set_while_in_use() {
     let changed = std::thread::scope(|scope| {
         let _stop = StopWhenDropped(&stop);
         let changer = scope.spawn(|| change_files(two, &stop));
-        mortar(&format!("set {VOLUME} cluster.rebal-throttle lazy")).ok();
-        mortar(&format!("rebalance {VOLUME} start")).ok();
-        // Kill the primary of each set during the rebalance.
-        for (number, host) in [
-            (MIGRATED_BEFORE_KILL, "gfs01"),
-            (2 * MIGRATED_BEFORE_KILL, "gfs03"),
-        ] {
-            wait_until(TIMEOUT, "files migrate", || {
-                changer.is_finished() || count_migrated(&new[1]) > number
-            });
-            cluster.host(host).kill_brickd();
-            cluster.host(host).start_brickd();
-        }
         mortar(&format!("set {VOLUME} cluster.rebal-throttle aggressive")).ok();
+        mortar(&format!("rebalance {VOLUME} start")).ok();
         wait_until(TIMEOUT, "the rebalance completes", || {
             let status = mortar(&format!("rebalance {VOLUME} status")).ok();
             changer.is_finished() || !status.contains("in progress")

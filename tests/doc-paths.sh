@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 # The docs abbreviate paths relative to these directories.
 bases=(. brickd brickd/src tests/tests/cluster packaging/monitoring)
 # Names in examples and at run time that look like repository paths.
-foreign='^(target/.*|pool\.json)$'
+foreign='^target/'
 
 status=0
 report() {

@@ -16,7 +16,7 @@ const STARTS_WITHIN: Duration = Duration::from_secs(30);
 /// listing a directory filled after it was opened, byte-range locks, and reads at unusual offsets.
 const SUITES: [&str; 4] = ["smb2.dir.find", "smb2.lock", "smb2.read", "smb2.mkdir"];
 
-/// An smbd on the host `client` that exports a directory as share `s`, to root with password `x`.
+/// An smbd on the host `client` that exports a directory as share `v01`, to root with password `x`.
 struct Server<'a> {
     cluster: &'a Cluster,
     smbd: Process,
@@ -46,10 +46,11 @@ impl<'a> Server<'a> {
         for (what, value) in settings.into_iter().chain(dirs) {
             text += &format!("{what} = {value}\n");
         }
-        text += &format!(
-            "[s]\npath = {}\nread only = no\nforce user = root\n",
-            share.display()
-        );
+        let manual = include_str!("../../../../../docs/gateways.md");
+        let section = manual.split("```").find_map(|it| it.strip_prefix("ini\n"));
+        text += &section
+            .unwrap()
+            .replace("/mnt/v01", share.to_str().unwrap());
         let config = own.join("smb.conf");
         fs::write(&config, text).unwrap();
         let add_root = "printf 'x\\nx\\n' | smbpasswd -c smb.conf -a -s root";
@@ -70,7 +71,7 @@ impl<'a> Server<'a> {
     /// Builds a command that runs the Samba client `program` against the share.
     fn client(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = self.cluster.host("client").command(program);
-        command.args(["//127.0.0.1/s", "-U", "root%x"]);
+        command.args(["//127.0.0.1/v01", "-U", "root%x"]);
         command.args(arguments);
         command
     }
@@ -95,7 +96,7 @@ fn samba_passes_its_own_tests() {
 fn check_put_and_get(fault: BrickFault) {
     let (cluster, mount) = mounted();
     let server = Server::start(&cluster, mount.path());
-    let text = "share() { smbclient //127.0.0.1/s -U root%x -c \"$1\"; }; \
+    let text = "share() { smbclient //127.0.0.1/v01 -U root%x -c \"$1\"; }; \
                 here=$(dirname \"$MIDDLE\"); head -c 300000 /dev/urandom >\"$here/sent\"; \
                 share 'mkdir d'; \
                 for i in $(seq 30); do [ $i != 15 ] || : >\"$MIDDLE\"; \

@@ -7,6 +7,7 @@
 # mortar            -> /usr/bin             the CLI, with completions and manual pages
 # mount-mortar      -> /sbin/mount.mortar   the helper for 'mount -t mortar' (and 'mount -o remount', as
 #                                           /sbin/mount.fuse.mortar)
+# the manual        -> /usr/share/doc/mortar
 #
 # BUILD=dir takes the binaries from another directory. DESTDIR=dir installs below another root,
 # for package builds. 'install.sh --remove' uninstalls Mortar, and keeps the data in
@@ -20,6 +21,7 @@ bash_dir=$root/usr/share/bash-completion/completions
 zsh_dir=$root/usr/share/zsh/vendor-completions
 fish_dir=$root/usr/share/fish/vendor_completions.d
 man_dir=$root/usr/share/man
+doc_dir=$root/usr/share/doc/mortar
 unit_dir=$root/usr/lib/systemd/system
 
 fail() {
@@ -41,6 +43,7 @@ remove() {
         "$root/sbin/mount.fuse.mortar" "$bash_dir/mortar" "$zsh_dir/_mortar" "$fish_dir/mortar.fish" \
         "$unit_dir/brickd.service" "$root/etc/logrotate.d/mortar" "$man_dir/man1/mortar.1" \
         "$man_dir"/man1/mortar-*.1 "$man_dir/man8/brickd.8" "$man_dir/man8/mount.mortar.8"
+    rm -rf "$doc_dir"
     reload_units
     echo "Mortar is removed; data in /var/lib/mortar and in brick directories is untouched."
 }
@@ -66,6 +69,10 @@ install -D -m 755 "$build/mount-mortar" "$root/sbin/mount.mortar"
 ln -sf mount.mortar "$root/sbin/mount.fuse.mortar"
 install -D -m 644 "$here/brickd.service" "$unit_dir/brickd.service"
 install -D -m 644 "$here/logrotate" "$root/etc/logrotate.d/mortar"
+# The pages link to each other, so they keep the layout of the source tree.
+install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../ARCHITECTURE.md "$here"/../CHANGELOG.md
+install -D -m 644 -t "$doc_dir/docs" "$here"/../docs/*
+install -D -m 644 -t "$doc_dir/packaging" "$here/README.md"
 
 mkdir -p "$bash_dir" "$zsh_dir" "$fish_dir" "$man_dir/man1" "$man_dir/man8"
 "$build/mortar" completions bash >"$bash_dir/mortar"

@@ -385,6 +385,7 @@ impl Replica {
         self.streams.close_all();
         self.follower.disconnect();
         self.connections.close_all();
+        self.callbacks.remove_all();
     }
 
     /// Completes a clean shutdown after [`Replica::halt`]: syncs the brick. If the sync succeeds, also stores the change number up to which each other

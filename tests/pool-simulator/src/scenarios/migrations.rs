@@ -15,6 +15,7 @@ scenarios! {
         parts: &[SPREAD],
         reaches: &[Site::AbortedCopies],
     }
+    migration_notices_do_not_outlast_a_stop { sets: 2, parts: &[SPREAD] }
     a_restored_set_gives_up_the_files_that_have_migrated {
         sets: 2,
         parts: &[SPREAD],
@@ -30,6 +31,20 @@ fn a_migration_whose_source_is_killed_starts_again(world: &World, random: &mut R
     world.drain_and_interrupt(set, || world.pool.kill_and_restart(source));
     world.wait_until_migrated(&path, set);
     assert!(observer.load(&path).unwrap() == data);
+}
+
+/// The simulator fails on a stop that leaves a brick open.
+fn migration_notices_do_not_outlast_a_stop(world: &World, random: &mut Random) {
+    let (apps, pool) = (world.apps(), &world.pool);
+    let (set, data) = (1 - world.set_of(TOP), content(random.next(), 1 << 20));
+    let path = world.store_in(set, "/top/file", &data);
+    let _open = apps
+        .each_ref()
+        .map(|it| it.open(&path, libc::O_RDWR).unwrap());
+    let source = [pool.primary_of(set)];
+    world.drain_and_interrupt(set, || pool.while_stopped(&source, || ()));
+    world.wait_until_migrated(&path, set);
+    assert!(apps[0].load(&path).unwrap() == data);
 }
 
 fn a_restored_set_gives_up_the_files_that_have_migrated(world: &World, _: &mut Random) {

@@ -175,6 +175,13 @@ impl CallbackChannels {
         self.changed.notify_all();
     }
 
+    /// Ends the waits for all clients, once their connections are closed.
+    pub fn remove_all(&self) {
+        self.summons.lock().clear();
+        self.lock().clear();
+        self.changed.notify_all();
+    }
+
     /// Makes every long poll check whether it should keep waiting.
     pub fn wake_all(&self) {
         self.lock().values().for_each(|it| it.wakeup.notify_all());

@@ -1,7 +1,6 @@
 //! The brickd process: configuration, startup and graceful shutdown.
 
 mod access_control;
-mod admin_adapters;
 mod connection_limits;
 mod control_connection;
 mod descriptors;
@@ -18,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use brickd_pool::admin_adapters::{AdminPeers, AdminRegistry};
 use brickd_pool::registry::{self, ClaimsService, LocalBricks, Registry, RegistryConfig, Timing};
 use brickd_pool::security::SecurityService;
 use brickd_pool::{admin, web};
@@ -316,11 +316,8 @@ fn serve_control(
     let (raft, pool) = registry::services(registry, Arc::clone(&local));
     let metrics = web::metrics_router(registry.clone(), Arc::clone(&local), config.metrics_clients);
     let service = admin::AdminService::new(
-        Arc::new(admin_adapters::AdminRegistry(
-            registry.clone(),
-            security.clone(),
-        )),
-        Arc::new(admin_adapters::AdminPeers(registry.clone())),
+        Arc::new(AdminRegistry(registry.clone(), security.clone())),
+        Arc::new(AdminPeers(registry.clone())),
         local,
     );
     control.spawn(service.clone().run_quota_jobs(registry.subscribe()));

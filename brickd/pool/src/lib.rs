@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod admin;
+pub mod admin_adapters;
 pub mod auth;
 pub mod registry;
 pub mod security;

@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use brickd_pool::auth::policy_of;
-use brickd_pool::registry::has_host_name;
 use brickd_store::brick::Brick;
 use mortar_proto::registry::{Peer, Policy, View};
+
+use crate::auth::policy_of;
+use crate::registry::has_host_name;
 
 /// A hung disk must not block a recovery. Its brick passes on its revocations when it starts.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);

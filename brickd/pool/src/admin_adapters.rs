@@ -5,17 +5,18 @@ mod admission;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use brickd_pool::admin::{self, BoxFuture, Peers, ProbeOutcome, ProposeError, Refusal};
-use brickd_pool::registry::{self, GenerationStatus, Registry, RegistryError};
-use brickd_pool::security::SecurityService;
 use mortar_common::PeerId;
 use mortar_net::{Dialer, Token};
 use mortar_proto::control::{Examined, Finding, RegistryStatusReply};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
 use tonic::transport::Channel;
 
+use crate::admin::{self, BoxFuture, Peers, ProbeOutcome, ProposeError, Refusal};
+use crate::registry::{self, GenerationStatus, Registry, RegistryError};
+use crate::security::SecurityService;
+
 /// Implements the admin service's registry interface on the local registry.
-pub(super) struct AdminRegistry(pub(super) Registry, pub(super) SecurityService);
+pub struct AdminRegistry(pub Registry, pub SecurityService);
 
 impl AdminRegistry {
     fn propose_error(&self, error: &RegistryError) -> ProposeError {
@@ -138,7 +139,7 @@ impl admin::Registry for AdminRegistry {
 }
 
 /// Provides the admin service with the registry's gRPC channels to other peers.
-pub(super) struct AdminPeers(pub(super) Registry);
+pub struct AdminPeers(pub Registry);
 
 impl Peers for AdminPeers {
     fn channel(&self, peer: &Peer) -> Result<Channel, Refusal> {
@@ -158,6 +159,6 @@ fn split_port(host: &str) -> Result<(String, u16), Refusal> {
                 .map_err(|_| Refusal(format!("'{port}' in '{host}' is not a port number")))?;
             Ok((name.to_owned(), port))
         }
-        _ => Ok((host.to_owned(), super::DEFAULT_PORT)),
+        _ => Ok((host.to_owned(), admin::PORT)),
     }
 }

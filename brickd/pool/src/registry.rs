@@ -46,6 +46,7 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use mortar_common::cancellation::always;
 use mortar_common::{PeerId, StillWanted};
 use mortar_proto::registry::{Command, Outcome, Peer, View};
@@ -155,7 +156,12 @@ impl Registry {
     ///
     /// # Errors
     /// [`RegistryError::Storage`] if the data directory is unusable.
-    pub async fn start(config: RegistryConfig) -> Result<Self, RegistryError> {
+    pub fn start(config: RegistryConfig) -> BoxFuture<'static, Result<Self, RegistryError>> {
+        // An `async fn` is compiled again in each crate that awaits it. This one contains all of Raft.
+        Box::pin(Self::open(config))
+    }
+
+    async fn open(config: RegistryConfig) -> Result<Self, RegistryError> {
         mortar_common::private::directory(&config.data_dir)
             .map_err(|error| RegistryError::storage(&config.data_dir, error))?;
         // A lost Raft log must never be recreated under the same peer id.
@@ -246,9 +252,8 @@ impl Registry {
     /// [`RegistryError::NoLeader`] if nothing was changed, [`RegistryError::Unknown`] if the result
     /// is unknown. A command that the state machine rejects is not an error: the reason is in the
     /// outcome.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, RegistryError> {
-        self.run(|inner| async move { inner.propose(command, always()).await })
-            .await
+    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, RegistryError>> {
+        Box::pin(self.run(|inner| async move { inner.propose(command, always()).await }))
     }
 
     /// Performs a linearizable read: returns a copy of the registry that includes every change
@@ -256,8 +261,8 @@ impl Registry {
     ///
     /// # Errors
     /// [`RegistryError::NoQuorum`] or [`RegistryError::NoLeader`] within about 2 s.
-    pub async fn barrier(&self) -> Result<Arc<View>, RegistryError> {
-        self.run(|inner| async move { inner.barrier().await }).await
+    pub fn barrier(&self) -> BoxFuture<'_, Result<Arc<View>, RegistryError>> {
+        Box::pin(self.run(|inner| async move { inner.barrier().await }))
     }
 
     /// Submits `command` to the Raft leader and blocks until its outcome is known, like

@@ -19,7 +19,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".mortar.data")
         // Every change under a quota looks up its project in these, mostly among a few.
         .btree_map(".mortar.data.UsageTable.projects")
-        .btree_map(".mortar.registry.Quotas.projects")
+        .btree_map(".mortar.registry.Quotas")
+        .boxed(".mortar.data.ListUsage.own")
         // Registry messages are also serialized for `--json` output and for the Raft log.
         .type_attribute(
             ".mortar.registry",

@@ -1,6 +1,7 @@
 //! Directory quotas: what an object is charged, and how usage compares with limits.
 //!
 //! A quota covers a *project*: the objects that are tagged with its id. New objects inherit the tag.
+//! An object has the tag of its innermost quota, and also counts in the quotas above that.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -8,7 +9,7 @@ use std::path::Path;
 use mortar_common::{Gfid, ProjectId};
 
 use crate::control::{BrickState, CopyRole};
-use crate::data::{Usage, UsageTable};
+use crate::data::{Object, Usage, UsageTable};
 use crate::registry::{Limit, Quota, QuotaState, Quotas, Volume};
 
 /// File sizes are rounded up to this unit. Allocated blocks would differ between replicas.
@@ -53,6 +54,15 @@ impl Usage {
         }
     }
 
+    /// Returns the charge for an object with these attributes.
+    pub fn of_object(mode: u32, size: u64) -> Self {
+        match mode & libc::S_IFMT {
+            libc::S_IFDIR => Usage::DIRECTORY,
+            libc::S_IFREG => Usage::of_file(size),
+            _ => Usage::of_file(0),
+        }
+    }
+
     /// Returns the used amount of `resource`.
     pub fn of(self, resource: Resource) -> u64 {
         match resource {
@@ -84,6 +94,13 @@ impl UsageTable {
     /// Returns the usage of one project.
     pub fn of(&self, project: ProjectId) -> Usage {
         self.projects.get(&project.0).copied().unwrap_or_default()
+    }
+
+    /// Returns the usage of several projects.
+    pub fn sum(&self, projects: &[ProjectId]) -> Usage {
+        projects
+            .iter()
+            .fold(Usage::default(), |sum, it| sum.plus(self.of(*it)))
     }
 
     /// Adds to the usage of `project`.
@@ -154,6 +171,46 @@ impl Limit {
 }
 
 impl Quotas {
+    /// Returns the innermost quota of the objects with this tag.
+    pub fn of_tag(&self, tag: u32) -> Option<&Quota> {
+        self.projects.get(self.heirs.get(&tag).unwrap_or(&tag))
+    }
+
+    /// Returns the quotas in which an object with this tag counts, innermost first.
+    pub fn chain(&self, tag: u32) -> impl Iterator<Item = &Quota> {
+        // An edited backup could hold a cycle.
+        std::iter::successors(self.of_tag(tag), |it| self.projects.get(&it.parent))
+            .take(self.projects.len())
+    }
+
+    /// Returns whether an object with this tag counts in the quota `id`.
+    pub fn covers(&self, id: u32, tag: u32) -> bool {
+        self.chain(tag).any(|it| it.id == id)
+    }
+
+    /// Returns whether the scan of the quota `id` must tag `object`, which lies in its tree. A file with
+    /// links in two projects stays in the first, unless that is an outer one.
+    pub fn must_tag(&self, id: u32, object: &Object) -> bool {
+        let is_shared = !object.is_dir() && object.nlink > 1;
+        let keeps = |other: &Quota| {
+            Some(other.root()) == object.gfid || is_shared && !self.covers(other.id, id)
+        };
+        object.project != id && !self.projects.get(&object.project).is_some_and(keeps)
+    }
+
+    /// Converts usage by tag to the usage of each quota, including the quotas within it.
+    pub fn roll_up(&self, by_tag: &UsageTable) -> UsageTable {
+        let mut sums = UsageTable {
+            is_counting: by_tag.is_counting,
+            ..UsageTable::default()
+        };
+        for (tag, usage) in &by_tag.projects {
+            self.chain(*tag)
+                .for_each(|it| sums.add(it.project(), *usage));
+        }
+        sums
+    }
+
     /// Returns the quota whose recorded path is `path`.
     pub fn at(&self, path: &str) -> Option<&Quota> {
         self.projects
@@ -209,8 +266,8 @@ impl Volume {
         let primaries = bricks
             .iter()
             .filter(|it| it.role() == CopyRole::CopyPrimary);
-        let sets: HashMap<u32, &UsageTable> = primaries
-            .filter_map(|it| Some((self.set_of(it.id), it.usage.as_ref()?)))
+        let sets: HashMap<u32, UsageTable> = primaries
+            .filter_map(|it| Some((self.set_of(it.id), quotas.roll_up(it.usage.as_ref()?))))
             .collect();
         let report = |quota: &Quota| QuotaReport {
             quota: Quota {

@@ -25,12 +25,8 @@ pub const NEWEST: u32 = 1;
 /// The oldest wire version that this release supports. Sent as `wire_version` in every handshake.
 pub const OLDEST: u32 = 1;
 /// The highest pool level that this release supports. Level 0 is release 0.1.0, and level 1 adds
-/// reporting the level. The later ones are [`LEVEL_PLACEMENT`], [`LEVEL_COPIES`], [`LEVEL_SETS`],
-/// [`LEVEL_MOVES`], [`LEVEL_OPEN_FILES`], [`LEVEL_ACCESS`], [`LEVEL_SERVICES`], [`LEVEL_RECOVERY`],
-/// [`LEVEL_INTEGRITY`], [`LEVEL_LOSE`], [`LEVEL_REMOTE_ENTRIES`], [`LEVEL_MIGRATIONS`],
-/// [`LEVEL_LEASES`], [`LEVEL_OPTIONS`], [`LEVEL_HANDOVER`], [`LEVEL_TLS`], [`LEVEL_QUOTA`] and
-/// [`LEVEL_REVISIONS`].
-pub const LEVEL: u32 = LEVEL_REVISIONS;
+/// reporting the level. The later ones follow.
+pub const LEVEL: u32 = LEVEL_NESTED_QUOTAS;
 /// New directories inherit their parent's placement policy: `CreateStep.placement`.
 pub const LEVEL_PLACEMENT: u32 = 2;
 /// A volume's replica count can change: the registry command `ChangeCopies`.
@@ -79,6 +75,8 @@ pub const LEVEL_QUOTA: u32 = 19;
 pub const LEVEL_REVOCATIONS: u32 = 20;
 /// A registry adopts a later revision of a volume's definition: `RollForward`.
 pub const LEVEL_REVISIONS: u32 = 21;
+/// A quota can lie within another: `Quota.parent`.
+pub const LEVEL_NESTED_QUOTAS: u32 = 22;
 /// The release that sends no [`Program`].
 const FIRST_RELEASE: &str = "0.1.0";
 

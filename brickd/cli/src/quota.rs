@@ -54,18 +54,18 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
             )
         }
         ["limit-objects", path, count, ref soft @ ..] => {
-            let hard = count
-                .parse()
-                .ok()
-                .filter(|it| *it > 0)
-                .ok_or_else(|| failed(format!("'{count}' is not a whole number above 0")))?;
+            let hard = parse_count(count).filter(|it| *it > 0).ok_or_else(|| {
+                failed(format!(
+                    "'{count}' is not a whole number above 0, such as 5000 or 10k"
+                ))
+            })?;
             (
                 QuotaAction::QuotaLimitObjects,
                 path,
                 Some(parse_limit(hard, soft)?),
             )
         }
-        ["remove", path] => (QuotaAction::QuotaLimitBytes, path, None),
+        ["remove" | "remove-path", path] => (QuotaAction::QuotaLimitBytes, path, None),
         ["remove-objects", path] => (QuotaAction::QuotaLimitObjects, path, None),
         ["default-soft-limit", soft] => (
             QuotaAction::QuotaDefaultSoftLimit,
@@ -105,6 +105,23 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         ));
     }
     Ok(Report::message(SUCCESS).with_xml(Element::new("volQuota")))
+}
+
+/// Parses a number with an optional decimal suffix: k, M or G.
+fn parse_count(text: &str) -> Option<u64> {
+    let text = text.to_ascii_lowercase();
+    let units = [
+        ("k", 1_000),
+        ("m", 1_000_000),
+        ("g", 1_000_000_000),
+        ("", 1),
+    ];
+    units.into_iter().find_map(|(suffix, factor)| {
+        text.strip_suffix(suffix)?
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(factor)
+    })
 }
 
 fn parse_limit(hard: u64, soft: &[&str]) -> Result<Limit, Failure> {
@@ -171,6 +188,7 @@ async fn list(
             limit: report.quota.limit(resource)?,
         })
     }));
+    let mut unknown = Vec::new();
     if !paths.is_empty() {
         let find = |path: &&str| {
             let row = rows
@@ -183,7 +201,11 @@ async fn list(
                 ))
             })
         };
-        rows = paths.iter().map(find).collect::<Result<_, _>>()?;
+        unknown.extend(paths.iter().filter_map(|it| find(it).err()));
+        rows = paths.iter().flat_map(find).collect();
+        if rows.is_empty() {
+            return Err(unknown.swap_remove(0));
+        }
     }
     let used = match resource {
         Resource::Bytes => "Used",
@@ -216,7 +238,7 @@ async fn list(
                 report.state,
                 match report.quota.state() {
                     QuotaState::QuotaMissing =>
-                        "nothing is limited: create it and set its limit again, or remove the quota",
+                        "nothing is limited: set its limit again, or remove the quota",
                     QuotaState::QuotaDeleting =>
                         "its files will be removed: to keep what is left, remove its quota",
                     QuotaState::QuotaActive | QuotaState::QuotaScanning => "its usage is not exact",
@@ -225,8 +247,16 @@ async fn list(
         );
     }
     let json = json!({ "quotas": Vec::from_iter(rows.iter().map(Row::json)) });
-    Ok(Report::new(text, json)
-        .with_xml(Element::new("volQuota").children(rows.iter().map(Row::xml))))
+    // Tools would take a listed limit for an enforced one.
+    rows.retain(|it| it.report.quota.state() != QuotaState::QuotaMissing);
+    let report = Report::new(text, json)
+        .with_xml(Element::new("volQuota").children(rows.iter().map(Row::xml)));
+    unknown.iter().for_each(|it| print_status(&it.0));
+    Ok(if unknown.is_empty() {
+        report
+    } else {
+        report.unhealthy()
+    })
 }
 
 fn line([path, hard, soft, used, available, over_soft, over_hard]: [&str; 7]) -> String {

@@ -91,7 +91,7 @@ impl Distributor {
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
     ) -> Result<Attempt, NotServed> {
-        self.replica.attempt_change(operation, others)
+        self.replica.attempt_change(operation, others, self)
     }
 
     /// Acquires conflict keys.

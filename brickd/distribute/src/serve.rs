@@ -129,6 +129,11 @@ impl Distributor {
             let _guard = self.replica.lock_keys(keys);
             result = self.replica.execute_read(operation, others, output)?;
         }
+        if let Some(OpKind::ListUsage(request)) = &operation.op.op
+            && result.errno == 0
+        {
+            result.ok = Some(self.answer_usage_request(request));
+        }
         if let Some(OpKind::Getxattr(get)) = &operation.op.op
             && get.name == PATHINFO_XATTR
             && matches!(result.errno, 0 | libc::ENODATA)

@@ -459,8 +459,27 @@ impl SessionTable {
     /// close it. During the grace period after a failover, when opens are not known yet, every
     /// orphan counts.
     pub fn frees_soon(&self) -> bool {
-        let mut orphans = self.orphans.iter();
-        orphans.any(|gfid| self.reclaim == Reclaim::Running || !self.opens.is_open(*gfid))
+        self.pending_frees().next().is_some()
+    }
+
+    /// Returns the local objects that wait for their free, or for a deferred unlink.
+    pub fn removed_objects(&self, now_ms: u64) -> impl Iterator<Item = Gfid> {
+        let freed = self.pending_frees().filter(|it| !it.is_pointer());
+        freed.chain(self.pointers.unlinking(now_ms))
+    }
+
+    /// Returns the orphans that a session has not released.
+    pub fn open_orphans(&self) -> impl Iterator<Item = Gfid> {
+        self.orphans
+            .iter()
+            .copied()
+            .filter(|it| self.opens.is_open(*it))
+    }
+
+    /// Returns the orphans for which [`Self::frees_soon`] holds, including the deferred unlinks.
+    pub fn pending_frees(&self) -> impl Iterator<Item = Gfid> {
+        let orphans = self.orphans.iter().copied();
+        orphans.filter(|gfid| self.reclaim == Reclaim::Running || !self.opens.is_open(*gfid))
     }
 
     /// Returns whether object `gfid` has no directory entry left and is known not to be open in any

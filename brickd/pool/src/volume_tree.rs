@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mortar_common::ids::{GfidGenerator, random_id};
+use mortar_common::name::{QUARANTINE_DIR, SPLIT_DIR};
 use mortar_common::placement::{Layout, SetIndex, name_slot};
 use mortar_common::{FsError, Gfid, VolumeId};
 use mortar_proto::Client;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{self, Create, DirEntry, Object, ReadDir, result};
-use mortar_proto::registry::Volume;
+use mortar_proto::registry::{Quotas, Volume};
 
 use crate::admin::Registry;
 use crate::registry::LocalBricks;
@@ -79,6 +80,30 @@ impl Tree {
             .filter(|it| it.id == self.id.0)
             .map(read)
             .ok_or(FsError::NotConnected)
+    }
+
+    fn with_quotas<T>(&self, read: impl FnOnce(&Quotas) -> T) -> Result<T, FsError> {
+        self.with_volume(|it| read(it.quotas.as_ref().unwrap_or(&Quotas::default())))
+    }
+
+    /// Returns the id of the quota of the last of `directories` that has one.
+    fn innermost_quota(&self, directories: &[Gfid]) -> Result<Option<u32>, FsError> {
+        self.with_quotas(|quotas| {
+            directories
+                .iter()
+                .rev()
+                .find_map(|gfid| Some(quotas.projects.values().find(|it| it.root() == *gfid)?.id))
+        })
+    }
+
+    /// Returns the id of the nearest quota above the directory at `path`, or 0.
+    pub fn quota_above(&self, path: &str) -> Result<u32, FsError> {
+        let (mut at, mut ancestors) = (Node::new(Gfid::ROOT), Vec::new());
+        for name in components(path) {
+            ancestors.push(at.gfid);
+            at = self.subdirectory(at, name)?;
+        }
+        Ok(self.innermost_quota(&ancestors)?.unwrap_or(0))
     }
 
     pub fn layout(&self) -> Result<Layout, FsError> {
@@ -246,4 +271,14 @@ impl Tree {
 /// Returns the names in an absolute path.
 pub fn components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|it| !["", "."].contains(it))
+}
+
+/// Returns whether `path` is inside a quarantine or `.split-brain`. Objects return from there to their
+/// own quota.
+pub fn is_set_aside(path: &str) -> bool {
+    let mut names = components(path);
+    names
+        .next()
+        .is_some_and(|it| it == SPLIT_DIR || it.starts_with(QUARANTINE_DIR))
+        && names.next().is_some()
 }

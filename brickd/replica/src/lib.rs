@@ -63,6 +63,7 @@ use crate::link::StopFlag;
 
 pub use self::ports::Ports;
 pub use self::primary::heal_driver::BrickMove;
+pub use self::primary::quota::{Freshness, OtherUsage};
 pub use self::primary::serve::{
     Attempt, Executed, Lease, NotServed, Operation, RequestHandler, Summons, error_result,
 };

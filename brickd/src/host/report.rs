@@ -96,7 +96,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.online = true;
     state.quota_version = replica.quota_enforcer().version();
     if role == Role::Primary {
-        state.usage = Some(replica.quota_usage());
+        state.usage = replica.usage_report(distributor).stored;
         state.relocations = Some(distributor.rebalance_progress());
         state.quarantined = distributor.quarantined_count();
         state.is_behind = distributor.is_behind();

@@ -483,8 +483,8 @@ impl Store for Brick {
         self.inner.accounting.totals()
     }
 
-    fn usage_of(&self, project: ProjectId) -> Usage {
-        self.inner.accounting.usage_of(project)
+    fn usage_of(&self, projects: &[ProjectId]) -> Usage {
+        self.inner.accounting.usage_of(projects)
     }
 
     fn sync_all(&self) -> Result<(), BrickError> {

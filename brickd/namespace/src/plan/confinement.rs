@@ -1,9 +1,10 @@
-//! Confines a client to one quota project.
+//! Confines a client to one quota, and the quotas within it.
 //!
-//! Requests name gfids, not paths, so every object in a request must have the project's tag. An object
+//! Requests name gfids, not paths, so every object in a request must have one of their tags. An object
 //! in another replica set is covered by the rules for renames and links in [`super::project`].
 
 use mortar_common::{FsError, Gfid, ProjectId};
+use mortar_proto::data::Object;
 use mortar_proto::data::op::Op;
 
 use super::{Context, PlanError, is_internal};
@@ -21,6 +22,13 @@ impl Context<'_> {
             }
             // The search checks its result.
             Op::Getattr(get) if get.search.is_some() => return Ok(()),
+            // A file with links in two quotas has the tag of one. The tenant of the other must list and remove
+            // its link, which the kernel does only with the attributes.
+            Op::Getattr(get)
+                if !get.for_open && target.is_some_and(|it| self.is_tagged_file(it)) =>
+            {
+                return Ok(());
+            }
             // A directory move takes this lock while older clients are admitted.
             Op::Setlock(_)
                 if target == Some(Gfid::ROOT)
@@ -83,15 +91,19 @@ impl Context<'_> {
         self.check_inside(target.ok_or(FsError::Invalid)?)
     }
 
+    fn is_tagged_file(&self, gfid: Gfid) -> bool {
+        !is_internal(gfid)
+            && self
+                .store
+                .object(gfid)
+                .is_ok_and(|it| it.project != 0 && !it.is_dir())
+    }
+
     fn check_inside(&self, gfid: Gfid) -> Result<(), PlanError> {
-        let project = self.quota(self.confined_to.0).ok_or(FsError::Access)?.id;
+        self.quota(self.confined_to.0).ok_or(FsError::Access)?;
+        let is_inside = |it: Object| self.covers(self.confined_to, it.project);
         // The second read reports a missing or migrating object as any request would.
-        match self
-            .store
-            .object(gfid)
-            .is_ok_and(|it| it.project == project)
-            || self.object(gfid)?.project == project
-        {
+        match self.store.object(gfid).is_ok_and(is_inside) || is_inside(self.object(gfid)?) {
             true => Ok(()),
             false => Err(FsError::Access.into()),
         }

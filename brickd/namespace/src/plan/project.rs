@@ -1,6 +1,7 @@
 //! Plans the tagging of objects with a quota's project, and keeps renames and links within a project.
 //!
-//! The tag of a removed quota stays on its objects, and counts as no tag.
+//! The tag of a removed quota stays on its objects, and counts as no tag. That of an inner quota counts
+//! as its heir's, until a scan has replaced it.
 
 use bytes::Bytes;
 use mortar_common::placement::SetIndex;
@@ -20,19 +21,20 @@ pub(super) fn set_project(op: &SetProject, context: &Context<'_>) -> Result<Plan
     let gfid = context.gfid_or_previous(op.gfid)?;
     let object = context.object(gfid)?;
     // Until this primary knows the quota, it would let tagged objects leave.
-    context.quota(op.project).ok_or(FsError::Again)?;
-    // A file with links in two projects stays in the first.
-    let is_taken = |other: &Quota| other.root() == gfid || !object.is_dir() && object.nlink > 1;
-    Ok(
-        match object.project == op.project || context.quota(object.project).is_some_and(is_taken) {
-            true => Planned::nothing(vec![gfid]),
-            false => {
-                // The longer xattr may no longer fit into the inode.
-                context.check_space(METADATA_BYTES, 0)?;
-                Planned::disk(tag_step(gfid, op.project), vec![gfid]).using_bytes(METADATA_BYTES)
-            }
-        },
-    )
+    let quotas = context
+        .quotas
+        .as_ref()
+        .filter(|it| it.projects.contains_key(&op.project))
+        .ok_or(FsError::Again)?;
+    let is_outdated = op.expected.is_some_and(|it| it != object.project);
+    Ok(match is_outdated || !quotas.must_tag(op.project, &object) {
+        true => Planned::nothing(vec![gfid]),
+        false => {
+            // The longer xattr may no longer fit into the inode.
+            context.check_space(METADATA_BYTES, 0)?;
+            Planned::disk(tag_step(gfid, op.project), vec![gfid]).using_bytes(METADATA_BYTES)
+        }
+    })
 }
 
 pub(super) fn tag_step(gfid: Gfid, project: u32) -> Step {
@@ -93,7 +95,20 @@ impl Planned {
 
 impl Context<'_> {
     pub(super) fn quota(&self, project: u32) -> Option<&Quota> {
-        self.quotas.as_ref()?.projects.get(&project)
+        self.quotas.as_ref()?.of_tag(project)
+    }
+
+    /// Returns whether an object with this tag counts in the quota `id`.
+    pub(super) fn covers(&self, id: ProjectId, tag: u32) -> bool {
+        self.quotas.as_ref().is_some_and(|it| it.covers(id.0, tag))
+    }
+
+    /// Returns the parent quota, if `object` is the directory of an inner quota.
+    fn outer_project(&self, object: Option<Gfid>) -> Option<u32> {
+        let mut quotas = self.quotas.as_ref()?.projects.values();
+        quotas
+            .find(|it| it.parent != 0 && Some(it.root()) == object)
+            .map(|it| it.parent)
     }
 
     /// Returns the project of `object`, or 0 if it has no quota.
@@ -102,17 +117,16 @@ impl Context<'_> {
     }
 
     pub(super) fn has_byte_limit(&self, object: &Object) -> bool {
-        self.enforces_quotas()
-            && self
-                .quota(object.project)
-                .is_some_and(|it| it.bytes.is_some())
+        let mut chain = self.quotas.iter().flat_map(|it| it.chain(object.project));
+        self.enforces_quotas() && chain.any(|it| it.bytes.is_some())
     }
 
     fn enforces_quotas(&self) -> bool {
         self.quotas.is_some() && self.split == SplitWork::SplitNone
     }
 
-    /// Fails with EXDEV if the rename leaves or enters a project. A quota's own directory may move.
+    /// Fails with EXDEV if the rename leaves or enters a project. A quota's own directory may move
+    /// within its parent quota.
     pub(super) fn check_rename_project(&self, op: &Rename) -> Result<(), PlanError> {
         if !self.enforces_quotas() {
             return Ok(());
@@ -126,24 +140,28 @@ impl Context<'_> {
         }
         check_name(from, &op.from_name)?;
         let project = self.live_project(&self.directory(from)?);
+        let is_scanning = self
+            .quota(project)
+            .is_some_and(|it| it.state() == QuotaState::QuotaScanning);
         // Another set checks its own directory.
         if from != to && self.destination_set(op).is_none() {
             let destination = self.live_project(&self.directory(to)?);
             // An object may return to its project from `.split-brain` or a quarantine.
             let returns = || {
+                let dentry = self.dentry(from, &op.from_name)?;
+                // The scan of an inner quota may have listed the object, and would tag it outside.
+                let awaits_scan = is_scanning && self.covers(ProjectId(destination), project);
+                let has_tag = matches!(dentry, Dentry::Local(_, it) if destination != 0 && it.project == destination);
                 Ok::<_, PlanError>(
-                    op.how() != RenameMode::RenameExchange
-                        && matches!(self.dentry(from, &op.from_name)?, Dentry::Local(_, it) if destination != 0 && it.project == destination),
+                    has_tag && !awaits_scan
+                        || self.outer_project(dentry.object()) == Some(destination),
                 )
             };
-            if project != destination && !returns()? {
+            if project != destination && (op.how() == RenameMode::RenameExchange || !returns()?) {
                 return Err(FsError::CrossDevice.into());
             }
         }
-        if self
-            .quota(project)
-            .is_some_and(|it| it.state() == QuotaState::QuotaScanning)
-        {
+        if is_scanning {
             self.tag_before_rename(from, &op.from_name, project)?;
             if op.how() == RenameMode::RenameExchange && self.destination_set(op).is_none() {
                 self.tag_before_rename(to, &op.to_name, project)?;
@@ -167,8 +185,15 @@ impl Context<'_> {
             Dentry::Local(_, object) => *object,
             Dentry::Remote(at) => self.remote_attributes(RemoteRequest::stat(&at.pointer))?,
         };
+        let must_tag = self
+            .quotas
+            .as_ref()
+            .is_some_and(|it| it.must_tag(project, &object));
+        // An object that returns to an inner quota keeps its tag.
+        let is_inner = self.live_project(&object) != project
+            && self.covers(ProjectId(project), object.project);
         match dentry {
-            _ if self.live_project(&object) != 0 => Ok(()),
+            _ if !must_tag || is_inner => Ok(()),
             Dentry::Local(..) if !object.is_dir() => {
                 self.check_space(METADATA_BYTES, 0)?;
                 Err(Prerequisite::Local(vec![tag_step(gfid_of(&object)?, project)]).into())
@@ -180,12 +205,13 @@ impl Context<'_> {
     }
 
     /// Returns the project that the destination directory of the rename `op` between sets must have.
-    /// An object returns from `.split-brain` to its own project.
+    /// An object returns from `.split-brain` to its own project, and a quota's directory to its parent.
     pub(super) fn departing_project(&self, op: &Rename) -> Result<u32, PlanError> {
         let parent = op.from_parent.unwrap_or_default();
-        let is_version = parent == Gfid::SPLIT && op.how() != RenameMode::RenameExchange;
-        let member = op.gfid.filter(|_| is_version).unwrap_or(parent);
-        Ok(self.live_project(&self.store.object(member)?))
+        let moved = op.gfid.filter(|_| op.how() != RenameMode::RenameExchange);
+        let member = moved.filter(|_| parent == Gfid::SPLIT).unwrap_or(parent);
+        let own = self.live_project(&self.store.object(member)?);
+        Ok(self.outer_project(moved).unwrap_or(own))
     }
 
     /// Gives the `version` that `op` renames over its file the project of that file, whose quota may
@@ -239,7 +265,13 @@ impl Context<'_> {
             || self.remote_attributes(RemoteRequest::Stat(remote, Bytes::new())),
             Ok,
         )?;
-        match self.live_project(&file) == self.live_project(directory) {
+        let project = self.live_project(&file);
+        // The file of a removed inner quota must not get behind the cursor of its heir's scan.
+        let evades_scan = self
+            .quota(project)
+            .is_some_and(|it| it.state() == QuotaState::QuotaScanning)
+            && ![project, directory.project].contains(&file.project);
+        match project == self.live_project(directory) && !evades_scan {
             true => Ok(()),
             false => Err(FsError::CrossDevice.into()),
         }

@@ -41,7 +41,7 @@ pub(super) fn search(search: &Search, context: &Context<'_>) -> Result<data::Res
     };
     let gfid = found.filter(|it| !is_internal(*it)).ok_or(FsError::Stale)?;
     let project = store.object(gfid).map_err(missing_as_stale)?.project;
-    if ![0, project].contains(&context.confined_to.0) {
+    if context.confined_to.0 != 0 && !context.covers(context.confined_to, project) {
         return Err(FsError::Stale.into());
     }
     // A copy that is migrating here is not served yet.

@@ -100,6 +100,12 @@ impl Pointers {
         pending.insert(name.to_vec(), now_ms);
     }
 
+    /// Returns the objects that have [`Self::pending_unlinks`].
+    pub fn unlinking(&self, now_ms: u64) -> impl Iterator<Item = Gfid> {
+        let objects = self.pending_unlinks.keys().copied();
+        objects.filter(move |it| self.pending_unlinks(*it, now_ms) > 0)
+    }
+
     /// Returns all links that [`Self::pending_unlinks`] counts.
     pub fn lost_names(&self, now_ms: u64) -> Vec<LostName> {
         let mut lost = Vec::new();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use brickd_options::MountAccess;
 use futures::future::join_all;
 use mortar_proto::control::{BrickState, CopyRole, DoctorReply, Examined, Finding, PeerState};
-use mortar_proto::registry::{Peer, QuotaState, View, Volume};
+use mortar_proto::registry::{Peer, View};
 
 use super::health::{self, brick_name};
 use super::overview::{PoolOverview, VolumeOverview};
@@ -26,7 +26,8 @@ impl AdminService {
             let me = self.registry.local().host;
             let cure = format!(
                 "run 'mortar peer probe {me}' on a host of the pool, or 'mortar peer probe HOST' \
-                 on this host"
+                 on this host. If all hosts have lost their data directories, run 'mortar registry \
+                 restore FILE' instead"
             );
             return DoctorReply {
                 findings: vec![hint("this host belongs to no pool", &cure)],
@@ -39,6 +40,16 @@ impl AdminService {
             let who_may = access_summary::describe_access(&view, view.volumes.values());
             return DoctorReply { findings, who_may };
         }
+        let with_quotas = view
+            .volumes
+            .values()
+            .filter(|it| it.enabled_quotas().is_some());
+        // The causes of a failure are reported below.
+        let _ = tokio::time::timeout(
+            health::QUOTA_REFRESH_TIMEOUT,
+            join_all(with_quotas.map(|it| self.refresh_all(&it.name))),
+        )
+        .await;
         let examined = self.diagnose_peers(view.peers.values());
         let (hosts, overview, failed_peers) =
             tokio::join!(examined, self.pool_overview(), self.registry.failed_peers());
@@ -51,7 +62,7 @@ impl AdminService {
         for volume in &overview.volumes {
             findings.extend(volume_findings(volume, &unreachable, has_network_fault));
         }
-        findings.extend(view.volumes.values().flat_map(missing_quota_hints));
+
         findings.extend(mixed_releases_hint(&hosts));
         if view.peers.len() + 1 == VOTERS_SAFE && !view.volumes.is_empty() {
             findings.push(hint(
@@ -132,21 +143,6 @@ fn pool_findings(overview: &PoolOverview, failed_peers: &[(String, String)]) -> 
     failed.chain(no_quorum).chain(overloaded).collect()
 }
 
-fn missing_quota_hints(volume: &Volume) -> impl Iterator<Item = Finding> {
-    let quotas = volume.quotas.iter().flat_map(|it| it.projects.values());
-    quotas
-        .filter(|it| it.state() == QuotaState::QuotaMissing)
-        .map(|it| {
-            hint(
-                &format!(
-                    "the quota of {:?} in volume {} has no directory",
-                    it.path, volume.name
-                ),
-                "set its limit again, or remove it, with 'mortar volume quota'",
-            )
-        })
-}
-
 fn unreachable_hosts(overview: &PoolOverview) -> Vec<&str> {
     let unreachable = overview.peers.iter().filter(|peer| !peer.connected);
     let host = |state: &'_ PeerState| state.peer.is_some();
@@ -202,6 +198,7 @@ fn volume_findings(
     for (issue, cure) in health::restore_problems(&volume.status) {
         findings.push(fault(&format!("{name}: {issue}"), &cure));
     }
+    findings.extend(health::quota_problems(known).map(|it| fault(&format!("{name}: {it}"), "")));
     for issue in volume.heals.iter().flat_map(health::heal_problems) {
         let which = match issue.ends_with("in conflict") {
             true => "info split-brain",

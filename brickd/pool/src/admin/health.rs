@@ -2,9 +2,12 @@
 
 use mortar_common::name::{QUARANTINE_DIR, REMOTE_DIR};
 use mortar_proto::control::{BrickHeal, BrickState, CopyRole, PeerState, VolumeStatusReply};
+use mortar_proto::registry::{QuotaState, Volume};
 
 /// A disk with less than this percentage of its space or inodes free is reported.
 const FREE_PERCENT_MIN: u64 = 10;
+/// How long a health check looks for quotas whose directory was just removed.
+pub const QUOTA_REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Formats a brick's name as `HOST:/PATH`.
 pub fn brick_name(host: &str, path: &str) -> String {
@@ -101,6 +104,20 @@ fn quarantine_problems(status: &VolumeStatusReply) -> Vec<(String, String)> {
     bricks.map(of_brick).collect()
 }
 
+/// Returns a problem message, with its fix, for each limit that is not enforced.
+pub fn quota_problems(volume: &Volume) -> impl Iterator<Item = String> {
+    let quotas = volume.quotas.iter().flat_map(|it| it.projects.values());
+    quotas
+        .filter(|it| it.state() == QuotaState::QuotaMissing)
+        .map(|it| {
+            format!(
+                "{}: {}",
+                it.path.escape_debug(),
+                super::quota::missing_directory(&volume.name)
+            )
+        })
+}
+
 /// Returns all problem messages for a started volume, each prefixed with the volume name.
 pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<String> {
     let name = status.volume.as_ref().map_or("?", |it| it.name.as_str());
@@ -112,6 +129,7 @@ pub fn volume_problems(status: &VolumeStatusReply, heals: &[BrickHeal]) -> Vec<S
             .map(|(message, _)| message),
     );
     let found = found.chain(heals.iter().flat_map(heal_problems));
+    let found = found.chain(status.volume.iter().flat_map(quota_problems));
     found.map(|problem| format!("{name}: {problem}")).collect()
 }
 

@@ -17,10 +17,11 @@ use mortar_proto::registry::{
     ChangeQuotas, Command, Limit, Quota, QuotaState, Quotas, SwapQuota, View, Volume, VolumeStatus,
     command,
 };
+use mortar_proto::wire::LEVEL_NESTED_QUOTAS;
 
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use crate::registry::{apply, quotas_disabled};
-use crate::volume_tree::{Node, Tree, components};
+use crate::volume_tree::{Node, Tree, components, is_set_aside};
 
 /// How long a command waits for its scan or deletion, and for the bricks to enforce a limit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -131,7 +132,7 @@ impl AdminService {
 
     /// Waits for the walk of quota `id`, and until the reachable bricks enforce the settings.
     async fn settle(&self, name: &str, id: u32) -> Option<()> {
-        let is_settled = |it: &&Quotas| it.projects.get(&id).is_none_or(|it| !it.needs_walk());
+        let is_settled = |it: &&Quotas| it.of_tag(id).is_none_or(|it| !it.needs_walk());
         loop {
             let view = self.registry.view();
             if let Some(quotas) = view.volumes.get(name)?.quotas.as_ref().filter(is_settled)
@@ -210,6 +211,7 @@ impl AdminService {
         let swap = SwapQuota {
             new: changed(&old, &change),
             old: Some(old.clone()),
+            may_nest: false,
         };
         let what = Some(command::What::ChangeQuotas(ChangeQuotas {
             volume: volume.name.clone(),
@@ -280,22 +282,30 @@ impl AdminService {
         path: &str,
         init: impl FnOnce(&mut Quota),
     ) -> Result<u32, Refusal> {
-        let (tag, is_empty) = self
+        // The quota that was last seen at this path may have lost its directory.
+        let mut refreshed = Vec::new();
+        for old in enabled(volume)?
+            .projects
+            .values()
+            .filter(|it| it.path == path)
+        {
+            refreshed.push(self.refresh(volume, old).await?);
+        }
+        let owned = path.to_owned();
+        let (parent, is_empty) = self
             .with_tree(volume, path, move |tree| {
-                Ok((tree.attributes(root)?.project, tree.is_empty(root)?))
+                Ok((tree.quota_above(&owned)?, tree.is_empty(root)?))
             })
             .await?;
-        // The registry detects nesting by the recorded paths.
-        let may_nest = |it: &Quota| {
-            !is_empty
-                || it.id == tag
-                || it.overlaps(path)
-                || it.state() == QuotaState::QuotaScanning && !it.is_provisioned
-        };
-        let refreshed = match enabled(volume)?.projects.values().any(may_nest) {
-            true => self.refresh_all(&volume.name).await?,
-            false => Vec::new(),
-        };
+        let may_nest = !is_empty
+            || enabled(volume)?
+                .projects
+                .values()
+                .any(|it| it.overlaps(path));
+        if may_nest && self.registry.view().level < LEVEL_NESTED_QUOTAS {
+            // The recorded paths show whether this quota needs that level.
+            self.refresh_all(&volume.name).await?;
+        }
         let missing = refreshed
             .into_iter()
             .find(|it| it.path == path && it.state() == QuotaState::QuotaMissing);
@@ -310,6 +320,7 @@ impl AdminService {
             path: path.to_owned(),
             state: QuotaState::QuotaScanning.into(),
             is_provisioned: false,
+            parent,
             ..missing.clone().unwrap_or_default()
         };
         init(&mut new);
@@ -358,21 +369,32 @@ impl AdminService {
         Ok(all.find(|it| is_in_force(it) && !it.is_provisioned))
     }
 
-    async fn refresh_all(&self, name: &str) -> Result<Vec<Quota>, Refusal> {
+    pub(super) async fn refresh_all(&self, name: &str) -> Result<Vec<Quota>, Refusal> {
+        self.refresh_where(name, |_| true).await
+    }
+
+    async fn refresh_where(
+        &self,
+        name: &str,
+        is_wanted: impl Fn(&Quota) -> bool,
+    ) -> Result<Vec<Quota>, Refusal> {
         let (volume, mut refreshed) = (self.current_volume(name).await?, Vec::new());
         for quota in enabled(&volume)?.projects.values() {
-            refreshed.push(self.refresh(&volume, quota).await?);
+            if is_wanted(quota) {
+                refreshed.push(self.refresh(&volume, quota).await?);
+            }
         }
         Ok(refreshed)
     }
 
-    /// Records that the directory was renamed or removed, or has lost its tag in a restore or merge.
+    /// Records that the directory was renamed or removed, lies within another quota, or has lost its tag in a
+    /// restore or merge.
     async fn refresh(&self, volume: &Volume, old: &Quota) -> Result<Quota, Refusal> {
         let mut new = old.clone();
         if old.state() == QuotaState::QuotaDeleting {
             return Ok(new);
         }
-        let new = self
+        let mut new = self
             .with_tree(volume, &old.path, move |tree| {
                 let Some(path) = tree.path_of(new.root(), &new.path)? else {
                     new.set_state(QuotaState::QuotaMissing);
@@ -388,9 +410,19 @@ impl AdminService {
                 if !new.is_provisioned {
                     tree.drop_stale_mark(Node::new(new.root()))?;
                 }
+                if !is_set_aside(&path) {
+                    new.parent = tree.quota_above(&path)?;
+                }
                 Ok(Quota { path, ..new })
             })
             .await?;
+        // Release 0.3.0 let a quota be moved into a tree during its scan.
+        if new.parent != old.parent
+            && self.registry.view().level < LEVEL_NESTED_QUOTAS
+            && self.has_peer_below(LEVEL_NESTED_QUOTAS).await
+        {
+            new.parent = old.parent;
+        }
         self.update_quota(&volume.name, old.clone(), |it| it.clone_from(&new))
             .await?;
         Ok(new)
@@ -415,7 +447,17 @@ impl AdminService {
         old: Option<Quota>,
         new: Option<Quota>,
     ) -> Result<(), Refusal> {
-        self.change_quotas(name, What::Swap(SwapQuota { old, new }))
+        let quotas = self.volume(name)?.quotas.unwrap_or_default();
+        let may_nest = new.as_ref().is_some_and(|new| {
+            let is_added = old.as_ref().is_none_or(|it| it.root() != new.root());
+            new.parent != 0
+                || is_added
+                    && quotas
+                        .projects
+                        .values()
+                        .any(|it| it.id != new.id && it.overlaps(&new.path))
+        });
+        self.change_quotas(name, What::Swap(SwapQuota { old, new, may_nest }))
             .await
     }
 
@@ -505,10 +547,10 @@ fn detach_claim(quota: &mut Quota) {
 }
 
 /// The cause and cure of the state `missing`.
-fn missing_directory(volume: &str) -> String {
+pub(super) fn missing_directory(volume: &str) -> String {
     format!(
-        "the directory of this quota was removed, so it limits nothing: create it and set its limit \
-         again, or remove the quota, with 'mortar volume quota {volume}'"
+        "the directory of this quota was removed, so the limit is not enforced, not even in a new \
+         directory of that name: set the limit again, or remove it, with 'mortar volume quota {volume}'"
     )
 }
 

@@ -20,7 +20,9 @@ use brickd_options as options;
 use mortar_proto::control::Empty;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{ChangeSecurity, Command, Peer, change_security};
+use mortar_proto::registry::{
+    ChangeQuotas, ChangeSecurity, Command, Peer, change_quotas, change_security,
+};
 use mortar_proto::wire::{self, VersionSupport};
 use mortar_sys::{Mutex, MutexGuard};
 
@@ -66,6 +68,10 @@ pub fn level_of(command: &Command) -> u32 {
             | What::ReplaceBrick(_),
         ) => 0,
         Some(What::RollForward(_)) => wire::LEVEL_REVISIONS,
+        Some(What::ChangeQuotas(ChangeQuotas {
+            what: Some(change_quotas::What::Swap(swap)),
+            ..
+        })) if swap.may_nest => wire::LEVEL_NESTED_QUOTAS,
         Some(What::ChangeQuotas(_)) => wire::LEVEL_QUOTA,
         Some(What::ChangeSecurity(ChangeSecurity {
             what: Some(change_security::What::Revoke(_)),

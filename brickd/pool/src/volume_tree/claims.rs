@@ -68,7 +68,7 @@ impl Tree {
         let Some(path) = path else { return Ok(false) };
         let root = Node::new(quota.root());
         let project = self.project_if_marked(root)?;
-        let is_own = project.is_some_and(|it| [0, quota.id].contains(&it));
+        let is_own = project.is_some_and(|it| [0, quota.parent, quota.id].contains(&it));
         if is_own && path != quota.path {
             return self.unmark_claim(root).map(|()| false);
         }
@@ -140,10 +140,14 @@ impl Tree {
         self.fsync(top).map(|()| None)
     }
 
+    /// Returns whether `directory` has a quota, other than a limit on a part of the claim `own`.
     fn has_other_quota(&self, directory: Node, own: &Quota) -> Result<bool, FsError> {
-        self.with_volume(|volume| {
-            let mut quotas = volume.quotas.iter().flat_map(|it| it.projects.values());
-            quotas.any(|it| it.id != own.id && it.root() == directory.gfid)
+        self.with_quotas(|quotas| {
+            let mut others = quotas
+                .projects
+                .values()
+                .filter(|it| it.id != own.id && it.root() == directory.gfid);
+            others.any(|it| it.is_provisioned || !quotas.covers(own.id, it.id))
         })
     }
 }

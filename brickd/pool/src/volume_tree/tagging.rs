@@ -2,12 +2,14 @@
 //!
 //! A walk keeps no state on disk. After an interruption it starts over, and finds less to do.
 
-use mortar_common::FsError;
+use std::collections::BTreeSet;
+
+use mortar_common::{FsError, Gfid};
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{Object, SetProject, SyncBricks};
 use mortar_proto::registry::{Quota, VolumeStatus};
 
-use super::{Node, Tree};
+use super::{Node, Tree, is_set_aside};
 
 /// Maximum number of passes in one attempt. The second normally finds nothing.
 const PASSES_MAX: usize = 4;
@@ -23,33 +25,36 @@ pub(super) fn unless_removed<T: Default>(outcome: Result<T, FsError>) -> Result<
 }
 
 impl Tree {
-    /// Durably tags every object of the tree.
+    /// Durably tags every object of the tree, down to the inner quotas. Returns their ids.
     ///
     /// A directory is tagged before it is listed, so later entries inherit the tag. The primaries keep
     /// untagged objects from moving behind the cursor.
-    pub fn tag(&self, quota: &Quota) -> Result<(), FsError> {
+    pub fn tag(&self, quota: &Quota) -> Result<BTreeSet<u32>, FsError> {
         let root = Node::new(quota.root());
         for _ in 0..PASSES_MAX {
             let mut has_tagged = false;
-            self.each_untagged(quota, |node, _, _| {
+            let inner = self.each_untagged(quota, |node, object, _| {
                 let tag = Op::SetProject(SetProject {
                     gfid: Some(node.gfid),
                     project: quota.id,
+                    // The scan of a new inner quota may overtake this request.
+                    expected: Some(object.project),
                 });
                 let is_tagged = self.call(node, &tag)?.object()?.project == quota.id;
-                has_tagged |= is_tagged;
+                // A refusal also needs another pass: the primary may not know all quotas yet.
+                has_tagged = true;
                 Ok(is_tagged)
             })?;
             if has_tagged {
                 continue;
             }
-            return match unless_removed(self.is_empty(root))? {
-                true => self.fsync(root),
-                false => self
-                    .layout()?
-                    .sets()
-                    .try_for_each(|it| self.call_set(it, &Op::SyncBricks(SyncBricks {})).map(drop)),
-            };
+            match unless_removed(self.is_empty(root))? {
+                true => self.fsync(root)?,
+                false => self.layout()?.sets().try_for_each(|it| {
+                    self.call_set(it, &Op::SyncBricks(SyncBricks {})).map(drop)
+                })?,
+            }
+            return Ok(inner);
         }
         Err(FsError::Again)
     }
@@ -57,51 +62,55 @@ impl Tree {
     /// Returns the paths of some objects that lack the tag.
     pub fn find_untagged(&self, quota: &Quota) -> Result<Vec<String>, FsError> {
         let mut paths = Vec::new();
-        self.each_untagged(quota, |_, object, path| {
-            let has_other = self.with_volume(|it| {
-                it.quotas
-                    .iter()
-                    .any(|it| it.projects.contains_key(&object.project))
-            })?;
-            let is_shared = has_other && !object.is_dir() && object.nlink > 1;
-            paths.extend((!is_shared && paths.len() < UNTAGGED_MAX).then(|| path.to_owned()));
+        self.each_untagged(quota, |_, _, path| {
+            paths.extend((paths.len() < UNTAGGED_MAX).then(|| path.to_owned()));
             Ok(false)
         })?;
         Ok(paths)
     }
 
-    /// Walks top-down. `visit` returns whether to enter an untagged directory.
+    /// Walks top-down, and returns the inner quotas at which it has stopped. `visit` returns whether to
+    /// enter an untagged directory.
     fn each_untagged(
         &self,
         quota: &Quota,
         mut visit: impl FnMut(Node, &Object, &str) -> Result<bool, FsError>,
-    ) -> Result<(), FsError> {
-        let mut examine = |node, known: Option<Object>, path: &str| {
+    ) -> Result<BTreeSet<u32>, FsError> {
+        let mut inner = BTreeSet::new();
+        let mut examine = |node, known: Option<Object>, path: &str, directories: &[Gfid]| {
             self.check_wanted(quota)?;
-            let object = known.map_or_else(|| self.attributes(node), Ok);
-            unless_removed(
-                object.and_then(|it| Ok(it.project == quota.id || visit(node, &it, path)?)),
-            )
+            let object = known.map_or_else(|| self.attributes(node), Ok)?;
+            let must_tag = self.with_quotas(|it| {
+                let may_return = is_set_aside(path)
+                    && !is_set_aside(&quota.path)
+                    && it.projects.contains_key(&object.project);
+                it.must_tag(quota.id, &object) && !may_return
+            })?;
+            // A directory above may have got a quota since the walk has entered it.
+            if (must_tag || object.is_dir())
+                && let Some(id) = self.innermost_quota(directories)?
+            {
+                inner.insert(id);
+                return Ok(false);
+            }
+            Ok(object.project == quota.id || must_tag && visit(node, &object, path)?)
         };
-        let mut pending = vec![(Node::new(quota.root()), quota.path.clone())];
-        while let Some((directory, path)) = pending.pop() {
-            if !examine(directory, None, &path)? {
+        let mut pending = vec![(Node::new(quota.root()), quota.path.clone(), Vec::new())];
+        while let Some((directory, path, directories)) = pending.pop() {
+            if !unless_removed(examine(directory, None, &path, &directories))? {
                 continue;
             }
             unless_removed(self.each_entry(directory, |entry| {
-                let path = format!(
-                    "{}/{}",
-                    path.trim_end_matches('/'),
-                    String::from_utf8_lossy(&entry.name)
-                );
+                let (node, name) = (Node::of_entry(entry), String::from_utf8_lossy(&entry.name));
+                let path = format!("{}/{name}", path.trim_end_matches('/'));
                 match entry.is_dir() {
-                    true => pending.push((Node::of_entry(entry), path)),
-                    false => _ = examine(Node::of_entry(entry), entry.object, &path)?,
+                    true => pending.push((node, path, [&directories[..], &[node.gfid]].concat())),
+                    false => _ = unless_removed(examine(node, entry.object, &path, &directories))?,
                 }
                 Ok(())
             }))?;
         }
-        Ok(())
+        Ok(inner)
     }
 
     /// Fails with EINTR once the quota has left its state, or the volume has stopped.

@@ -30,7 +30,11 @@ const METRICS: [(&str, &str); 3] = [
 
 /// The quotas of the volumes that have a primary on this host.
 #[derive(Clone, Debug, Default)]
-pub struct QuotaMetrics(Vec<Series>);
+pub struct QuotaMetrics {
+    series: Vec<Series>,
+    /// For each volume, the number of quotas without a directory.
+    unenforced: Vec<(String, i64)>,
+}
 
 impl QuotaMetrics {
     pub fn add(&mut self, volume: &Volume, bricks: &[BrickState]) {
@@ -39,23 +43,31 @@ impl QuotaMetrics {
         }
         let reports = volume.quota_reports(bricks).into_iter();
         // A quota without a directory limits nothing.
+        self.unenforced.push((
+            volume.name.clone(),
+            crate::admin::health::quota_problems(volume).count() as i64,
+        ));
         for report in reports.filter(|it| it.quota.state() != QuotaState::QuotaMissing) {
             let path = &report.quota.path;
-            self.0
+            self.series
                 .extend(Resource::ALL.into_iter().filter_map(|resource| {
                     let limit = report.quota.limit(resource)?;
                     Some(Series {
                         labels: [
                             ("volume", volume.name.clone()),
-                            ("path", path.clone()),
+                            (
+                                "path",
+                                path.replace(|it: char| it.is_control() && it != '\n', "\u{fffd}"),
+                            ),
                             ("resource", resource.name().to_owned()),
                         ],
                         values: [report.usage.of(resource), limit.hard, limit.soft()],
                     })
                 }));
         }
-        self.0.sort_by_key(|it| it.values[1] / it.values[0].max(1));
-        self.0.truncate(SERIES_MAX);
+        self.series
+            .sort_by_key(|it| it.values[1] / it.values[0].max(1));
+        self.series.truncate(SERIES_MAX);
     }
 }
 
@@ -63,11 +75,19 @@ impl Collector for QuotaMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         for (at, (name, help)) in METRICS.into_iter().enumerate() {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for series in &self.0 {
+            for series in &self.series {
                 metric
                     .encode_family(&series.labels)?
                     .encode_gauge(&i64::try_from(series.values[at]).unwrap_or(i64::MAX))?;
             }
+        }
+        let help = "Quotas that limit nothing, because their directory was removed";
+        let mut metric =
+            encoder.encode_descriptor("quotas_unenforced", help, None, MetricType::Gauge)?;
+        for (volume, count) in &self.unenforced {
+            metric
+                .encode_family(&[("volume", volume.as_str())])?
+                .encode_gauge(count)?;
         }
         Ok(())
     }

@@ -1,46 +1,91 @@
-//! Enforces the limits of quotas before a change is ordered. A refusal at apply would evict a replica.
-//!
-//! The usage of a project is this brick's count, plus the changes in flight, plus what the other
-//! replica sets have last reported.
+//! The usage of quotas, as one replica knows it: this brick's count, the changes in flight, and what the
+//! other replica sets have last reported. [`admission`] compares it with the limits.
 
-use std::collections::BTreeMap;
+mod admission;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use brickd_store::brick::Store;
+use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
-use mortar_common::{FsError, ProjectId};
-use mortar_proto::data::{QuotaSpace, Usage, UsageTable};
+use mortar_common::{Gfid, ProjectId};
+use mortar_proto::data::{QuotaSpace, Usage, UsageReport, UsageTable};
 use mortar_proto::quota::Resource;
 use mortar_proto::registry::{Quota, Quotas};
 use mortar_sys::Mutex;
 
+pub(super) use self::admission::{Admission, Verdict};
+pub use self::admission::{Freshness, OtherUsage};
 use crate::Replica;
+
+/// Maximum number of removed files that one report looks up. The others count as stored.
+const PENDING_FREES_MAX: usize = 1_000;
 
 /// The quotas of the volume, as one replica knows them.
 #[derive(Default)]
 pub struct QuotaEnforcer(Mutex<State>);
 
+/// All tables are by tag.
 #[derive(Default)]
 struct State {
     quotas: Arc<Quotas>,
+    /// For each quota, the tags that count in it.
+    tags: BTreeMap<u32, Vec<ProjectId>>,
     in_flight: UsageTable,
-    other_sets: BTreeMap<SetIndex, UsageTable>,
+    /// The growth about which the other sets are being asked.
+    bids: UsageTable,
+    /// The growth that was admitted since this set has last sent its report.
+    unannounced: UsageTable,
+    other_sets: BTreeMap<SetIndex, OtherSet>,
+    /// The version of the quotas at the last exchange. Older reports may predate a scan.
+    exchanged_version: u64,
+    /// When a change has last waited for the release of open, unlinked files, and of which.
+    still_open: (u64, BTreeSet<Gfid>),
+    last_serial: u64,
 }
 
-/// Counts the growth of a change until the brick does.
-pub struct Reservation<'a>(&'a QuotaEnforcer, ProjectId, Usage);
+#[derive(Default)]
+struct OtherSet {
+    /// The incarnation and the serial of its last report.
+    version: (u64, u64),
+    stored: UsageTable,
+    reserved: UsageTable,
+    /// It has not answered the last request, so no change waits for it.
+    is_silent: bool,
+}
 
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        self.0.0.lock().in_flight.subtract(self.1, self.2);
-    }
+/// The part of the brick's count that is about to change. A removed file is reserved until it is freed. A migrating
+/// object counts in the source set until the commit, and in the target set from its activation. Around both,
+/// each set reserves it.
+#[derive(Default)]
+struct Transient {
+    excluded: UsageTable,
+    reserved: UsageTable,
 }
 
 impl State {
-    fn usage(&self, project: ProjectId, store: &dyn Store) -> Usage {
-        let tables = self.other_sets.values().chain([&self.in_flight]);
-        tables.fold(store.usage_of(project), |sum, it| sum.plus(it.of(project)))
+    fn tags_of(&self, quota: &Quota) -> &[ProjectId] {
+        self.tags.get(&quota.id).map_or(&[], Vec::as_slice)
     }
+
+    /// Returns what all sets store under `quota`. A silent set may have used its reservations.
+    fn stored(&self, quota: &Quota, store: &dyn Store) -> Usage {
+        let (tags, sets) = (self.tags_of(quota), self.other_sets.values());
+        let doubtful = sets
+            .clone()
+            .filter(|it| it.is_silent)
+            .map(|it| &it.reserved);
+        store
+            .usage_of(tags)
+            .plus(sum(sets.map(|it| &it.stored).chain(doubtful), tags))
+    }
+}
+
+fn sum<'a>(tables: impl IntoIterator<Item = &'a UsageTable>, tags: &[ProjectId]) -> Usage {
+    tables
+        .into_iter()
+        .fold(Usage::default(), |sum, it| sum.plus(it.sum(tags)))
 }
 
 impl QuotaEnforcer {
@@ -55,45 +100,36 @@ impl QuotaEnforcer {
         self.0.lock().quotas.version
     }
 
-    /// Replaces the usage of another replica set.
-    pub fn record_usage(&self, set: SetIndex, usage: UsageTable) {
-        self.0.lock().other_sets.insert(set, usage);
+    /// Replaces the usage of another replica set, unless a newer report has overtaken this one.
+    pub fn record_usage(&self, report: UsageReport) {
+        let mut state = self.0.lock();
+        let known = state.other_sets.entry(SetIndex(report.set)).or_default();
+        known.is_silent = false;
+        if known.version.0 != report.incarnation || known.version.1 <= report.serial {
+            known.version = (report.incarnation, report.serial);
+            known.stored = report.stored.unwrap_or_default();
+            known.reserved = report.reserved.unwrap_or_default();
+        }
+    }
+
+    /// Records that `set` has not answered. It counts with its last report.
+    pub fn record_silence(&self, set: SetIndex) {
+        self.0.lock().other_sets.entry(set).or_default().is_silent = true;
+    }
+
+    /// Returns whether `set` has not answered the last request.
+    pub fn is_silent(&self, set: SetIndex) -> bool {
+        self.0
+            .lock()
+            .other_sets
+            .get(&set)
+            .is_some_and(|it| it.is_silent)
     }
 
     /// Forgets the sets that have left the volume.
     pub fn retain_sets(&self, sets: &[SetIndex]) {
         self.0.lock().other_sets.retain(|it, _| sets.contains(it));
     }
-
-    /// Fails with EDQUOT if `growth` does not fit in `project`.
-    pub(super) fn reserve(
-        &self,
-        project: ProjectId,
-        growth: Usage,
-        store: &dyn Store,
-    ) -> Result<Reservation<'_>, FsError> {
-        let mut state = self.0.lock();
-        if state
-            .quotas
-            .projects
-            .get(&project.0)
-            .is_some_and(|it| !fits(it, state.usage(project, store), growth))
-        {
-            return Err(FsError::Quota);
-        }
-        state.in_flight.add(project, growth);
-        Ok(Reservation(self, project, growth))
-    }
-}
-
-/// A project that is over one limit may still grow in the other resource.
-fn fits(quota: &Quota, usage: Usage, growth: Usage) -> bool {
-    Resource::ALL.into_iter().all(|it| {
-        growth.of(it) == 0
-            || quota
-                .limit(it)
-                .is_none_or(|limit| usage.plus(growth).of(it) <= limit.hard)
-    })
 }
 
 impl Replica {
@@ -105,31 +141,117 @@ impl Replica {
     /// Adopts the registry's settings.
     pub fn set_quotas(&self, quotas: Option<&Quotas>) {
         let old = Arc::clone(&self.quota_enforcer.0.lock().quotas);
-        if *quotas.unwrap_or(&Quotas::default()) != *old {
-            self.quota_enforcer.0.lock().quotas = Arc::new(quotas.cloned().unwrap_or_default());
+        if *quotas.unwrap_or(&Quotas::default()) == *old {
+            return;
+        }
+        let (quotas, mut tags) = (
+            quotas.cloned().unwrap_or_default(),
+            BTreeMap::<_, Vec<_>>::new(),
+        );
+        for tag in quotas.projects.keys().chain(quotas.heirs.keys()) {
+            for quota in quotas.chain(*tag) {
+                tags.entry(quota.id).or_default().push(ProjectId(*tag));
+            }
+        }
+        let mut state = self.quota_enforcer.0.lock();
+        state
+            .unannounced
+            .projects
+            .retain(|tag, _| quotas.of_tag(*tag).is_some());
+        (state.quotas, state.tags) = (Arc::new(quotas), tags);
+    }
+
+    /// Returns what this replica set stores and has reserved.
+    pub fn usage_report(&self, others: &dyn OtherUsage) -> UsageReport {
+        let Transient {
+            excluded,
+            mut reserved,
+        } = self.transient_usage(others);
+        let mut state = self.quota_enforcer.0.lock();
+        let mut stored = self.store.usage();
+        stored
+            .projects
+            .retain(|tag, _| state.quotas.of_tag(*tag).is_some());
+        for (tag, usage) in excluded.projects {
+            stored.subtract(ProjectId(tag), usage);
+        }
+        for (tag, usage) in state.in_flight.projects.iter().chain(&state.bids.projects) {
+            reserved.add(ProjectId(*tag), *usage);
+        }
+        state.last_serial += 1;
+        UsageReport {
+            set: self.setting.set,
+            incarnation: self.setting.incarnation.0,
+            serial: state.last_serial,
+            stored: Some(stored),
+            reserved: Some(reserved),
         }
     }
 
-    /// Returns this brick's count for each quota.
-    pub fn quota_usage(&self) -> UsageTable {
-        let (mut usage, quotas) = (
-            self.store.usage(),
-            self.quota_enforcer.quotas().unwrap_or_default(),
+    fn transient_usage(&self, others: &dyn OtherUsage) -> Transient {
+        let mut found = Transient::default();
+        if self.quota_enforcer.quotas().is_none() {
+            return found;
+        }
+        let mut objects = BTreeMap::from_iter(
+            others
+                .migrating()
+                .into_iter()
+                .map(|(gfid, phase)| (gfid, Some(phase))),
         );
-        usage
-            .projects
-            .retain(|id, _| quotas.projects.contains_key(id));
-        usage
+        objects.extend(
+            self.lock_session_state()
+                .removed_objects(mortar_sys::now_ms())
+                .take(PENDING_FREES_MAX)
+                .map(|it| (it, None)),
+        );
+        objects.retain(|gfid, _| !gfid.is_in_every_set());
+        for (gfid, phase) in objects {
+            let Ok(object) = self.store.object(gfid) else {
+                continue;
+            };
+            let (tag, charge) = (
+                ProjectId(object.project),
+                Usage::of_object(object.mode, object.size),
+            );
+            match phase {
+                Some(Phase::Copying | Phase::Active) => continue,
+                Some(Phase::Staging) => {}
+                Some(Phase::Sealed | Phase::Committed | Phase::Sent) | None => {
+                    found.reserved.add(tag, charge)
+                }
+            }
+            found.excluded.add(tag, charge);
+        }
+        found
     }
 
-    /// Returns the limits of `project`, and its usage in all replica sets.
+    /// Returns the usage of `project` in all replica sets, and the limits that leave it the least room of
+    /// all quotas above it.
     pub(super) fn quota_space(&self, project: ProjectId) -> Option<QuotaSpace> {
         let state = self.quota_enforcer.0.lock();
-        let quota = state.quotas.projects.get(&project.0)?;
+        let usage = |it| {
+            state
+                .stored(it, &*self.store)
+                .plus(state.in_flight.sum(state.tags_of(it)))
+        };
+        let chain = Vec::from_iter(state.quotas.chain(project.0).map(|it| (it, usage(it))));
+        let used = chain.first()?.1;
+        let [bytes, objects] = Resource::ALL.map(|resource| {
+            let left_by = |(quota, all): &(&Quota, Usage)| {
+                Some(
+                    quota
+                        .limit(resource)?
+                        .hard
+                        .saturating_sub(all.minus(used).of(resource)),
+                )
+            };
+            chain.iter().filter_map(left_by).min()
+        });
         Some(QuotaSpace {
-            bytes: quota.bytes.map(|it| it.hard),
-            objects: quota.objects.map(|it| it.hard),
-            used: Some(state.usage(project, &*self.store)),
+            bytes,
+            objects,
+            used: Some(used),
         })
     }
 

@@ -47,8 +47,8 @@ impl Accounting {
         self.ledger.lock().totals.clone()
     }
 
-    pub fn usage_of(&self, project: ProjectId) -> Usage {
-        self.ledger.lock().totals.of(project)
+    pub fn usage_of(&self, projects: &[ProjectId]) -> Usage {
+        self.ledger.lock().totals.sum(projects)
     }
 
     /// Records that the handle of `object` was removed.
@@ -62,7 +62,8 @@ impl Accounting {
     fn predict(&self, step: &Step, object: Gfid, before: Measured) -> Option<Charge> {
         match (step, before) {
             (Step::Create(create), Measured::Absent) => {
-                let (project, usage) = (ProjectId(create.project), usage_of(create.mode, 0));
+                let (project, usage) =
+                    (ProjectId(create.project), Usage::of_object(create.mode, 0));
                 Some(Measured::Present(project, usage).charge())
             }
             (Step::Write(write), Measured::Present(project, usage)) if write.len > 0 => {
@@ -268,13 +269,5 @@ impl Inner {
 }
 
 fn charge_for(stat: &Stat) -> Usage {
-    usage_of(stat.st_mode, stat.st_size.max(0).cast_unsigned())
-}
-
-fn usage_of(mode: u32, size: u64) -> Usage {
-    match mode & libc::S_IFMT {
-        libc::S_IFDIR => Usage::DIRECTORY,
-        libc::S_IFREG => Usage::of_file(size),
-        _ => Usage::of_file(0),
-    }
+    Usage::of_object(stat.st_mode, stat.st_size.max(0).cast_unsigned())
 }

@@ -303,9 +303,9 @@ pub trait Store: Send + Sync {
         UsageTable::default()
     }
 
-    /// Returns one entry of [`Store::usage`].
-    fn usage_of(&self, project: ProjectId) -> Usage {
-        self.usage().of(project)
+    /// Returns the sum of some entries of [`Store::usage`].
+    fn usage_of(&self, projects: &[ProjectId]) -> Usage {
+        self.usage().sum(projects)
     }
 
     /// Makes all applied changes durable (syncfs). A disk error permanently marks the brick as

@@ -83,13 +83,10 @@ fn existing_tree_is_counted_and_reported_everywhere() {
 #[test]
 fn bad_input_changes_nothing() {
     let (cluster, mount) = volume(1);
-    fs::create_dir(mount.join("tenant/below")).unwrap();
     fs::write(mount.join("file"), "").unwrap();
     quota(&cluster, "limit-usage /tenant 1GB").ok();
     let before = cluster.volume(VOLUME).quotas;
     for (words, cause) in [
-        ("limit-usage /tenant/below 1MB", "do not nest"),
-        ("limit-objects / 5", "do not nest"),
         ("limit-usage /missing 1MB", "no directory"),
         ("limit-usage /file 1MB", "no directory"),
         ("limit-usage tenant 1MB", "start with"),
@@ -122,11 +119,9 @@ fn quota_follows_its_directory_and_can_be_replaced() {
     fs::write(mount.join("tenant/file"), "x").unwrap();
     fs::create_dir_all(mount.join("a/b")).unwrap();
     fs::rename(mount.join("tenant"), mount.join("a/b/moved")).unwrap();
-    assert!(
-        quota(&cluster, "limit-usage /a 1GB")
-            .refused()
-            .contains("/a/b/moved has one")
-    );
+    quota(&cluster, "limit-usage /a 1GB").ok();
+    wait_for_usage(&cluster, "/a", [4096, 1, 3]);
+    quota(&cluster, "remove /a").ok();
     wait_for_usage(&cluster, "/a/b/moved", [4096, 1, 1]);
 
     fs::remove_dir_all(mount.join("a/b/moved")).unwrap();
@@ -140,14 +135,14 @@ fn quota_follows_its_directory_and_can_be_replaced() {
     assert!(
         quota(&cluster, "rescan /a/b/moved")
             .refused()
-            .contains("limits nothing")
+            .contains("not enforced")
     );
     for command in ["doctor", "volume check v01"] {
         assert!(
             cluster
                 .mortar("gfs01", command)
                 .combined_output()
-                .contains("set its limit again")
+                .contains("set the limit again")
         );
     }
     quota(&cluster, "limit-usage /a/b/moved 1MB").ok();

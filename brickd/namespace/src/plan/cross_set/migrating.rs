@@ -129,6 +129,15 @@ impl Migrations {
         table.records.get(&table.members.get(&gfid)?.0).copied()
     }
 
+    /// Returns all migrating objects, each with the phase of its migration.
+    pub fn phases(&self) -> Vec<(Gfid, Phase)> {
+        let table = self.lock();
+        let members = table.members.iter();
+        members
+            .filter_map(|(gfid, it)| Some((*gfid, table.phase_of(it.0)?)))
+            .collect()
+    }
+
     /// Returns the objects that are leaving this set, other than those of the migration `except`.
     pub fn leaving(&self, except: Gfid) -> Vec<Gfid> {
         let table = self.lock();

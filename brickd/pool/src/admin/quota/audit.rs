@@ -52,7 +52,7 @@ impl AdminService {
                 QuotaState::QuotaMissing => {
                     findings.push(finding(&quota.path, super::missing_directory(&volume.name)))
                 }
-                QuotaState::QuotaActive => match self.audit_tags(&volume, quota, &quotas).await {
+                QuotaState::QuotaActive => match self.audit_tags(&volume, quota).await {
                     Ok(found) => findings.extend(found),
                     Err(why) => findings.push(unverified(quota, why)),
                 },
@@ -66,7 +66,6 @@ impl AdminService {
         &self,
         volume: &Volume,
         quota: &Quota,
-        all: &[Quota],
     ) -> Result<Vec<CheckFinding>, Refusal> {
         let walked = quota.clone();
         let untagged = self.with_tree(volume, &quota.path, move |tree| {
@@ -75,19 +74,12 @@ impl AdminService {
                 found => found,
             }
         });
-        let describe = |path: &str| match all.iter().any(|it| it.path == path && it.id != quota.id)
-        {
-            true => format!(
-                "its quota is nested in that of {}: remove one of them",
-                quota.path
-            ),
-            false => format!(
-                "not counted towards its quota: run 'mortar volume quota {} rescan {}'",
-                volume.name, quota.path
-            ),
-        };
+        let advice = format!(
+            "not counted towards its quota: run 'mortar volume quota {} rescan {}'",
+            volume.name, quota.path
+        );
         Ok(Vec::from_iter(
-            untagged.await?.iter().map(|it| finding(it, describe(it))),
+            untagged.await?.iter().map(|it| finding(it, advice.clone())),
         ))
     }
 

@@ -17,6 +17,8 @@ use crate::admin::{AdminService, Refusal};
 /// Maximum number of concurrent jobs of each kind on one host.
 const JOBS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(3);
+const PATROL_INTERVAL: Duration = Duration::from_secs(30);
+const PATROL_INTERVAL_PER_QUOTA: Duration = Duration::from_millis(100);
 
 fn responsible_peer(volume: &Volume) -> Option<u64> {
     let primary = volume.sets.first()?.epoch.as_ref()?.primary;
@@ -36,6 +38,8 @@ fn is_candidate(volume: &Volume, peer: u64) -> bool {
 enum Job {
     /// Examines all quota directories once under these epochs. A restore or merge begins an epoch.
     Refresh(Vec<u64>),
+    /// Does the same at intervals.
+    Patrol,
     /// Waits until all replicas are in sync once in this generation of the registry. See [`Replicas`].
     ConfirmReplicas(u64),
     Walk(u32, QuotaState),
@@ -57,17 +61,17 @@ impl Job {
             .filter(|it| it.needs_walk())
             .map(|it| Job::Walk(it.id, it.state()));
         walks
-            .chain([Job::Refresh(epochs.collect())])
+            .chain([Job::Refresh(epochs.collect()), Job::Patrol])
             .filter(|_| responsible_peer(volume) == Some(me))
             .chain([Job::ConfirmReplicas(view.generation)])
             .map(|it| (volume.name.clone(), it))
             .collect()
     }
 
-    /// A walk ends by changing its quota's state. The other jobs stay due, and succeed only once.
+    /// A walk ends by changing its quota's state. The other jobs stay due.
     fn walked_state(&self) -> Option<QuotaState> {
         match self {
-            Job::Refresh(_) | Job::ConfirmReplicas(_) => None,
+            Job::Refresh(_) | Job::Patrol | Job::ConfirmReplicas(_) => None,
             Job::Walk(_, state) => Some(*state),
         }
     }
@@ -113,7 +117,7 @@ impl AdminService {
             tokio::select! {
                 Some((job, outcome)) = jobs.next() => {
                     running.remove(&job);
-                    if job.1.walked_state().is_none() && outcome.is_ok() {
+                    if matches!(job.1, Job::Refresh(_) | Job::ConfirmReplicas(_)) && outcome.is_ok() {
                         done.insert(job);
                     }
                 }
@@ -129,17 +133,74 @@ impl AdminService {
     ) -> ((String, Job), Result<(), Refusal>) {
         let outcome = match job {
             Job::Refresh(_) => self.refresh_all(&volume).await.map(drop),
+            Job::Patrol => self.patrol(&volume).await,
             Job::ConfirmReplicas(_) => self.confirm_replicas(&volume).await,
             Job::Walk(id, state) => self.walk(&volume, id, state, replicas).await,
         };
         if let Err(why) = &outcome {
             // An offline brick is reported elsewhere.
-            if !matches!(job, Job::ConfirmReplicas(_)) {
+            if !matches!(job, Job::Patrol | Job::ConfirmReplicas(_)) {
                 tracing::info!(volume, ?job, %why, "a quota job was interrupted; will retry");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
         ((volume, job), outcome)
+    }
+
+    /// Notices removed directories, so that monitoring reports their limits as not enforced.
+    async fn patrol(&self, name: &str) -> Result<(), Refusal> {
+        let count = self.volume(name)?.quotas.map_or(0, |it| it.projects.len());
+        tokio::time::sleep(PATROL_INTERVAL + PATROL_INTERVAL_PER_QUOTA * count as u32).await;
+        self.refresh_all(name).await?;
+        self.drop_unused_tags(name).await
+    }
+
+    /// Forgets the removed inner quotas whose tag no object has. A scan misses open files without a name, and
+    /// those whose last link is in another tree.
+    async fn drop_unused_tags(&self, name: &str) -> Result<(), Refusal> {
+        let volume = self.volume(name)?;
+        let Some(quotas) = volume.quotas.as_ref().filter(|it| !it.heirs.is_empty()) else {
+            return Ok(());
+        };
+        let states = self.brick_states(&self.registry.view(), name).await;
+        let is_unused = |id: &u32| {
+            volume.sets.iter().all(|set| {
+                let current = set
+                    .bricks
+                    .iter()
+                    .filter_map(|it| states.get(it))
+                    .filter(|it| it.quota_version == quotas.version);
+                let mut tables = current.filter_map(|it| it.usage.as_ref()).peekable();
+                tables.peek().is_some()
+                    && tables.all(|it| !it.is_counting && !it.projects.contains_key(id))
+            })
+        };
+        for id in Vec::from_iter(quotas.heirs.keys().copied().filter(is_unused)) {
+            self.swap_quota(
+                name,
+                Some(Quota {
+                    id,
+                    ..Quota::default()
+                }),
+                None,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the quotas whose directories were deleted with the claim `id`.
+    async fn drop_missing_inner_quotas(&self, name: &str, id: u32) -> Result<(), Refusal> {
+        let quotas = self.volume(name)?.quotas.unwrap_or_default();
+        let mut inner = self
+            .refresh_where(name, |it| quotas.covers(id, it.parent))
+            .await?;
+        inner.retain(|it| it.state() == QuotaState::QuotaMissing);
+        inner.sort_by_key(|it| quotas.chain(it.id).count());
+        for quota in inner.into_iter().rev() {
+            self.swap_quota(name, Some(quota), None).await?;
+        }
+        Ok(())
     }
 
     async fn confirm_replicas(&self, name: &str) -> Result<(), Refusal> {
@@ -173,10 +234,19 @@ impl AdminService {
         let (is_scan, rescans) = (state == QuotaState::QuotaScanning, quota.rescans);
         let kept_at = if is_scan {
             let path = quota.path.clone();
-            self.with_tree(&volume, &path, move |tree| tree.tag(&quota).map(|()| None))
-                .await?
+            let inner = self
+                .with_tree(&volume, &path, move |tree| tree.tag(&quota))
+                .await?;
+            // Until the scan had ended, quotas could be moved into and out of the tree.
+            self.refresh_where(name, |it| {
+                it.id == id || it.parent == id || inner.contains(&it.id)
+            })
+            .await?;
+            None
         } else {
-            self.delete_claim(&volume, quota, replicas).await?
+            let kept_at = self.delete_claim(&volume, quota, replicas).await?;
+            self.drop_missing_inner_quotas(name, id).await?;
+            kept_at
         };
         let Some(old) = find(&self.volume(name)?).filter(|it| it.rescans == rescans) else {
             return Ok(());

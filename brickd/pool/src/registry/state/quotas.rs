@@ -63,10 +63,10 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
     let confined =
         clients.filter_map(|it| Some((&it.name, old.projects.get(it.projects.get(name)?)?)));
     let is_kept = |id| {
-        quotas
-            .projects
-            .get(&id)
-            .is_some_and(|it| it.state() != QuotaState::QuotaDeleting)
+        quotas.projects.contains_key(&id)
+            && quotas
+                .chain(id)
+                .all(|it| it.state() != QuotaState::QuotaDeleting)
     };
     if let Some((client, quota)) = confined
         .filter(|it| !is_kept(it.1.id))
@@ -91,7 +91,8 @@ pub(super) fn cancel_deletions(volume: &mut Volume) {
         .for_each(|it| it.set_state(QuotaState::QuotaActive));
 }
 
-fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), String> {
+fn swap(quotas: &mut Quotas, command: &SwapQuota) -> Result<(), String> {
+    let SwapQuota { old, new, may_nest } = command;
     let id = new.as_ref().or(old.as_ref()).map_or(0, |it| it.id);
     // Two commands may record the same observation.
     if quotas.projects.get(&id) == new.as_ref() {
@@ -114,25 +115,65 @@ fn swap(quotas: &mut Quotas, SwapQuota { old, new }: &SwapQuota) -> Result<(), S
             ));
         }
         (old, Some(new)) if old.as_ref().map(Quota::root) != Some(new.root()) => {
-            check_new(quotas, new)?
+            check_new(quotas, new, |it| !may_nest && it.overlaps(&new.path))?
         }
+        (Some(old), None) => pass_to_parent(quotas, old),
         _ => {}
     }
+    if let Some(new) = new.as_ref().filter(|it| it.parent != 0)
+        && (!quotas.projects.contains_key(&new.parent)
+            || quotas.chain(new.parent).any(|it| it.parent == id))
+    {
+        return Err(format!(
+            "the quota above {} has just changed: run the command again",
+            new.path
+        ));
+    }
     quotas.projects.extend(new.clone().map(|it| (id, it)));
+    let is_scanning = |it: &Quota| it.state() == QuotaState::QuotaScanning;
+    quotas
+        .heirs
+        .retain(|_, heir| quotas.projects.get(heir).is_some_and(is_scanning));
     Ok(())
 }
 
-fn check_new(quotas: &Quotas, new: &Quota) -> Result<(), String> {
+/// Gives the inner quotas and the objects of the `removed` quota to its parent, whose scan retags them.
+fn pass_to_parent(quotas: &mut Quotas, removed: &Quota) {
+    let references = quotas
+        .projects
+        .values_mut()
+        .map(|it| &mut it.parent)
+        .chain(quotas.heirs.values_mut());
+    references
+        .filter(|it| **it == removed.id)
+        .for_each(|it| *it = removed.parent);
+    let has_objects = |it: &Quota| match it.state() {
+        QuotaState::QuotaActive | QuotaState::QuotaScanning => true,
+        QuotaState::QuotaDeleting | QuotaState::QuotaMissing => false,
+    };
+    if let Some(parent) = quotas.projects.get_mut(&removed.parent)
+        && has_objects(parent)
+        && has_objects(removed)
+    {
+        parent.rescan();
+        quotas.heirs.insert(removed.id, removed.parent);
+    }
+}
+
+fn check_new(
+    quotas: &Quotas,
+    new: &Quota,
+    conflicts: impl Fn(&Quota) -> bool,
+) -> Result<(), String> {
     let overlapping = quotas
         .projects
         .values()
-        .filter(|it| it.overlaps(&new.path) || it.root() == new.root());
+        .filter(|it| conflicts(it) || it.root() == new.root());
     match overlapping.map(|it| &it.path).min() {
         Some(other) => Err(format!(
-            "quotas do not nest, and {other} has one: remove it before you limit {}",
-            new.path
+            "{other} has a quota that this command has not seen: run it again, on an upgraded peer"
         )),
-        None if quotas.projects.len() >= QUOTAS_MAX => Err(format!(
+        None if quotas.projects.len() + quotas.heirs.len() >= QUOTAS_MAX => Err(format!(
             "the volume has reached the limit of {QUOTAS_MAX} quotas: remove one, or use another \
              volume"
         )),
@@ -165,7 +206,13 @@ mod tests {
             })
         };
         let scanning = in_state(QuotaState::QuotaScanning);
-        let swap = |old, new| What::Swap(SwapQuota { old, new });
+        let swap = |old, new| {
+            What::Swap(SwapQuota {
+                old,
+                new,
+                may_nest: false,
+            })
+        };
         run(What::Enable(true)).unwrap();
         run(swap(None, scanning.clone())).unwrap();
         run(What::Rescan(RescanQuotas {})).unwrap();

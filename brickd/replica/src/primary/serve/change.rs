@@ -24,7 +24,7 @@ use crate::core::WaitFor;
 use crate::primary::conflict_scheduler::KeyGuard;
 use crate::primary::leases::{Recalled, author_of};
 use crate::primary::order::ChangeError;
-use crate::primary::quota::Reservation;
+use crate::primary::quota::{Admission, OtherUsage, Verdict};
 
 /// Maximum number of repairs before one change. A bad block can make reads of its intact neighbours
 /// fail repeatedly.
@@ -103,9 +103,11 @@ impl Replica {
         self: &Arc<Self>,
         operation: &Operation<'_>,
         others: Option<OtherSets<'_>>,
+        usage: &dyn OtherUsage,
     ) -> Result<Attempt, NotServed> {
         let mut keys = keys_of_op(operation.op, operation.requester(), operation.previous);
         let mut retries = Retries::new(operation);
+        let mut admission = Admission::new(self, usage);
         loop {
             let guard = self.lock_keys(keys.clone());
             if let Some(recorded) = self.cached_outcome(operation.origin)? {
@@ -129,11 +131,16 @@ impl Replica {
             }
             match next {
                 Next::Order(planned) => {
-                    return match self.reserve_quota(&planned, operation, &context) {
-                        Ok(_reservation) => self.order_plan(planned, operation, guard),
-                        Err(PlanError::Brick(failure)) => Err(brick_failed(&failure)),
-                        Err(error) => Ok(Attempt::Refused(error.fs_error())),
-                    };
+                    match self.check_quota(&mut admission, &planned, operation, &context) {
+                        Ok(Verdict::Admitted) => return self.order_plan(planned, operation, guard),
+                        Ok(Verdict::Refused) => return Ok(Attempt::Refused(FsError::Quota)),
+                        Ok(Verdict::Ask(freshness)) => {
+                            drop((recalled, guard));
+                            admission.ask(freshness)?;
+                        }
+                        Err(PlanError::Brick(failure)) => return Err(brick_failed(&failure)),
+                        Err(error) => return Ok(Attempt::Refused(error.fs_error())),
+                    }
                 }
                 Next::Return(attempt) => return Ok(attempt),
                 Next::Acquire(more) => keys = more,
@@ -152,12 +159,13 @@ impl Replica {
         }
     }
 
-    fn reserve_quota(
+    fn check_quota(
         &self,
+        admission: &mut Admission<'_>,
         planned: &Planned,
         operation: &Operation<'_>,
         context: &Context<'_>,
-    ) -> Result<Option<Reservation<'_>>, PlanError> {
+    ) -> Result<Verdict, PlanError> {
         let growth = match &operation.op.op {
             // A merge would take the tag for a conflicting change.
             Some(OpKind::SetProject(_)) if self.is_standalone() => {
@@ -166,9 +174,9 @@ impl Replica {
             Some(op) if operation.requester().is_some() => plan::growth_of(op, planned, context)?,
             Some(_) | None => None,
         };
-        Ok(growth
-            .map(|(project, usage)| self.quota_enforcer.reserve(project, usage, context.store))
-            .transpose()?)
+        Ok(growth.map_or(Verdict::Admitted, |(project, usage)| {
+            admission.check(project, usage)
+        }))
     }
 
     /// Recalls the lease keys that the steps of `next` break.

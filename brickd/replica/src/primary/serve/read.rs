@@ -75,10 +75,7 @@ impl Replica {
                     .map(result::Ok::Quota),
                 ..found
             },
-            (Ok(empty), Some(OpKind::ListUsage(_))) => data::Result {
-                ok: Some(result::Ok::Usage(self.quota_usage())),
-                ..empty
-            },
+
             (Ok(result), _) => result,
             (Err(PlanError::Brick(BrickError::Unreadable(gfid))), Some(OpKind::Read(read))) => {
                 output.truncate(before);

@@ -39,7 +39,7 @@ fn usage_matches_the_disk_after_every_change() {
         links = found.map(|it| it.nlink);
         let expected = found.map(|it| Usage::of_file(it.size)).unwrap_or_default();
         assert_eq!(
-            fixture.brick().usage_of(project),
+            fixture.brick().usage_of(&[project]),
             expected,
             "round {round}: {change:?}"
         );

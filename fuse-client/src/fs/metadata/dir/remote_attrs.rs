@@ -127,6 +127,8 @@ impl Fs {
                         RemoteAttrs::Object(*object)
                     }
                     (_, 0 | libc::ESTALE) => missing,
+                    // The object is outside the quota of a confined client.
+                    (_, libc::EACCES) => RemoteAttrs::Unknown,
                     (_, errno) => return Err(FsError::from_errno(errno)),
                 });
             }

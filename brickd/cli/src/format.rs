@@ -71,6 +71,29 @@ pub(super) fn operations_json(times: &[OperationTimes]) -> Vec<Value> {
     times.iter().map(one).collect()
 }
 
+/// Formats left-aligned columns, and escapes control characters.
+pub(super) fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -> String {
+    let mut lines = vec![headings.map(str::to_owned)];
+    lines.extend(
+        rows.iter()
+            .map(|row| row.each_ref().map(|it| escape_controls(it))),
+    );
+    let widths: [usize; N] = std::array::from_fn(|at| {
+        lines
+            .iter()
+            .map(|it| it[at].chars().count())
+            .fold(0, usize::max)
+    });
+    let line = |cells: &[String; N]| {
+        let padded = cells
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}"));
+        Vec::from_iter(padded).join("  ").trim_end().to_owned() + "\n"
+    };
+    lines.iter().map(line).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ use brickd_pool::admin::{DATA_DIR, SOCKET_NAME};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use mortar_net::KeyDir;
 
-pub use pool::{ClientCommand, PeerCommand, PoolCommand};
+pub use pool::{ClientCommand, Enroll, PeerCommand, PoolCommand, TokenCommand};
 
 /// The group used when none is given.
 const DEFAULT_GROUP: &str = "all";
@@ -102,6 +102,8 @@ pub enum Command {
     Client(ClientCommand),
     /// Print the one-time token with which this host joins a secured pool, as a client or a peer
     Token,
+    /// Join a secured pool with an enrollment token: at once with --host, otherwise at the next mount
+    Enroll(Enroll),
     /// Create, configure and inspect volumes
     #[command(subcommand, infer_subcommands = true)]
     Volume(VolumeCommand),

@@ -15,6 +15,7 @@ mod bench;
 mod check;
 mod claims;
 mod doctor;
+mod enrollment;
 mod format;
 mod gluster;
 mod grammar;
@@ -317,6 +318,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Registry(command) => registry::run(command, &session).await,
         Command::Client(command) => security::client(command, &session).await,
         Command::Csi(args) => mortar_csi::run(args).await.map(|exited| match exited {}),
+        Command::Enroll(args) => enrollment::enroll(&args, global).await,
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {
             directory,

@@ -71,6 +71,7 @@ pub async fn pool(command: PoolCommand, session: &Session<'_>) -> Result<Report,
                 .call(session.security().await?.rotate_authority(Empty {}))
                 .await?,
         ),
+        PoolCommand::WebCa => crate::security::web_ca(session).await,
         PoolCommand::WebToken => match session
             .call(session.security().await?.new_web_token(Empty {}))
             .await?

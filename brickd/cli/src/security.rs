@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 
 use brickd_pool::registry::NOT_SECURED;
-use mortar_net::KeyDir;
+use mortar_net::{KeyDir, authority};
 use mortar_proto::control::{AddClientRequest, ClientName, Empty};
-use mortar_proto::registry::{Right, Security, SetRights, View};
+use mortar_proto::registry::{Client, Right, Security, SetRights, View};
 use serde_json::json;
 
 use super::grammar::{ClientCommand, Global};
@@ -25,7 +25,7 @@ pub fn token(global: &Global) -> Result<Report, Failure> {
     let token = dir.new_token().map_err(|it| failed(&it))?;
     if dir.trust().is_ok_and(|it| it.is_some()) {
         print_status(&format!(
-            "{} belongs to a pool already; a second pool needs another --key-dir",
+            "Note: this token adds the host again to the pool of {}. For a second pool, use another --key-dir.",
             dir.path().display()
         ));
     }
@@ -44,6 +44,11 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
             token,
             rights,
         } => {
+            let token = if token == "-" {
+                crate::enrollment::read_token("-".as_ref())?
+            } else {
+                token
+            };
             let client = Some(SetRights {
                 name,
                 rights: prepare_rights(&rights, session).await?,
@@ -71,6 +76,7 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
                 .call(service.remove_client(ClientName { name }))
                 .await?,
         ),
+        ClientCommand::Token(command) => crate::enrollment::run(command, session).await,
         ClientCommand::List => list(
             &session.call(service.get_settings(Empty {})).await?,
             &session.view().await?,
@@ -79,7 +85,7 @@ pub async fn client(command: ClientCommand, session: &Session<'_>) -> Result<Rep
 }
 
 /// The registry resolves a directory by its recorded path, so that must be current.
-async fn prepare_rights(
+pub async fn prepare_rights(
     words: &[String],
     session: &Session<'_>,
 ) -> Result<HashMap<String, i32>, Failure> {
@@ -93,7 +99,7 @@ async fn prepare_rights(
 fn parse_rights(words: &[String]) -> Result<HashMap<String, i32>, Failure> {
     let mut rights = HashMap::new();
     for word in words {
-        let parsed = word.split_once('=').and_then(|(volume, name)| {
+        let parsed = word.rsplit_once('=').and_then(|(volume, name)| {
             Some((
                 volume,
                 Right::ALL
@@ -107,7 +113,15 @@ fn parse_rights(words: &[String]) -> Result<HashMap<String, i32>, Failure> {
                  or VOLUME=none"
             ))
         })?;
-        if rights.insert(volume.to_owned(), right.into()).is_some() {
+        // `VOLUME:/PATH` is how a mount names a directory.
+        let (name, path) = volume.split_at(volume.find('/').unwrap_or(volume.len()));
+        if rights
+            .insert(
+                format!("{}{path}", name.trim_end_matches(':')),
+                right.into(),
+            )
+            .is_some()
+        {
             return Err(Failure(format!(
                 "{volume} is named twice: give each volume one right"
             )));
@@ -132,33 +146,8 @@ fn list(security: &Security, view: &View) -> Result<Report, Failure> {
         Vec::new(),
     );
     for (key, client) in clients {
-        let scope = |volume: &String| {
-            let Some(id) = client.projects.get(volume) else {
-                return volume.clone();
-            };
-            let quota = view
-                .volumes
-                .get(volume)
-                .and_then(|it| it.quotas.as_ref()?.projects.get(id));
-            format!("{volume}{}", quota.map_or("/?", |it| &it.path))
-        };
-        let rights = BTreeMap::from_iter(
-            client
-                .rights
-                .keys()
-                .map(|it| (scope(it), client.right_on(it).name())),
-        );
-        let words = Vec::from_iter(
-            rights
-                .iter()
-                .map(|(volume, right)| format!("{volume}={right}")),
-        );
-        let _ = writeln!(
-            text,
-            "{:width$}  {key:.16}  {}",
-            client.name,
-            words.join(" ")
-        );
+        let (rights, words) = describe_rights(client, view);
+        let _ = writeln!(text, "{:width$}  {key:.16}  {}", client.name, words);
         rows.push(json!({ "name": client.name, "key": key, "rights": rights }));
     }
     if !security.required {
@@ -167,5 +156,55 @@ fn list(security: &Security, view: &View) -> Result<Report, Failure> {
     Ok(Report::new(
         text,
         json!({ "tls_required": security.required, "clients": rows }),
+    ))
+}
+
+/// Returns the rights of `client` by volume or directory, and as they are typed.
+pub fn describe_rights(client: &Client, view: &View) -> (BTreeMap<String, &'static str>, String) {
+    let scope = |volume: &String| {
+        let Some(id) = client.projects.get(volume) else {
+            return volume.clone();
+        };
+        let quota = view
+            .volumes
+            .get(volume)
+            .and_then(|it| it.quotas.as_ref()?.projects.get(id));
+        format!("{volume}{}", quota.map_or("/?", |it| &it.path))
+    };
+    let rights = BTreeMap::from_iter(
+        client
+            .rights
+            .keys()
+            .map(|it| (scope(it), client.right_on(it).name())),
+    );
+    let words = Vec::from_iter(
+        rights
+            .iter()
+            .map(|(volume, right)| format!("{volume}={right}")),
+    );
+    (rights, crate::format::escape_controls(&words.join(" ")))
+}
+
+/// Runs `pool web-ca`. The JSON form is `{certificate}`.
+pub async fn web_ca(session: &Session<'_>) -> Result<Report, Failure> {
+    let failed = |why: &str| Failure(format!("pool web-ca: failed: {why}"));
+    let view = session.view().await?;
+    view.security.as_ref().ok_or_else(|| failed(NOT_SECURED))?;
+    let pem = session
+        .call(session.security().await?.get_authority_key(Empty {}))
+        .await?
+        .pem;
+    let key = pem
+        .parse()
+        .map_err(|_| failed("this peer lacks the CA's key: use another peer"))?;
+    let names = view
+        .peers
+        .values()
+        .flat_map(|it| it.other_names.iter().chain([&it.host]));
+    let certificate = authority::for_browsers(&key, names.map(String::as_str))
+        .map_err(|it| failed(&it.to_string()))?;
+    Ok(Report::new(
+        certificate.clone(),
+        json!({ "certificate": certificate }),
     ))
 }

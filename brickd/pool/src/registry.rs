@@ -77,7 +77,8 @@ pub use pool::ProbeOutcome;
 pub use serve::{RaftService, RegistryService, services};
 pub use state::quotas_disabled;
 pub use state::{
-    BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, definition, revisions,
+    BRICKS_MAX, HISTORY_MAX, NOT_SECURED, PEERS_MAX, VOLUMES_MAX, apply, check_client_name,
+    definition, revisions,
 };
 
 /// Number of worker threads that run Raft. A second worker would be woken by every timer and

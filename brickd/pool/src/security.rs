@@ -1,6 +1,7 @@
 //! The gRPC service `Security`: secures the pool, and manages its clients and its CA.
 
 mod diagnosis;
+mod enrollment;
 mod follower;
 mod peers;
 mod secure;
@@ -11,7 +12,7 @@ use mortar_net::{Key, KeyError, Secret, Token, authority};
 use mortar_proto::control::security_server::Security as Service;
 use mortar_proto::control::{
     AddClientRequest, AuthorityKey, ClientName, Done, Empty, Enrollment, Introduction,
-    SecureRequest, SecurityReport,
+    IssueTokenRequest, RedeemTokenRequest, SecureRequest, SecurityReport,
 };
 use mortar_proto::registry::change_security::What;
 use mortar_proto::registry::{
@@ -129,7 +130,9 @@ impl SecurityService {
             true => {
                 "no reachable peer had the old CA's key, so add each client again with a new token"
             }
-            false => "clients follow by themselves; give browsers and Prometheus the new ca.pem",
+            false => {
+                "clients follow by themselves; give browsers and Prometheus a new 'mortar pool web-ca'"
+            }
         };
         let note = self
             .change(What::Rotate(RotateAuthority {
@@ -137,7 +140,9 @@ impl SecurityService {
                 next: Some(next),
             }))
             .await?;
-        let message = format!("{clients}; take a new registry backup; {note}");
+        let message = format!(
+            "{clients}; all enrollment tokens are void; take a new registry backup; {note}"
+        );
         Ok(message.trim_end_matches("; ").to_owned())
     }
 
@@ -161,8 +166,11 @@ impl SecurityService {
 
     /// Makes `caller` this host's introducer if it knows the secret of the token.
     async fn redeem(&self, caller: &Registration, request: Introduction) -> Result<(), Refusal> {
-        let invalid =
-            || Refusal::new("the token was used or replaced: run 'mortar token' there again");
+        let invalid = || {
+            Refusal::new(
+                "the token was used, or is not from that host: run 'mortar token' there again",
+            )
+        };
         let key = caller.transport.key().ok_or_else(invalid)?;
         let given = request
             .secret
@@ -170,9 +178,10 @@ impl SecurityService {
             .map_err(|_| invalid())?
             .digest();
         if self
-            .with_keys(|it| it.dir().secret())
+            .with_keys(|it| it.dir().secrets())
             .await?
-            .is_none_or(|it| it.digest() != given)
+            .iter()
+            .all(|it| it.digest() != given)
         {
             // A probe that has failed later is repeated with the same token.
             return (caller.principal() == Principal::Peer)
@@ -226,6 +235,34 @@ impl Service for SecurityService {
             self.change(What::RemoveClient(request.into_inner().name))
                 .await,
         )
+    }
+
+    async fn issue_token(&self, request: Request<IssueTokenRequest>) -> RpcResult<Done> {
+        done(self.issue_enrollment_token(request.into_inner()).await)
+    }
+
+    async fn revoke_token(&self, request: Request<ClientName>) -> RpcResult<Done> {
+        done(
+            self.change(What::RevokeToken(request.into_inner().name))
+                .await,
+        )
+    }
+
+    async fn get_authority(&self, _: Request<Empty>) -> RpcResult<Authority> {
+        let policy = self.registry.authenticator().policy();
+        let current = security_of(&policy).and_then(|it| it.authorities.last().cloned());
+        current
+            .map(Response::new)
+            .ok_or_else(|| Status::failed_precondition(NOT_SECURED))
+    }
+
+    async fn redeem_token(&self, request: Request<RedeemTokenRequest>) -> RpcResult<Done> {
+        let key = request
+            .extensions()
+            .get::<Arc<Registration>>()
+            .and_then(|it| it.transport.key());
+        let key = key.ok_or_else(|| Status::permission_denied("this call needs TLS"))?;
+        done(self.enroll_client(key, request.into_inner()).await)
     }
 
     async fn new_web_token(&self, _: Request<Empty>) -> RpcResult<Done> {

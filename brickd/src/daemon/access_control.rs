@@ -34,7 +34,10 @@ fn required_access(path: &str) -> Option<Access<'static>> {
         Some((pool_server::SERVICE_NAME, method)) if PUBLIC_METHODS.contains(&method) => None,
         // It checks `auth.allow` itself.
         Some((clients_server::SERVICE_NAME, "KeepAlive")) => None,
-        Some((security_server::SERVICE_NAME, "Enroll" | "Introduce")) => None,
+        Some((
+            security_server::SERVICE_NAME,
+            "Enroll" | "Introduce" | "GetAuthority" | "RedeemToken",
+        )) => None,
         Some((claims_server::SERVICE_NAME, _)) => Some(Access::Claims),
         Some(_) | None => Some(Access::Administration),
     }

@@ -1,11 +1,12 @@
 //! The pool's certificate authority (CA). Every peer holds its key and issues its own certificate.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use mortar_proto::registry::Authority;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -81,6 +82,46 @@ pub fn issue(
         )?);
     }
     Ok(chain)
+}
+
+/// Returns a certificate of the CA `key` that vouches only for web servers with these `names`. It has the
+/// subject of the unconstrained one, so the servers' certificates are valid under both.
+pub fn for_browsers<'a>(
+    key: &Key,
+    names: impl IntoIterator<Item = &'a str>,
+) -> Result<String, KeyError> {
+    let address = |it: IpAddr| {
+        GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(
+            it,
+            if it.is_ipv4() { 32 } else { 128 },
+        ))
+    };
+    // A type of name without an entry would be unconstrained.
+    let mut permitted_subtrees = vec![
+        GeneralSubtree::DnsName("invalid".to_owned()),
+        address(Ipv4Addr::UNSPECIFIED.into()),
+        address(Ipv6Addr::UNSPECIFIED.into()),
+    ];
+    let names = Vec::from_iter(names.into_iter().filter(|it| it.is_ascii()));
+    let mut excluded_subtrees = Vec::new();
+    for name in &names {
+        let (parsed, below) = (name.parse(), format!(".{name}"));
+        // A permitted name includes its subdomains, and a host may be named like a top-level domain.
+        if parsed.is_err() && !names.iter().any(|it| it.ends_with(&below)) {
+            excluded_subtrees.push(GeneralSubtree::DnsName(below));
+        }
+        permitted_subtrees
+            .push(parsed.map_or_else(|_| GeneralSubtree::DnsName(name.to_string()), address));
+    }
+    let mut constrained = parameters(key);
+    constrained.name_constraints = Some(NameConstraints {
+        permitted_subtrees,
+        excluded_subtrees,
+    });
+    constrained.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    constrained.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    constrained.serial_number = Some(mortar_common::ids::random_id().into());
+    Ok(constrained.self_signed(&*key.0)?.pem())
 }
 
 fn issuer(key: &Key) -> Issuer<'static, &KeyPair> {

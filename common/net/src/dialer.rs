@@ -27,7 +27,7 @@ pub struct Dialer {
 enum Mode {
     #[default]
     Plaintext,
-    /// The host has a token, and does not know the pool's CA yet.
+    /// The host has an enrollment token, and does not know the pool's CA yet.
     Enrolling,
     Secured(Arc<Credentials>),
 }
@@ -101,6 +101,13 @@ impl Dialer {
             Mode::Enrolling => Err(io::Error::other("this host has not joined the pool yet")),
             Mode::Secured(credentials) => Ok(Some(credentials.configs.get(protocol))),
         }
+    }
+
+    /// See [`KeyDir::explain_denial`].
+    pub fn explain_denial(&self, denial: &str) -> String {
+        self.dir
+            .as_ref()
+            .map_or_else(|| denial.to_owned(), |it| it.explain_denial(denial))
     }
 
     /// Adds the likely cause and the cure to the error of a handshake.

@@ -3,7 +3,9 @@
 //! | file | content |
 //! |---|---|
 //! | `host.key` | the host's private key |
-//! | `token` | the secret of an unused token |
+//! | `token` | the secret of the latest unused token |
+//! | `earlier-tokens` | those of the unused tokens before it |
+//! | `enrollment-token` | an enrollment token that the next connection redeems |
 //! | `ca.pem` | the certificate of the pool's CA |
 //! | `ca-FINGERPRINT.key` | on a peer: the private key of a CA |
 
@@ -15,10 +17,14 @@ use std::str::FromStr;
 use mortar_common::ids::random_id;
 use mortar_common::private;
 
-use crate::{Fingerprint, Key, KeyError, Secret, Token, Trust};
+use crate::{EnrollmentToken, Fingerprint, Key, KeyError, Secret, Token, Trust};
 
 const HOST_KEY: &str = "host.key";
 const TOKEN: &str = "token";
+const EARLIER_TOKENS: &str = "earlier-tokens";
+const ENROLLMENT_TOKEN: &str = "enrollment-token";
+/// Maximum number of unused tokens. At the limit, the latest is repeated.
+const TOKENS_MAX: usize = 4096;
 const AUTHORITY: &str = "ca.pem";
 
 /// A key directory, which several processes may share. The first write creates it.
@@ -60,22 +66,78 @@ impl KeyDir {
             .ok_or_else(|| KeyError::Damaged(self.0.join(HOST_KEY)))
     }
 
-    /// Generates a token, which replaces an unused one.
+    /// Generates a token, which leaves the unused ones valid.
     pub fn new_token(&self) -> Result<Token, KeyError> {
         let key = self.ensure_host_key()?.fingerprint();
+        let earlier = match self.secrets() {
+            Err(KeyError::Damaged(_)) => Vec::new(),
+            read => read?,
+        };
+        match earlier[..] {
+            [] => self.remove(EARLIER_TOKENS)?,
+            [secret, ..] if earlier.len() >= TOKENS_MAX => return Ok(Token { key, secret }),
+            _ => self.write(
+                EARLIER_TOKENS,
+                &Vec::from_iter(earlier.iter().map(Secret::to_string)).join("\n"),
+            )?,
+        }
         let secret = Secret::generate()?;
         self.write(TOKEN, &secret.to_string())?;
         Ok(Token { key, secret })
     }
 
-    /// Returns the secret of the unused token, if there is one.
-    pub fn secret(&self) -> Result<Option<Secret>, KeyError> {
-        self.read(TOKEN)
+    /// Returns the secrets of the unused tokens, the latest first.
+    pub fn secrets(&self) -> Result<Vec<Secret>, KeyError> {
+        let Some(latest) = self.read(TOKEN)? else {
+            return Ok(Vec::new());
+        };
+        let earlier: String = self.read(EARLIER_TOKENS)?.unwrap_or_default();
+        Ok(std::iter::once(latest)
+            .chain(earlier.lines().flat_map(str::parse))
+            .collect())
     }
 
-    /// Invalidates the token.
+    /// Invalidates all unused tokens.
     pub fn remove_token(&self) -> Result<(), KeyError> {
         self.remove(TOKEN)
+            .and_then(|()| self.remove(EARLIER_TOKENS))
+    }
+
+    /// Returns the enrollment token that this host has yet to redeem.
+    pub fn enrollment_token(&self) -> Result<Option<EnrollmentToken>, KeyError> {
+        self.read(ENROLLMENT_TOKEN)
+    }
+
+    /// Returns whether redeeming `token` would replace the pinned CA.
+    pub fn pins_other_authority(&self, token: &EnrollmentToken) -> Result<bool, KeyError> {
+        Ok(self
+            .read::<String>(AUTHORITY)?
+            .is_some_and(|it| Fingerprint::of(it.as_bytes()) != token.authority))
+    }
+
+    /// Stores or removes the enrollment token.
+    pub fn set_enrollment_token(&self, token: Option<EnrollmentToken>) -> Result<(), KeyError> {
+        token.map_or_else(
+            || self.remove(ENROLLMENT_TOKEN),
+            |it| self.write(ENROLLMENT_TOKEN, &it.to_string()),
+        )
+    }
+
+    /// Replaces the advice in a server's `denial` if this directory shows another cause.
+    pub fn explain_denial(&self, denial: &str) -> String {
+        let path = self.0.display();
+        match self.secrets() {
+            _ if !denial.contains("'mortar token'") => denial.to_owned(),
+            Err(KeyError::File(_, error)) if error.kind() == ErrorKind::PermissionDenied => {
+                format!(
+                    "this pool requires TLS, and this user may not read the keys in {path}: run as root, or use a key-dir of your own"
+                )
+            }
+            Ok(secrets) if !secrets.is_empty() => format!(
+                "this host's key is not registered in the pool: give the token of {path} to 'mortar client add' on a peer"
+            ),
+            Ok(_) | Err(_) => denial.to_owned(),
+        }
     }
 
     /// Returns the trust in the pool that this host has joined.

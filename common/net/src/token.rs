@@ -1,6 +1,7 @@
 //! One-time tokens, which an administrator carries from a new host to the pool.
 //!
 //! The fingerprint in a token authenticates the host to the pool, and the secret the pool to the host.
+//! An enrollment token goes the other way, to many hosts, and its two parts swap their roles.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,6 +13,7 @@ use ring::hmac;
 use crate::{Fingerprint, KeyError};
 
 const PREFIX: &str = "mortar1.";
+const ENROLLMENT_PREFIX: &str = "mortar-enroll1.";
 const SECRET_BYTES: usize = 16;
 /// A mistyped token would otherwise register a key that nobody holds.
 const CHECKSUM_BYTES: usize = 3;
@@ -78,25 +80,34 @@ pub struct Token {
     pub secret: Secret,
 }
 
-impl Token {
-    fn decode(text: &str) -> Option<Self> {
-        let bytes = BASE64_URL_SAFE_NO_PAD
-            .decode(text.strip_prefix(PREFIX)?)
-            .ok()?;
-        let (key, rest) = bytes.split_first_chunk()?;
-        let token = Token {
-            key: Fingerprint(*key),
-            secret: Secret(*rest.first_chunk()?),
-        };
-        (token.to_string() == text).then_some(token)
-    }
+/// What `mortar client token create` prints.
+#[derive(Clone, Copy)]
+pub struct EnrollmentToken {
+    /// The digest of the CA's certificate, with which a host verifies the server before it sends the secret.
+    pub authority: Fingerprint,
+    /// The registry stores only its digest.
+    pub secret: Secret,
+}
+
+fn encode(prefix: &str, fingerprint: Fingerprint, secret: Secret) -> String {
+    let mut bytes = [&fingerprint.0[..], &secret.0].concat();
+    bytes.extend(&Fingerprint::of(&bytes).0[..CHECKSUM_BYTES]);
+    format!("{prefix}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+}
+
+fn decode(prefix: &str, text: &str) -> Option<(Fingerprint, Secret)> {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    let bytes = BASE64_URL_SAFE_NO_PAD
+        .decode(text.strip_prefix(prefix)?)
+        .ok()?;
+    let (first, rest) = bytes.split_first_chunk()?;
+    let (fingerprint, secret) = (Fingerprint(*first), Secret(*rest.first_chunk()?));
+    (encode(prefix, fingerprint, secret) == text).then_some((fingerprint, secret))
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = [&self.key.0[..], &self.secret.0].concat();
-        bytes.extend(&Fingerprint::of(&bytes).0[..CHECKSUM_BYTES]);
-        write!(f, "{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
+        f.write_str(&encode(PREFIX, self.key, self.secret))
     }
 }
 
@@ -104,6 +115,30 @@ impl FromStr for Token {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Token::decode(text.trim()).ok_or("the token is not valid: copy the whole line that 'mortar token' prints on the new host")
+        match decode(PREFIX, text) {
+            Some((key, secret)) => Ok(Token { key, secret }),
+            None if text.contains(ENROLLMENT_PREFIX) => {
+                Err("this is an enrollment token: give it to 'mortar enroll' on the client")
+            }
+            None => Err(
+                "the token is not valid: copy the whole line that 'mortar token' prints on the new host",
+            ),
+        }
+    }
+}
+
+impl fmt::Display for EnrollmentToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&encode(ENROLLMENT_PREFIX, self.authority, self.secret))
+    }
+}
+
+impl FromStr for EnrollmentToken {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let invalid = "this is no enrollment token: copy the whole line that 'mortar client token create' prints";
+        let (authority, secret) = decode(ENROLLMENT_PREFIX, text).ok_or(invalid)?;
+        Ok(EnrollmentToken { authority, secret })
     }
 }

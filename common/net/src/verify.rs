@@ -126,7 +126,7 @@ macro_rules! verify_signatures {
 #[derive(Debug)]
 pub(crate) enum ServerCheck {
     Trusted(Trust),
-    /// Only for enrollment, whose reply is authenticated by the token's secret.
+    /// Only for enrollment, whose reply is authenticated by the token.
     None,
 }
 

@@ -66,6 +66,11 @@ impl fmt::Display for BrickdAddress {
 /// Builds the "Connection failed" error for an unreachable brickd, with its address and the cause
 /// `why`.
 pub fn unreachable(address: &BrickdAddress, why: &str) -> Failure {
+    if matches!(address, BrickdAddress::Socket(_)) && why.contains("Permission denied") {
+        return Failure(format!(
+            "Connection failed. Only root may use {address}: run the command with sudo"
+        ));
+    }
     Failure(format!(
         "Connection failed. Please check if brickd is operational. ({address}: {why})"
     ))
@@ -135,7 +140,9 @@ impl Admin {
                      than this CLI"
                         .to_owned(),
                 ),
-                tonic::Code::PermissionDenied => Failure(status.message().to_owned()),
+                tonic::Code::PermissionDenied => {
+                    Failure(KeyDir::new(&self.key_dir).explain_denial(status.message()))
+                }
                 _ => Failure(format!("brickd failed: {}", status.message())),
             }),
         }
@@ -164,12 +171,19 @@ pub async fn connect_unix(path: &Path) -> Result<Channel, String> {
         .map_err(|error| root_cause(&error))
 }
 
+/// Returns the gRPC endpoint of `HOST[:PORT]`.
+pub fn endpoint_of(host: &str) -> Result<Endpoint, String> {
+    Endpoint::from_shared(format!("http://{}", host_and_port(host)))
+        .map_err(|_| "invalid address, expected HOST[:PORT]".to_owned())
+}
+
 async fn connect_tcp(host: &str, key_dir: &Path) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{}", host_and_port(host)))
-        .map_err(|_| "invalid address, expected HOST[:PORT]".to_owned())?;
+    let endpoint = endpoint_of(host)?;
     let dialer = Dialer::for_client(KeyDir::new(key_dir)).map_err(|it| it.to_string())?;
     dialer.refresh(&endpoint).await?;
-    dialer.channel(&endpoint).await
+    let channel = dialer.channel(&endpoint).await?;
+    dialer.follow_authority(channel.clone()).await;
+    Ok(channel)
 }
 
 /// Converts `HOST[:PORT]` to a connectable address, adding the default port if none is given and

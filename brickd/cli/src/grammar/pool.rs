@@ -1,6 +1,9 @@
 //! The subcommands that manage the hosts of a pool: its peers and its clients.
 
-use clap::Subcommand;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
 
 const RIGHTS_HELP: &str = "RIGHT is read-only, read-write, admin or none. VOLUME may be 'all', and \
     all=admin also administers the pool. VOLUME/PATH confines the client to a directory with a quota. \
@@ -45,7 +48,7 @@ pub enum PoolCommand {
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
     },
-    /// Switch the running pool to mutual TLS; repeat the command until it succeeds
+    /// Switch the running pool to mutual TLS, which cannot be undone; repeat the command until it succeeds
     Secure {
         /// Require TLS even if that shuts out connected clients
         #[arg(long)]
@@ -54,7 +57,10 @@ pub enum PoolCommand {
     /// Replace the CA of a secured pool, after a peer or a backup has left your control
     RotateCa,
     /// Print a new token for the status page and the metrics of a secured pool; the old one ends
+    #[command(aliases = ["w", "we", "web", "web-"])]
     WebToken,
+    /// Print the CA certificate for browsers and Prometheus, which vouches only for the pool's hosts
+    WebCa,
 }
 
 /// Subcommands of `mortar client`.
@@ -65,7 +71,7 @@ pub enum ClientCommand {
     Add {
         /// A name for the client, such as its host name
         name: String,
-        /// The output of 'mortar token' on that host
+        /// The output of 'mortar token' on that host, or - to read it from standard input
         token: String,
         /// The client's rights
         #[arg(value_name = "VOLUME=RIGHT", required = true)]
@@ -80,6 +86,9 @@ pub enum ClientCommand {
         #[arg(value_name = "VOLUME=RIGHT", required = true)]
         rights: Vec<String>,
     },
+    /// Manage the enrollment tokens with which several hosts register themselves
+    #[command(subcommand, infer_subcommands = true)]
+    Token(TokenCommand),
     /// List the clients and their rights
     List,
     /// Remove a client and end its sessions
@@ -87,4 +96,41 @@ pub enum ClientCommand {
         /// The client's name
         name: String,
     },
+}
+
+/// Subcommands of `mortar client token`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Print a new token for 'mortar enroll'; each host that uses it gets its own key
+    #[command(after_help = RIGHTS_HELP)]
+    Create {
+        /// A name for the token
+        name: String,
+        /// The rights of the hosts that enroll
+        #[arg(value_name = "VOLUME=RIGHT", required = true)]
+        rights: Vec<String>,
+        /// How many hosts may enroll
+        #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        uses: u32,
+        /// How long the token is valid
+        #[arg(long, value_name = "TIME", default_value = "24h", value_parser = super::time)]
+        expires: Duration,
+    },
+    /// List the tokens, with their rights and what is left of them
+    List,
+    /// Void a token; the hosts that have used it stay clients
+    Revoke {
+        /// The token's name
+        name: String,
+    },
+}
+
+/// Arguments of `mortar enroll`.
+#[derive(Clone, Debug, Args)]
+pub struct Enroll {
+    /// A file with the output of 'mortar client token create', or - for standard input
+    pub file: PathBuf,
+    /// With --host: the client's name [default: the host name]
+    #[arg(long)]
+    pub name: Option<String>,
 }

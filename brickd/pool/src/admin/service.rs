@@ -202,6 +202,14 @@ impl Admin for AdminService {
 
 impl AdminService {
     async fn restore(&self, view: View) -> Result<String, Refusal> {
+        for client in view.security.iter().flat_map(|it| it.clients.values()) {
+            crate::registry::check_client_name(&client.name).map_err(|why| {
+                Refusal(format!(
+                    "the backup has the client {:?}, but {why}",
+                    client.name
+                ))
+            })?;
+        }
         let others: Vec<String> = view.peers.values().map(|it| it.host.clone()).collect();
         let token = view.security.as_ref().map_or("", |_| " --token TOKEN");
         self.registry.restore(view).await?;
@@ -281,7 +289,7 @@ fn admitted(view: &View) -> String {
     };
     format!(
         ". Admitted peers: {}. Admitted clients: {}.{keyless} Check 'mortar client list', and repeat \
-         any removal or rotation that is missing",
+         any removal or rotation that is missing. All enrollment tokens are void",
         list(peers.map(|it| it.host.clone()).collect()),
         list(clients.collect())
     )

@@ -35,7 +35,9 @@ impl Requirement {
             .unwrap_or_default()
         {
             // Peers that a registry recovery has separated find each other with `Identify`.
-            ("Pool", "Identify") | ("Security", "Introduce") => Requirement::Nothing,
+            ("Pool", "Identify") | ("Security", "Introduce" | "GetAuthority" | "RedeemToken") => {
+                Requirement::Nothing
+            }
             ("Pool", "WatchView" | "Barrier" | "GetRootNames")
             | ("Clients", "KeepAlive")
             | ("Security", "Enroll")

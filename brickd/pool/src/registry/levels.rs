@@ -76,6 +76,14 @@ pub fn level_of(command: &Command) -> u32 {
         Some(What::ChangeSecurity(ChangeSecurity {
             what: Some(change_security::What::Revoke(_)),
         })) => wire::LEVEL_REVOCATIONS,
+        Some(What::ChangeSecurity(ChangeSecurity {
+            what:
+                Some(
+                    change_security::What::IssueToken(_)
+                    | change_security::What::RevokeToken(_)
+                    | change_security::What::Enroll(_),
+                ),
+        })) => wire::LEVEL_ENROLLMENT,
         Some(What::ChangeSecurity(_)) => wire::LEVEL_TLS,
         Some(What::ChangeCopies(_)) => wire::LEVEL_COPIES,
         Some(What::AddSets(_) | What::SetRebalance(_)) => wire::LEVEL_SETS,

@@ -27,7 +27,7 @@ use super::levels::level_of;
 use super::types::Change;
 pub use quotas::quotas_disabled;
 use replace::SetData;
-pub use security::NOT_SECURED;
+pub use security::{NOT_SECURED, check_client_name};
 
 /// Maximum number of past epochs kept per replica set; the oldest is dropped first.
 pub const HISTORY_MAX: usize = 64;
@@ -276,6 +276,10 @@ fn new_generation(view: &mut View, command: &NewGeneration) -> Result<(), String
     }
     view.generation = command.generation;
     view.volumes.values_mut().for_each(quotas::cancel_deletions);
+    // This state may lack uses and revocations.
+    view.security
+        .iter_mut()
+        .for_each(|it| it.enrollment_tokens.clear());
     Ok(())
 }
 

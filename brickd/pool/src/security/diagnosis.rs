@@ -10,6 +10,7 @@ use mortar_proto::registry::{Peer, Security};
 
 use super::SecurityService;
 
+const FETCH_GRACE: Duration = Duration::from_secs(3);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl SecurityService {
@@ -39,7 +40,7 @@ impl SecurityService {
                      peer; without a quorum, first run 'mortar registry recover --force' on that other peer"
                 ),
             )
-        } else if !report.ok()?.has_authority_key {
+        } else if !report.ok()?.has_authority_key && self.keeps_lacking_authority_key(peer).await {
             (
                 format!("{host} lacks the key of the pool's CA, so clients may not trust it"),
                 "see its log; if all peers lack it, run 'mortar pool rotate-ca'".to_owned(),
@@ -52,6 +53,14 @@ impl SecurityService {
             cure,
             is_fault: true,
         })
+    }
+
+    /// A peer fetches the key just after a probe or a rotation.
+    async fn keeps_lacking_authority_key(&self, peer: &Peer) -> bool {
+        tokio::time::sleep(FETCH_GRACE).await;
+        self.report_of(peer, None)
+            .await
+            .is_ok_and(|it| !it.has_authority_key)
     }
 
     /// Asks in plaintext, so the answer is only a hint.

@@ -53,7 +53,8 @@ impl SecurityService {
             if !keyless.is_empty() && !request.force {
                 return Err(Refusal(format!(
                     "TLS is not required yet, because that would shut out {keyless}: run 'mortar token' on \
-                     each host and 'mortar client add' here, then repeat this command, or add --force"
+                     each host and 'mortar client add' here, or use 'mortar client token create'; then repeat \
+                     this command, or add --force"
                 )));
             }
             self.commit(What::Require(RequireTls {})).await?;

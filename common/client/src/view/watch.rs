@@ -98,12 +98,12 @@ async fn watch_host(shared: &Shared, host: &Host, absent: OnAbsent) -> Result<()
     let mut views = match tokio::time::timeout(RESPONSE_TIMEOUT, pool.watch_view(request)).await {
         Ok(Ok(views)) => views.into_inner(),
         Ok(Err(status)) => {
+            let why = dialer.explain_denial(status.message());
             if status.code() == tonic::Code::PermissionDenied {
-                shared.lock().denial = Some(format!("{host} denied access: {}", status.message()));
+                shared.lock().denial = Some(format!("{host} denied access: {why}"));
             }
             return Err(format!(
-                "cannot get the cluster configuration from {host}: {}",
-                status.message()
+                "cannot get the cluster configuration from {host}: {why}"
             ));
         }
         Err(_) => {

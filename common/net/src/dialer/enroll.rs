@@ -6,24 +6,27 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use mortar_proto::control::Empty;
 use mortar_proto::control::security_client::SecurityClient;
+use mortar_proto::control::{Empty, RedeemTokenRequest};
 use mortar_proto::registry::Security;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::{Credentials, Dialer, Mode};
-use crate::{Key, KeyDir, KeyError, Secret, Trust};
+use crate::{EnrollmentToken, Fingerprint, Key, KeyDir, KeyError, Secret, Trust};
 
 impl Dialer {
-    /// Creates a client's dialer. It uses plaintext if `dir` holds neither a CA nor a token, or if this
-    /// user may not read it.
+    /// Creates a client's dialer. It uses plaintext if `dir` holds neither a CA nor an enrollment token,
+    /// or if this user may not read it.
     pub fn for_client(dir: KeyDir) -> Result<Self, KeyError> {
         let dialer = Dialer {
             mode: Arc::default(),
             dir: Some(dir.clone()),
         };
         // An enrollment writes these files in the opposite order.
-        match dir.secret().and_then(|secret| Ok((secret, dir.trust()?))) {
+        match dir
+            .enrollment_token()
+            .and_then(|token| Ok((token, dir.trust()?)))
+        {
             Ok((_, Some(trust))) => dialer.secure(dir.ensure_host_key()?, trust)?,
             Ok((Some(_), None)) => *dialer.mode() = Mode::Enrolling,
             Ok((None, None)) => {}
@@ -67,6 +70,74 @@ impl Dialer {
         }
     }
 
+    /// Pins the CA that the server on `channel` has now. Programs that watch no registry view follow a
+    /// rotation this way.
+    pub async fn follow_authority(&self, channel: Channel) {
+        if self.is_plaintext() {
+            return;
+        }
+        // Only a client gets a reply. On a peer, brickd maintains the key directory.
+        let Ok(reply) = SecurityClient::new(channel).enroll(Empty {}).await else {
+            return;
+        };
+        let security = Security {
+            authorities: reply.into_inner().authorities,
+            ..Security::default()
+        };
+        if let Err(error) = self.follow(&security) {
+            tracing::warn!("cannot store the pool's new CA: {error}");
+        }
+    }
+
+    /// Registers the key in `dir` with `token`, and pins the pool's CA. Returns the client's name, which
+    /// begins with `name` or else the host name.
+    pub async fn enroll(
+        dir: &KeyDir,
+        token: EnrollmentToken,
+        name: Option<&str>,
+        peer: &Endpoint,
+    ) -> Result<String, tower::BoxError> {
+        let message = |it: tonic::Status| it.message().to_owned();
+        let channel = connect_unverified(&Key::generate()?, peer).await?;
+        let certificate = SecurityClient::new(channel)
+            .get_authority(Empty {})
+            .await
+            .map_err(message)?
+            .into_inner()
+            .certificate;
+        if Fingerprint::of(certificate.as_bytes()) != token.authority {
+            return Err("the enrollment token is for another pool, or predates a rotation of the CA: check the host, or get a new token".into());
+        }
+        let trust: Trust = certificate.parse()?;
+        let dialer = Dialer::secured(dir.ensure_host_key()?, trust)?;
+        let host_name = || {
+            rustix::system::uname()
+                .nodename()
+                .to_string_lossy()
+                .into_owned()
+        };
+        let request = RedeemTokenRequest {
+            secret: token.secret.to_string(),
+            name: name.map_or_else(host_name, str::to_owned),
+        };
+        let mut reply = SecurityClient::new(dialer.channel(peer).await?)
+            .redeem_token(request.clone())
+            .await;
+        // While TLS is optional, the registration reduces the rights of its own connection, which closes it.
+        if reply.is_err() {
+            reply = SecurityClient::new(dialer.channel(peer).await?)
+                .redeem_token(request)
+                .await;
+        }
+        let done = reply.map_err(message)?.into_inner();
+        if done.failed {
+            return Err(done.message.into());
+        }
+        dir.set_authority(Some(&certificate))?;
+        dir.set_enrollment_token(None)?;
+        Ok(done.message)
+    }
+
     fn credentials(&self) -> Option<Arc<Credentials>> {
         match &*self.mode() {
             Mode::Secured(credentials) => Some(Arc::clone(credentials)),
@@ -75,11 +146,18 @@ impl Dialer {
     }
 
     async fn reload(&self, dir: &KeyDir, peer: &Endpoint) -> Result<(), tower::BoxError> {
+        if let Some(token) = dir.enrollment_token()?
+            && let Err(problem) = Dialer::enroll(dir, token, None, peer).await
+            && dir.trust()?.is_none()
+        {
+            return Err(problem);
+        }
         let Some(key) = dir.host_key()? else {
             return Ok(());
         };
-        if let Some(secret) = dir.secret()? {
-            match redeem(dir, &key, secret, peer).await {
+        let secrets = dir.secrets()?;
+        if !secrets.is_empty() {
+            match redeem(dir, &key, &secrets, peer).await {
                 Ok(trust) => return Ok(self.secure(key, trust)?),
                 Err(problem) if dir.trust()?.is_none() => return Err(problem),
                 Err(_) => {}
@@ -105,27 +183,21 @@ impl Dialer {
     }
 }
 
-/// Fetches the CA for which the administrator has vouched with the token's `secret`, and pins it.
+/// Fetches the CA for which the administrator has vouched with one of the `secrets`, and pins it.
 async fn redeem(
     dir: &KeyDir,
     key: &Key,
-    secret: Secret,
+    secrets: &[Secret],
     peer: &Endpoint,
 ) -> Result<Trust, tower::BoxError> {
-    let unverified = Dialer::default();
-    unverified.set_credentials(key.clone(), None)?;
-    let channel = unverified.channel(peer).await.map_err(|cause| {
-        format!(
-            "{cause}; the token in {} is only for a secured pool, and others need another key-dir",
-            dir.path().display()
-        )
-    })?;
+    let channel = connect_unverified(key, peer).await?;
     let reply = SecurityClient::new(channel).enroll(Empty {}).await;
     let reply = reply.map_err(|it| it.message().to_owned())?.into_inner();
-    let vouched = reply
-        .authorities
-        .iter()
-        .find(|it| secret.has_vouched_for(it, &reply.voucher));
+    let vouched = reply.authorities.iter().find(|it| {
+        secrets
+            .iter()
+            .any(|secret| secret.has_vouched_for(it, &reply.voucher))
+    });
     let vouched = vouched.ok_or("the pool does not know this host's token: run 'mortar token' here, and 'mortar client add' on a peer")?;
     let trust = vouched.certificate.parse()?;
     if let Err(error) = dir
@@ -135,4 +207,11 @@ async fn redeem(
         tracing::info!("the pool's CA is not stored, so the next start fetches it again: {error}");
     }
     Ok(trust)
+}
+
+/// Nothing secret may be sent on this channel.
+async fn connect_unverified(key: &Key, peer: &Endpoint) -> Result<Channel, tower::BoxError> {
+    let unverified = Dialer::default();
+    unverified.set_credentials(key.clone(), None)?;
+    Ok(unverified.channel(peer).await?)
 }

@@ -78,6 +78,7 @@ pub(super) fn change(view: &mut View, command: &ChangeQuotas) -> Result<(), Stri
         ));
     }
     super::volume_mut(view, name)?.quotas = Some(quotas);
+    super::security::forget_quotas(view, name);
     Ok(())
 }
 
@@ -94,6 +95,16 @@ pub(super) fn cancel_deletions(volume: &mut Volume) {
 fn swap(quotas: &mut Quotas, command: &SwapQuota) -> Result<(), String> {
     let SwapQuota { old, new, may_nest } = command;
     let id = new.as_ref().or(old.as_ref()).map_or(0, |it| it.id);
+    // What is left of a removed inner quota has only its id.
+    if new.is_none()
+        && *old
+            == Some(Quota {
+                id,
+                ..Quota::default()
+            })
+    {
+        quotas.heirs.remove(&id);
+    }
     // Two commands may record the same observation.
     if quotas.projects.get(&id) == new.as_ref() {
         return Ok(());
@@ -130,10 +141,9 @@ fn swap(quotas: &mut Quotas, command: &SwapQuota) -> Result<(), String> {
         ));
     }
     quotas.projects.extend(new.clone().map(|it| (id, it)));
-    let is_scanning = |it: &Quota| it.state() == QuotaState::QuotaScanning;
     quotas
         .heirs
-        .retain(|_, heir| quotas.projects.get(heir).is_some_and(is_scanning));
+        .retain(|_, heir| quotas.projects.contains_key(heir));
     Ok(())
 }
 
@@ -147,16 +157,15 @@ fn pass_to_parent(quotas: &mut Quotas, removed: &Quota) {
     references
         .filter(|it| **it == removed.id)
         .for_each(|it| *it = removed.parent);
-    let has_objects = |it: &Quota| match it.state() {
-        QuotaState::QuotaActive | QuotaState::QuotaScanning => true,
-        QuotaState::QuotaDeleting | QuotaState::QuotaMissing => false,
+    let Some(parent) = quotas.projects.get_mut(&removed.parent) else {
+        return;
     };
-    if let Some(parent) = quotas.projects.get_mut(&removed.parent)
-        && has_objects(parent)
-        && has_objects(removed)
-    {
-        parent.rescan();
-        quotas.heirs.insert(removed.id, removed.parent);
+    quotas.heirs.insert(removed.id, removed.parent);
+    match parent.state() {
+        // Each deletion of a claim would scan the whole volume.
+        _ if removed.state() == QuotaState::QuotaDeleting => {}
+        QuotaState::QuotaActive | QuotaState::QuotaScanning => parent.rescan(),
+        QuotaState::QuotaDeleting | QuotaState::QuotaMissing => {}
     }
 }
 

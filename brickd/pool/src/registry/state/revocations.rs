@@ -44,6 +44,12 @@ pub fn merge(view: &mut View, policy: &Policy) -> Vec<String> {
         ours.required = true;
         done.push("required TLS".to_owned());
     }
+    let outdated = ours.enrollment_tokens.extract_if(|name, it| {
+        copy.is_longer
+            && copy.generation >= copy.our_generation
+            && theirs.enrollment_tokens.get(name) != Some(it)
+    });
+    done.extend(outdated.map(|(name, _)| format!("revoked the enrollment token {name}")));
     let has_other_token = ![&ours.web_token, &theirs.web_token]
         .iter()
         .any(|it| it.is_empty())

@@ -1,5 +1,7 @@
 //! The commands that change the identities of a secured pool.
 
+mod enrollment;
+
 use std::collections::{BTreeMap, HashMap};
 
 use mortar_net::authority::AUTHORITIES_MAX;
@@ -44,6 +46,7 @@ pub(super) fn change(view: &mut View, command: &ChangeSecurity) -> Result<(), St
                 command.next.clone().ok_or(MALFORMED)?,
                 AUTHORITIES_MAX,
             );
+            security.enrollment_tokens.clear();
         }
         What::AddClient(command) => {
             add_client(view, &mut security, command)?;
@@ -59,6 +62,9 @@ pub(super) fn change(view: &mut View, command: &ChangeSecurity) -> Result<(), St
             let key = key_of(&security, name)?;
             remove_client(&mut security, &key);
         }
+        What::IssueToken(command) => enrollment::issue(view, &mut security, command)?,
+        What::RevokeToken(name) => enrollment::revoke(&mut security, name)?,
+        What::Enroll(command) => enrollment::enroll(&mut security, command, view.generation)?,
         What::WebToken(digest) => {
             security.web_token.clone_from(digest);
             stamp(&mut security, WEB_TOKEN, view.generation);
@@ -85,18 +91,24 @@ fn begin(view: &View, command: &BeginSecurity) -> Result<Security, String> {
     })
 }
 
+/// Checks the name of a client or an enrollment token. The error is the rule.
+pub fn check_client_name(name: &str) -> Result<(), String> {
+    let is_valid = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    match (1..=NAME_BYTES_MAX).contains(&name.len())
+        && !name.starts_with('-')
+        && name.chars().all(is_valid)
+    {
+        true => Ok(()),
+        false => Err(format!(
+            "a client's name must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+        )),
+    }
+}
+
 fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Result<(), String> {
     let client = command.client.as_ref().ok_or(MALFORMED)?;
     let name = &client.name;
-    let is_valid = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len())
-        || name.starts_with('-')
-        || !name.chars().all(is_valid)
-    {
-        return Err(format!(
-            "a client's name must have 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
-        ));
-    }
+    check_client_name(name)?;
     let mut added = client.clone();
     set_rights(view, &mut added, &client.rights)?;
     if security.is_peer(&command.key) {
@@ -111,7 +123,8 @@ fn add_client(view: &View, security: &mut Security, command: &AddClient) -> Resu
     }
     match security.clients.get(&command.key) {
         Some(old) if old.name != *name => Err(format!(
-            "the token is from client {}: remove that client first",
+            "the token is from client {}: if this host is a clone of it, empty the clone's key directory \
+             and run 'mortar token' again; otherwise use that name",
             old.name
         )),
         None if security.clients.values().any(|it| it.name == *name) => Err(format!(
@@ -196,6 +209,9 @@ fn key_of(security: &Security, name: &str) -> Result<String, String> {
 pub(super) fn remove_client(security: &mut Security, key: &str) {
     if let Some(client) = security.clients.remove(key) {
         security.stamps.remove(key);
+        if !security.enrollment_tokens.is_empty() && client.token != key {
+            retire_token(security, key.to_owned());
+        }
         retire_token(security, client.token);
     }
 }
@@ -236,13 +252,40 @@ pub(super) fn set_peer_key(view: &mut View, id: u64, key: Option<&str>) {
 
 /// A later volume with the same name must not inherit the rights.
 pub(super) fn forget_volume(view: &mut View, name: &str) {
-    for client in view
-        .security
-        .iter_mut()
-        .flat_map(|it| it.clients.values_mut())
-    {
+    let Some(security) = &mut view.security else {
+        return;
+    };
+    let templates = security
+        .enrollment_tokens
+        .values_mut()
+        .flat_map(|it| &mut it.template);
+    for client in security.clients.values_mut().chain(templates) {
         client.rights.remove(name);
         client.projects.remove(name);
+    }
+}
+
+/// Ends the rights of enrollment tokens on the quotas that the volume `name` no longer has.
+pub(super) fn forget_quotas(view: &mut View, name: &str) {
+    let quotas = view.volumes.get(name).and_then(|it| it.quotas.as_ref());
+    let is_gone = |id: &u32| {
+        quotas.is_none_or(|it| {
+            !it.projects.contains_key(id)
+                || it
+                    .chain(*id)
+                    .any(|it| it.state() == QuotaState::QuotaDeleting)
+        })
+    };
+    let tokens = view
+        .security
+        .iter_mut()
+        .flat_map(|it| it.enrollment_tokens.values_mut());
+    for template in tokens
+        .flat_map(|it| &mut it.template)
+        .filter(|it| it.projects.get(name).is_some_and(is_gone))
+    {
+        template.projects.remove(name);
+        template.rights.insert(name.to_owned(), Right::None.into());
     }
 }
 

@@ -11,6 +11,9 @@ spec:
       serviceAccountName: mortar-controller
       priorityClassName: system-cluster-critical
       nodeSelector: { kubernetes.io/os: linux }
+      # The servers' names must resolve as on the nodes, also through /etc/hosts.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: mortar
           image: mortar

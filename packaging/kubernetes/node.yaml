@@ -22,6 +22,8 @@ spec:
         - name: registrar
           image: registrar
           args: [--csi-address=/csi/node.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.mortar/node.sock]
+          # SELinux would deny it the socket of a privileged container.
+          securityContext: { privileged: true }
           volumeMounts: [{ name: state, mountPath: /csi }, { name: registration, mountPath: /registration }]
       volumes:
         - { name: kubelet, hostPath: { path: /var/lib/kubelet, type: Directory } }
@@ -53,6 +55,8 @@ spec:
         - name: mortar
           image: mortar
           command: [mortar, csi, mounter]
+          # Without a request, busy pods could starve the clients until they lose their locks.
+          resources: { requests: { cpu: 500m, memory: 256Mi } }
           securityContext: { privileged: true }
           volumeMounts: [{ name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }]
       volumes: [{ name: kubelet, hostPath: { path: /var/lib/kubelet, type: Directory } }]

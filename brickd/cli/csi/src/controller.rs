@@ -17,7 +17,7 @@ use mortar_proto::csi::{
 use mortar_proto::registry::{Limit, Quota, QuotaState};
 use tonic::{Request, Response, Status};
 
-use super::requests::{PATH, Pool, VOLUME, check_access, entry, required};
+use super::requests::{PATH, Pool, Protection, VOLUME, WRITABLE, check_access, entry, required};
 use super::{RpcResult, capabilities};
 
 /// The parent of all claims in a volume.
@@ -51,6 +51,13 @@ impl Provisioner {
             }
         }
         failures.dedup();
+        // The provisioner takes UNAVAILABLE for an operation that may still be running.
+        if failures == [format!("Volume {} does not exist", request.volume)] {
+            return Err(Status::invalid_argument(format!(
+                "{}: check the StorageClass",
+                failures[0]
+            )));
+        }
         Err(Status::unavailable(failures.join("; ")))
     }
 
@@ -153,9 +160,12 @@ impl Controller for Provisioner {
             Status::invalid_argument(format!("'{name}' cannot name a directory: {it}"))
         })?;
         check_access(access.first())?;
-        access
+        let modes = access
             .iter()
-            .try_for_each(|it| check_access(Some(it)).map(drop))?;
+            .map(|it| check_access(Some(it)))
+            .collect::<Result<Vec<_>, _>>()?;
+        let is_mixed =
+            modes.contains(&Protection::ReadOnly) && modes.contains(&Protection::ReadWrite);
         if content_source.is_some() {
             return Err(Status::invalid_argument(
                 "Mortar has no snapshots or clones: remove dataSource from the claim",
@@ -194,7 +204,10 @@ impl Controller for Provisioner {
                     Status::already_exists(format!("{path} exists with another quota"))
                 })?,
                 id: claim_id(&volume, &quota, &name),
-                context: [(VOLUME.to_owned(), volume), (PATH.to_owned(), path)].into(),
+                context: [(VOLUME.to_owned(), volume), (PATH.to_owned(), path)]
+                    .into_iter()
+                    .chain(is_mixed.then(|| (WRITABLE.to_owned(), "true".to_owned())))
+                    .collect(),
             }),
         }))
     }

@@ -1,7 +1,7 @@
 //! The CSI node service. Staging mounts a claim once per node, and publishing binds that mount.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,7 +17,9 @@ use tonic::{Request, Response, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::mounts::{self, BusyPaths, failure, live_mount, mounted_at};
-use super::requests::{PATH, Pool, Protection, VOLUME, check_access, entry, required};
+use super::requests::{
+    PATH, Pool, Protection, VOLUME, check_access, entry, protection_of, required,
+};
 use super::{Role, RpcResult, capabilities};
 
 /// A mount that takes longer to answer is abnormal. A failover is shorter.
@@ -58,6 +60,15 @@ impl NodePlugin {
             attribute(PATH)?.trim_matches('/')
         );
         let state_dir = self.state_dir.clone();
+        // The live mount may need the new keys to answer below.
+        let (pool, keys) = (
+            Pool::from_secret(&request.secrets, &state_dir),
+            keys_link(&log_file),
+        );
+        if let Ok(pool) = &pool {
+            pool.link_keys(&keys)
+                .map_err(|it| failure("link", &keys, it))?;
+        }
         let is_claim = {
             let directory = directory.trim_end_matches('/').to_owned();
             move |source: &str| source.trim_end_matches('/').ends_with(&directory)
@@ -70,7 +81,7 @@ impl NodePlugin {
                     mount.source
                 ))),
                 None => {
-                    let mount = mount_request(request, &directory, &state_dir, &log_file)?;
+                    let mount = mount_request(request, &directory, &pool?, &log_file);
                     tokio::runtime::Handle::current().block_on(call_mounter(&state_dir, mount))?;
                     mounted_at(staging)?.map(drop).ok_or_else(not_propagated)
                 }
@@ -79,26 +90,30 @@ impl NodePlugin {
     }
 }
 
-/// Builds the client's arguments, and stores the Secret's keys in `state_dir`.
+/// Returns the key directory of the mount with this log.
+fn keys_link(log_file: &Path) -> PathBuf {
+    log_file.with_extension("keys")
+}
+
+/// Builds the client's arguments.
 fn mount_request(
     request: StageRequest,
     directory: &str,
-    state_dir: &Path,
+    pool: &Pool,
     log_file: &Path,
-) -> Result<MountRequest, Status> {
-    let pool = Pool::from_secret(&request.secrets, state_dir)?;
+) -> MountRequest {
     let mut options = vec![
         format!("port={}", pool.port),
-        format!("key-dir={}", pool.key_dir.display()),
+        format!("key-dir={}", keys_link(log_file).display()),
         format!("log-file={}", log_file.display()),
     ];
     let mount = request.access.and_then(|it| it.mount);
     options.extend(mount.unwrap_or_default().flags);
-    Ok(MountRequest {
+    MountRequest {
         source: pool.hosts.join(",") + directory,
         target: request.staging_path,
         options,
-    })
+    }
 }
 
 async fn call_mounter(state_dir: &Path, request: MountRequest) -> RpcResult<Empty> {
@@ -244,7 +259,10 @@ impl Node for NodePlugin {
         let VolumePath { id, path } = request.get_ref();
         let log_file = self.log_file(required(id, "the volume id")?);
         self.changing.claim(path)?.run(mounts::unmount).await?;
-        unless_missing(fs::remove_file(&log_file), &log_file).map(|()| Response::new(Empty {}))
+        [keys_link(&log_file), log_file]
+            .iter()
+            .try_for_each(|it| unless_missing(fs::remove_file(it), it))
+            .map(|()| Response::new(Empty {}))
     }
 
     async fn node_publish_volume(&self, request: Request<PublishRequest>) -> RpcResult<Empty> {
@@ -259,10 +277,10 @@ impl Node for NodePlugin {
         } = request.into_inner();
         required(&id, "the volume id")?;
         let target = self.changing.claim(&target_path)?;
-        let protection = check_access(access.as_ref())
+        let protection = protection_of(access.as_ref(), &context)
             .map(|it| if read_only { Protection::ReadOnly } else { it })?;
         let staging = mounts::canonical(&staging_path).map_err(|_| not_staged())?;
-        // kubelet does not stage again after a client has crashed.
+        // kubelet does not stage again after a client has crashed, or the Secret has changed.
         if !secrets.is_empty() {
             self.stage(StageRequest {
                 id,
@@ -297,14 +315,24 @@ impl Node for NodePlugin {
         required(id, "the volume id")?;
         mounted_at(&mounts::canonical(path)?)?
             .ok_or_else(|| Status::not_found(format!("no claim is mounted on {path}")))?;
-        let Ok(path) = self.querying.claim(path) else {
-            return Ok(Response::new(abnormal(UNAVAILABLE)));
+        let examined = match self.querying.claim(path) {
+            Ok(path) => tokio::time::timeout(HEALTH_TIMEOUT, path.run(examine))
+                .await
+                .ok(),
+            Err(_busy) => None,
         };
-        Ok(Response::new(
-            match tokio::time::timeout(HEALTH_TIMEOUT, path.run(examine)).await {
-                Ok(examined) => examined.unwrap_or_else(|it| abnormal(it.message())),
-                Err(_) => abnormal(UNAVAILABLE),
-            },
-        ))
+        let statistics = examined.map_or_else(
+            || abnormal(UNAVAILABLE),
+            |it| it.unwrap_or_else(|it| abnormal(it.message())),
+        );
+        if let Some(condition) = statistics.condition.as_ref().filter(|it| it.is_abnormal) {
+            // kubelet drops the condition unless its gate CSIVolumeHealth is on. The log may be gone.
+            let _ = writeln!(
+                io::stderr(),
+                "claim {id} is abnormal: {}",
+                condition.message
+            );
+        }
+        Ok(Response::new(statistics))
     }
 }

@@ -11,9 +11,11 @@ use xxhash_rust::xxh3::xxh3_128;
 /// The keys of a claim's context. The first is also a parameter of the StorageClass.
 pub const VOLUME: &str = "volume";
 pub const PATH: &str = "path";
+/// Marks a claim that has both reading and writing access modes. kubelet passes only the first.
+pub const WRITABLE: &str = "writable";
 
 /// The files of a key directory that a Secret may hold. The key is last, and completes the directory.
-const KEY_FILES: [&str; 3] = ["token", "ca.pem", "host.key"];
+const KEY_FILES: [&str; 4] = ["earlier-tokens", "token", "ca.pem", "host.key"];
 
 /// Whether a pod may write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,6 +68,21 @@ pub fn check_access(access: Option<&Access>) -> Result<Protection, Status> {
     }
 }
 
+/// Returns whether the pods of a claim with this `context` may write.
+pub fn protection_of(
+    access: Option<&Access>,
+    context: &HashMap<String, String>,
+) -> Result<Protection, Status> {
+    let mut access = access.cloned();
+    if context.get(WRITABLE).is_some_and(|it| it == "true") {
+        access
+            .iter_mut()
+            .flat_map(|it| &mut it.mode)
+            .for_each(|it| it.value = AccessMode::ManyWrite.into());
+    }
+    check_access(access.as_ref())
+}
+
 /// The way to a pool, from a Secret.
 pub struct Pool {
     pub hosts: Vec<String>,
@@ -75,6 +92,17 @@ pub struct Pool {
 }
 
 impl Pool {
+    /// Atomically points the symlink `link` to the keys. A client that reads its keys through it adopts
+    /// those of a changed Secret.
+    pub fn link_keys(&self, link: &Path) -> std::io::Result<()> {
+        if link.read_link().is_ok_and(|it| it == self.key_dir) {
+            return Ok(());
+        }
+        let staged = link.with_extension(format!("{:016x}", mortar_common::ids::random_id()));
+        std::os::unix::fs::symlink(&self.key_dir, &staged)
+            .and_then(|()| std::fs::rename(&staged, link))
+    }
+
     /// Stores each distinct set of keys once. The clients then keep its CA certificate current.
     pub fn from_secret(secret: &HashMap<String, String>, state_dir: &Path) -> Result<Self, Status> {
         let hosts = entry(secret, "servers", "Secret")?

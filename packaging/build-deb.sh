@@ -56,13 +56,14 @@ ln -s mount.mortar.8.gz "$tree/usr/share/man/man8/mount.fuse.mortar.8.gz"
 install -D -m 644 -t "$tree/usr/share/doc/mortar" "$here"/monitoring/*
 gzip -9n <"$here/../CHANGELOG.md" >"$tree/usr/share/doc/mortar/NEWS.gz"
 install -D -m 755 -t "$tree/DEBIAN" "$here/debian/postinst" "$here/debian/prerm" "$here/debian/postrm"
+install -m 644 -t "$tree/DEBIAN" "$here/debian/triggers"
 echo /etc/logrotate.d/mortar >"$tree/DEBIAN/conffiles"
 # The oldest glibc version that provides all symbols that the binaries use.
 libc=$(objdump -T "$@" | grep -o 'GLIBC_[0-9.]*' | sort -Vu | tail -1 | cut -d_ -f2)
 pack mortar "$(dpkg --print-architecture)" <<EOF
 Depends: libc6 (>= $libc), libgcc-s1, mount
-Recommends: logrotate, procps
-Suggests: mortar-gluster
+Recommends: logrotate, procps, rsync
+Suggests: fuse3, mortar-gluster
 Description: distributed file system of directories on ordinary hosts
  Directories on several hosts become one file system, mounted with
  'mount -t mortar'. Every write is on two hosts, and either may fail without
@@ -73,10 +74,15 @@ tree=$work/mortar-gluster
 mkdir -p "$tree/usr/sbin" "$tree/usr/share/man/man8"
 ln -s ../bin/mortar "$tree/usr/sbin/gluster"
 ln -s ../man1/mortar.1.gz "$tree/usr/share/man/man8/gluster.8.gz"
+for helper in mount.glusterfs mount.fuse.glusterfs; do
+    ln -s mount.mortar "$tree/usr/sbin/$helper"
+    ln -s mount.mortar.8.gz "$tree/usr/share/man/man8/$helper.8.gz"
+done
 pack mortar-gluster all <<EOF
 Depends: mortar (>= $version)
-Conflicts: glusterfs-cli, glusterfs-server
+Conflicts: glusterfs-cli, glusterfs-client, glusterfs-server
 Description: command 'gluster' for the Mortar file system
  Under this name, the CLI of Mortar prints what the tools for GlusterFS parse,
- such as Ansible modules and metrics exporters.
+ such as Ansible modules and metrics exporters. Lines of type glusterfs in
+ /etc/fstab mount Mortar volumes.
 EOF

@@ -23,6 +23,7 @@ fish_dir=$root/usr/share/fish/vendor_completions.d
 man_dir=$root/usr/share/man
 doc_dir=$root/usr/share/doc/mortar
 unit_dir=$root/usr/lib/systemd/system
+generator=$root/usr/lib/systemd/system-generators/mortar-fstab-generator
 
 fail() {
     echo "install.sh: $1" >&2
@@ -43,7 +44,7 @@ remove() {
         "$root/sbin/mount.fuse.mortar" "$bash_dir/mortar" "$zsh_dir/_mortar" "$fish_dir/mortar.fish" \
         "$unit_dir/brickd.service" "$root/etc/logrotate.d/mortar" "$man_dir/man1/mortar.1" \
         "$man_dir"/man1/mortar-*.1 "$man_dir/man8/brickd.8" "$man_dir/man8/mount.mortar.8"
-    rm -rf "$doc_dir"
+    rm -rf "$doc_dir" "$generator" "$root/usr/share/mortar"
     reload_units
     echo "Mortar is removed; data in /var/lib/mortar and in brick directories is untouched."
 }
@@ -69,10 +70,16 @@ install -D -m 755 "$build/mount-mortar" "$root/sbin/mount.mortar"
 ln -sf mount.mortar "$root/sbin/mount.fuse.mortar"
 install -D -m 644 "$here/brickd.service" "$unit_dir/brickd.service"
 install -D -m 644 "$here/logrotate" "$root/etc/logrotate.d/mortar"
+install -D -m 755 "$here/mortar-fstab-generator" "$generator"
+install -D -m 755 -t "$root/usr/share/mortar" "$here/prune-updatedb"
+"$here/prune-updatedb" "$root/etc/updatedb.conf"
 # The pages link to each other, so they keep the layout of the source tree.
 install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../ARCHITECTURE.md "$here"/../CHANGELOG.md
 install -D -m 644 -t "$doc_dir/docs" "$here"/../docs/*
-install -D -m 644 -t "$doc_dir/packaging" "$here/README.md"
+install -D -m 644 -t "$doc_dir/packaging" "$here/README.md" "$here/Dockerfile" "$here/compose.yml"
+for examples in kubernetes monitoring; do
+    install -D -m 644 -t "$doc_dir/packaging/$examples" "$here/$examples"/*
+done
 
 mkdir -p "$bash_dir" "$zsh_dir" "$fish_dir" "$man_dir/man1" "$man_dir/man8"
 "$build/mortar" completions bash >"$bash_dir/mortar"

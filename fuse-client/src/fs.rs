@@ -7,6 +7,7 @@
 
 mod callbacks;
 mod coherence;
+pub(crate) mod credentials;
 mod distribution;
 mod file_io;
 mod locking;
@@ -36,6 +37,7 @@ use locking::lock_fence::{Fence, NeededLocks};
 pub use coherence::invalidations;
 pub use coherence::recalls::RecallNotifier;
 pub use coherence::syscall_retries::SyscallRetries;
+use credentials::is_unprivileged;
 pub use file_io::open::{InvalidateOnOpen, OpenArgs, OpenOutcome, PageCacheMode};
 pub use file_io::range_ops::{RangeOutcome, page_bytes};
 pub use file_io::read_write::{
@@ -46,7 +48,6 @@ pub use locking::pending_releases::PendingReleases;
 pub use metadata::attr::{AttrChange, TimeChange};
 pub use metadata::create::NewNode;
 pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
-pub use metadata::setgid::supplementary_groups;
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
 pub(crate) use page_cache::last_page::is_runnable;
@@ -509,9 +510,4 @@ fn may_have_been_applied(error: FsError) -> bool {
 /// Used for requests that release locks.
 fn uninterruptible(caller: Caller) -> Caller {
     Caller { pid: 0, ..caller }
-}
-
-/// Returns whether the caller is not root, as an approximation of lacking CAP_FSETID.
-fn is_unprivileged(caller: &Caller) -> bool {
-    caller.uid != 0
 }

@@ -22,14 +22,15 @@ mod buffered_writes;
 mod convert;
 mod fuser;
 mod handler;
-mod inode_numbers;
 mod mounting;
 mod own;
+mod permissions;
 mod prune;
 mod reply;
+mod reply_filter;
 mod request;
-mod root_squash;
 mod stale;
+mod user_namespace;
 mod write_protection;
 
 use std::io;
@@ -38,10 +39,11 @@ use std::sync::Arc;
 
 use crate::fs::Fs;
 use crate::fs::invalidations::KernelCache;
-use crate::options::{FuseLoop, MountOptions};
+use crate::options::{FuseLoop, Idmap, MountOptions};
 use fuser::FuserLoop;
 use own::OwnLoop;
 use prune::Pruner;
+use user_namespace::IdMap;
 
 pub use handler::{Handler, RequestHandler};
 pub use mounting::{LoopError, Mounted, Unmounter, mount};
@@ -78,10 +80,18 @@ enum Engine {
 /// Fails if the loop cannot be initialized. The volume is then unmounted.
 pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Loop, LoopError> {
     let Mounted { device, unmounter } = mounted;
-    let handler = Handler::new(fs.clone(), options);
+    let ids = IdMap::of_this_process(options.owners);
+    // A user namespace and root squashing check every request by the ids of its caller.
+    let idmap = match options.idmap {
+        _ if ids.is_some() => Idmap::Refused,
+        Some(given) => given,
+        None if fs.squashes_root() || !sees_all_processes() => Idmap::Refused,
+        None => Idmap::Allowed,
+    };
+    let handler = Handler::new(fs.clone(), options).translating(ids);
     let started = device.try_clone().and_then(|duplicate| {
         let engine = match options.fuse_loop {
-            FuseLoop::Own => Engine::Own(OwnLoop::start(device, handler, options.listing)?),
+            FuseLoop::Own => Engine::Own(OwnLoop::start(device, handler, options.listing, idmap)?),
             FuseLoop::Fuser => Engine::Fuser(FuserLoop::start(device, handler, options.listing)?),
         };
         Ok((engine, duplicate))
@@ -106,6 +116,11 @@ pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Resul
             )))
         }
     }
+}
+
+/// Returns whether this process is in the initial PID namespace, whose inode number is fixed.
+fn sees_all_processes() -> bool {
+    rustix::fs::stat("/proc/self/ns/pid").is_ok_and(|it| it.st_ino == 0xEFFF_FFFC)
 }
 
 impl Loop {

@@ -8,6 +8,7 @@
 
 pub mod cache;
 pub mod fs;
+mod fusermount;
 pub mod kernel;
 pub mod mount;
 pub mod mounts;

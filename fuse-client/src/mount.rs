@@ -22,7 +22,7 @@ use crate::fs::{Fs, Settings};
 use crate::kernel::{self, Unmounter};
 use crate::mounts;
 use crate::namespace::Namespace;
-use crate::options::{Action, CommandLine, FuseLoop, INODE_LIMIT, MountOptions};
+use crate::options::{Action, CommandLine, FuseLoop, INODE_LIMIT, KernelFlag, MountOptions};
 
 /// Exit status for an invalid command line, as in mount(8).
 const EXIT_USAGE: u8 = 1;
@@ -47,6 +47,15 @@ pub fn main() -> ExitCode {
 /// before any thread is spawned.
 pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     nss::disable_modules_if_static();
+    let arguments = Vec::from_iter(arguments);
+    let is_gluster = arguments
+        .first()
+        .is_some_and(|it| Path::new(it).extension() == Some("glusterfs".as_ref()));
+    let fs_type = if is_gluster {
+        mounts::GLUSTER_FS_TYPE
+    } else {
+        mounts::FS_TYPE
+    };
     let line = match CommandLine::try_parse_from(arguments) {
         Ok(line) => line,
         Err(error) => {
@@ -59,7 +68,9 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             };
         }
     };
-    let options = MountOptions::from_command_line(&line).map_err(|error| error.to_string());
+    let options = MountOptions::from_command_line(&line)
+        .map(|it| MountOptions { fs_type, ..it })
+        .map_err(|error| error.to_string());
     let cleared = |options: MountOptions| match options.action {
         _ if line.fake => Ok(options),
         Action::Remount => Ok(options),
@@ -83,6 +94,8 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     } else if options.action == Action::Remount {
         Namespace::open(options.namespace.as_deref())
             .and_then(|namespace| namespace.within(|| remount::remount(&options)).flatten())
+    } else if let Some(outcome) = repeat_of_live_mount(&options) {
+        outcome
     } else if options.foreground {
         run(&options, || Ok(()))
     } else {
@@ -97,6 +110,27 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
+/// Returns the command's outcome if the requested volume is mounted on the mount point already.
+fn repeat_of_live_mount(options: &MountOptions) -> Option<Result<(), String>> {
+    let found = Namespace::open(options.namespace.as_deref())
+        .and_then(|it| it.within(|| mounts::at(&options.mount_point)));
+    let live = found.ok()?.ok()?.filter(mounts::Mount::is_mortar)?;
+    let (source, at) = (&live.source, options.mount_point.display());
+    if !options.has_source(source) {
+        print_notice(&format!("the new mount on {at} hides that of {source}"));
+        return None;
+    }
+    if options.flags.contains(&KernelFlag::ReadOnly) && !live.options.iter().any(|it| it == "ro") {
+        return Some(Err(format!(
+            "{source} is mounted writable on {at}: use '-o remount,ro', or unmount it"
+        )));
+    }
+    print_notice(&format!(
+        "{source} is already mounted on {at}; nothing was changed, not even its options"
+    ));
+    Some(Ok(()))
+}
+
 /// Starts logging, mounts the volume, and serves FUSE requests until it is unmounted. SIGTERM and
 /// SIGINT unmount it. Calls `mounted` just before serving begins; if that fails, unmounts again and
 /// returns the error.
@@ -106,6 +140,9 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
     adjust_oom_score(options.oom_score);
     let fs = connect(options)?;
     let router = fs.router().clone();
+    if router.is_read_only() && !options.flags.contains(&KernelFlag::ReadOnly) {
+        print_notice("the volume is read-only for this host: changes fail with EROFS");
+    }
     let serving = kernel::mount(options)
         .and_then(|mount| kernel::init_loop(mount, fs.clone(), options))
         .map_err(|error| error.to_string())
@@ -289,17 +326,28 @@ fn start_log(options: &MountOptions) -> Result<(), String> {
 }
 
 /// Returns the default log path for `mount_point`, such as `/var/log/mortar/mnt-data.log` for
-/// `/mnt/data`, and creates the log directory if needed.
+/// `/mnt/data`, and creates the log directory if needed. An ordinary user's is `~/.local/state/mortar`.
 fn default_log_file(mount_point: &Path) -> Result<PathBuf, String> {
-    std::fs::create_dir_all(LOG_DIR).map_err(|error| {
+    let prepare = |directory: PathBuf| {
+        std::fs::create_dir_all(&directory)?;
+        rustix::fs::access(&directory, rustix::fs::Access::WRITE_OK)?;
+        Ok::<_, std::io::Error>(directory)
+    };
+    let state_home = std::env::var_os("XDG_STATE_HOME")
+        .map(PathBuf::from)
+        .filter(|it| it.is_absolute())
+        .or_else(|| Some(std::env::home_dir()?.join(".local/state")));
+    let directory =
+        prepare(LOG_DIR.into()).or_else(|error| prepare(state_home.ok_or(error)?.join("mortar")));
+    let directory = directory.map_err(|error| {
         format!(
-            "cannot create the log directory {LOG_DIR}: {error}; choose another log file with \
+            "cannot create the log directory {LOG_DIR} or ~/.local/state/mortar: {error}; choose another log file with \
              -o log-file=…"
         )
     })?;
     let path = mount_point.to_string_lossy();
     let name = path.trim_matches('/').replace('/', "-");
-    Ok(Path::new(LOG_DIR).join(format!("{name}.log")))
+    Ok(directory.join(format!("{name}.log")))
 }
 
 /// Logs a warning if a FUSE request timeout sysctl is set, because the kernel would then abort the

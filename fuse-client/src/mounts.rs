@@ -5,10 +5,14 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 
 /// File system type of a Mortar mount in `/proc/mounts`.
 pub const FS_TYPE: &str = "fuse.mortar";
+/// The type of a mount made through `mount.glusterfs`. Tools for GlusterFS look for it.
+pub const GLUSTER_FS_TYPE: &str = "fuse.glusterfs";
 /// Maximum number of stacked dead mounts to remove from one mount point.
 const DEAD_MOUNTS_MAX: usize = 16;
 
@@ -23,6 +27,19 @@ pub struct Mount {
     pub fs_type: String,
     /// The mount source: a device, or `HOST:/EXPORT`.
     pub source: String,
+    /// The options of the mount and of its file system.
+    pub options: Vec<String>,
+}
+
+impl Mount {
+    /// Returns whether this is a Mortar volume. GlusterFS's own client has a smaller `max_read`.
+    pub fn is_mortar(&self) -> bool {
+        self.fs_type == FS_TYPE
+            || self.fs_type == GLUSTER_FS_TYPE
+                && self
+                    .options
+                    .contains(&format!("max_read={}", crate::fs::READ_BYTES_MAX))
+    }
 }
 
 /// Returns all mounts in the calling thread's mount namespace, oldest first.
@@ -66,11 +83,11 @@ pub fn clear_dead(point: &Path) -> Result<(), String> {
         }
         let shown = point.display();
         let real = canonical_mount_point(point).unwrap_or_else(|| point.to_owned());
-        let is_ours = at(&real).is_ok_and(|found| found.is_some_and(|it| it.fs_type == FS_TYPE));
+        let is_ours = at(&real).is_ok_and(|found| found.is_some_and(|it| it.is_mortar()));
         if !is_ours {
             break;
         }
-        unmount(&real, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
+        detach(&real)
             .map_err(|error| format!("cannot unmount the dead FUSE mount at {shown}: {error}"))?;
     }
     if is_dead(point) {
@@ -83,11 +100,25 @@ pub fn clear_dead(point: &Path) -> Result<(), String> {
     Ok(())
 }
 
+/// Unmounts lazily, as an ordinary user through fusermount3.
+pub(crate) fn detach(point: &Path) -> io::Result<()> {
+    match unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+        Err(Errno::PERM) => crate::fusermount::detach(point),
+        outcome => Ok(outcome?),
+    }
+}
+
 /// Returns whether `point` is a FUSE mount whose daemon is gone: stat fails with ENOTCONN, or with
 /// ECONNABORTED if the connection is aborted during the call.
 fn is_dead(point: &Path) -> bool {
-    let dead = [libc::ENOTCONN, libc::ECONNABORTED].map(Some);
-    std::fs::metadata(point).is_err_and(|error| dead.contains(&error.raw_os_error()))
+    // The kernel may still have cached attributes.
+    let outcome = statx(
+        CWD,
+        point,
+        AtFlags::STATX_FORCE_SYNC,
+        StatxFlags::BASIC_STATS,
+    );
+    matches!(outcome, Err(Errno::NOTCONN | Errno::CONNABORTED))
 }
 
 /// Canonicalizes a mount point without accessing it, by resolving only its parent directory.
@@ -111,6 +142,12 @@ fn parse_mountinfo_line(line: &str) -> Option<Mount> {
         point: PathBuf::from(OsStr::from_bytes(&point)),
         fs_type: file_system.next()?.to_owned(),
         source: String::from_utf8_lossy(&unescape(file_system.next()?)).into_owned(),
+        options: fields
+            .take(1)
+            .chain(file_system)
+            .flat_map(|it| it.split(','))
+            .map(str::to_owned)
+            .collect(),
     })
 }
 

@@ -45,6 +45,9 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   root-squash                   map root on this host to the user nobody (65534)
   worm                          create files, but overwrite, rename and remove nothing
   enable-ino32                  report 32-bit inode numbers, which are not unique
+  owners=host|namespace         in a user namespace: whose ids the volume stores
+  idmap=on|off                  allow idmapped bind mounts (Linux 6.12)
+  allow_other                   let other users into an ordinary user's mount
   context=LABEL                 SELinux label of all files; also fs-, def- and rootcontext
   oom-score-adj=N               OOM score adjustment of the client, -1000 to 1000 [-999]
   log-level=LEVEL               error, warn, info, debug, trace [info]
@@ -182,6 +185,33 @@ pub enum InodeWidth {
     Bits32,
 }
 
+/// Whose user and group ids the volume stores, if the mount is in a user namespace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Owners {
+    /// Those outside the namespace.
+    Host,
+    /// Those inside.
+    Namespace,
+}
+
+/// Whether the mount can be the source of idmapped mounts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Idmap {
+    /// It can. The kernel then passes a caller's ids only when it creates an object.
+    Allowed,
+    /// It cannot.
+    Refused,
+}
+
+/// Who may enter the mount of an ordinary user.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Audience {
+    /// Only that user.
+    Owner,
+    /// Everybody (`allow_other`).
+    AllUsers,
+}
+
 /// The validated configuration of a mount.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MountOptions {
@@ -243,6 +273,14 @@ pub struct MountOptions {
     pub write_policy: WritePolicy,
     /// The width of inode numbers (`enable-ino32`).
     pub inode_width: InodeWidth,
+    /// The type in `/proc/mounts`.
+    pub fs_type: &'static str,
+    /// The option `owners`, if it is given.
+    pub owners: Option<Owners>,
+    /// The option `idmap`, if it is given.
+    pub idmap: Option<Idmap>,
+    /// The option `allow_other`.
+    pub audience: Audience,
     /// The SELinux options for mount(2), such as `context="…"`.
     pub contexts: Vec<String>,
     /// The client's OOM score adjustment, if one is given (`oom-score-adj`).
@@ -265,6 +303,14 @@ impl MountOptions {
             KernelFlag::NoDirAtime => MountFlags::NODIRATIME,
         };
         self.flags.iter().map(bit).collect()
+    }
+
+    /// Returns whether `source`, from the mount table, names the same directory on one of the same hosts.
+    pub fn has_source(&self, source: &str) -> bool {
+        parse_spec(source).is_ok_and(|(hosts, volume, subdir)| {
+            (&volume, &subdir) == (&self.volume, &self.subdir)
+                && hosts.iter().any(|it| self.hosts.contains(it))
+        })
     }
 
     /// Parses and validates the volume specification and the `-o` options of the command line.
@@ -306,6 +352,10 @@ impl MountOptions {
             write_policy: WritePolicy::Any,
             inode_width: InodeWidth::Bits64,
             contexts: Vec::new(),
+            fs_type: crate::mounts::FS_TYPE,
+            owners: None,
+            idmap: None,
+            audience: Audience::Owner,
             oom_score: None,
             warnings: Vec::new(),
         };
@@ -426,6 +476,24 @@ impl MountOptions {
                 self.contexts.push(format!("{key}=\"{label}\""));
             }
             "oom-score-adj" => self.oom_score = Some(parse_oom_score(key, required_value()?)?),
+            "owners" => {
+                self.owners = Some(match values::keyword(required_value()?).as_str() {
+                    "host" => Owners::Host,
+                    "namespace" => Owners::Namespace,
+                    _ => {
+                        return Err(ParseError::Value(
+                            "the mount option 'owners' takes host or namespace".to_owned(),
+                        ));
+                    }
+                })
+            }
+            "idmap" => {
+                self.idmap = Some(match parse_switch(key, value)? {
+                    true => Idmap::Allowed,
+                    false => Idmap::Refused,
+                })
+            }
+            "allow_other" => self.audience = Audience::AllUsers,
             "foreground" => self.foreground = true,
             "remount" => self.action = Action::Remount,
             _ => self

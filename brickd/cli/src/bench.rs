@@ -101,7 +101,7 @@ async fn local_brick_parent(dir: &Path, session: &Session<'_>) -> Option<PathBuf
 pub fn volume_of(dir: &Path) -> Option<String> {
     let mount = mounts::containing(&dir.canonicalize().ok()?).ok()?;
     let source = mount.source.split_once(":/");
-    let (_, volume) = source.filter(|_| mount.fs_type == mounts::FS_TYPE)?;
+    let (_, volume) = source.filter(|_| mount.is_mortar())?;
     volume.split('/').next().map(str::to_owned)
 }
 

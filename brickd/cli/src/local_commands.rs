@@ -18,11 +18,16 @@ const HELPER: &str = "mount.mortar";
 const REMOUNT_HELPER: &str = "mount.fuse.mortar";
 
 /// Returns whether this program was invoked as a mount(8) helper, through a link named
-/// `mount.mortar` or `mount.fuse.mortar`.
+/// `mount.mortar` or `mount.fuse.mortar`, or GlusterFS's names for them.
 pub fn is_mount_helper() -> bool {
-    [HELPER, REMOUNT_HELPER]
-        .into_iter()
-        .any(crate::gluster::is_called)
+    [
+        HELPER,
+        REMOUNT_HELPER,
+        "mount.glusterfs",
+        "mount.fuse.glusterfs",
+    ]
+    .into_iter()
+    .any(crate::gluster::is_called)
 }
 
 /// Mounts a volume by running the `mount.mortar` entry point in this process, and returns its exit

@@ -13,11 +13,12 @@ use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
 
 use super::convert::rename_mode;
-use super::inode_numbers::InodeFilter;
+use super::permissions::check_permissions;
 use super::reply::{Reply, Responder};
+use super::reply_filter::ReplyFilter;
 use super::request::{Operation, Request};
-use super::root_squash::apply_root_squash;
 use super::stale::StaleFilter;
+use super::user_namespace::{IdMap, is_acl};
 use super::write_protection::check_write;
 use crate::cache::{AttrPurpose, NodeId};
 use crate::fs::invalidations::{Invalidation, PageRange};
@@ -75,6 +76,7 @@ pub struct Handler {
     fs: Arc<Fs>,
     write_policy: WritePolicy,
     inode_width: InodeWidth,
+    ids: Option<&'static IdMap>,
 }
 
 impl Handler {
@@ -84,7 +86,13 @@ impl Handler {
             fs,
             write_policy: options.write_policy,
             inode_width: options.inode_width,
+            ids: None,
         }
+    }
+
+    /// Makes the handler translate the ids of a user namespace.
+    pub(super) fn translating(self, ids: Option<&'static IdMap>) -> Self {
+        Handler { ids, ..self }
     }
 
     fn namespace_op(&self, caller: Caller, node: NodeId, op: &Operation<'_>) -> Option<Reply> {
@@ -170,7 +178,12 @@ impl Handler {
                 kill_sgid,
             } => done(fs.setxattr(caller, node, name, value, flags, kill_sgid)),
             Operation::GetXattr { name, size: space } => {
-                or_error(fs.getxattr(caller, node, name, space), xattr_reply)
+                match (fs.getxattr(caller, node, name, space), self.ids) {
+                    (Ok(XattrReply::Bytes(acl)), Some(ids)) if is_acl(name) => {
+                        Reply::Data(ids.show_acl(&acl).into())
+                    }
+                    (outcome, _) => or_error(outcome, xattr_reply),
+                }
             }
             Operation::ListXattr { size: space } => {
                 or_error(fs.listxattr(caller, node, space), xattr_reply)
@@ -266,17 +279,19 @@ impl Handler {
 }
 
 impl RequestHandler for Handler {
-    fn serve(&self, mut request: Request<'_>, response: impl Responder) {
+    fn serve(&self, request: Request<'_>, response: impl Responder) {
         let (kind, began) = (request.op.kind(), mortar_sys::now());
-        let response = InodeFilter {
+        let response = ReplyFilter {
+            ids: self.ids,
             inner: response,
             width: self.inode_width,
         };
         let response = StaleFilter::new(response, self.fs.retries(), &request);
-        let permitted = match self.fs.squashes_root() {
-            true => apply_root_squash(&self.fs, &mut request),
-            false => Ok(()),
-        };
+        let (mut acl, mut request) = (Vec::new(), request);
+        let permitted = self
+            .ids
+            .map_or(Ok(()), |it| it.translate(&mut request, &mut acl))
+            .and_then(|()| check_permissions(&self.fs, self.ids, &mut request));
         let prepared = permitted
             .and_then(|()| check_write(&self.fs, self.write_policy, &mut request.op))
             .and_then(|()| match request.modified_file() {

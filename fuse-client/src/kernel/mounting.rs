@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::mount::UnmountFlags;
+use rustix::process::{getegid, geteuid};
+use rustix::thread::{CapabilitySet, capabilities};
 
 use super::DEVICE;
 use crate::fs::READ_BYTES_MAX;
-use crate::mounts;
 use crate::namespace::Namespace;
-use crate::options::MountOptions;
+use crate::options::{Audience, KernelFlag, MountOptions};
+use crate::{fusermount, mounts};
 
 /// Major and minor number of /dev/fuse, the same on every Linux system.
 const DEVICE_NUMBER: (u32, u32) = (10, 229);
@@ -54,19 +56,46 @@ pub struct Unmounter {
 /// Fails if /dev/fuse or the namespace cannot be opened, if the mount point is not a directory, or
 /// if mount(2) fails.
 pub fn mount(options: &MountOptions) -> Result<Mounted, LoopError> {
-    let device = open_device()?;
     let namespace = Namespace::open(options.namespace.as_deref()).map_err(LoopError)?;
-    namespace
-        .within(|| mount_in_current_namespace(options, &device))
-        .map_err(LoopError)
-        .flatten()?;
+    let is_privileged =
+        capabilities(None).is_ok_and(|it| it.effective.contains(CapabilitySet::SYS_ADMIN));
+    let device = if is_privileged || geteuid().is_root() || options.namespace.is_some() {
+        let device = open_device()?;
+        namespace
+            .within(|| mount_in_current_namespace(options, &device))
+            .map_err(LoopError)
+            .flatten()?;
+        device.into()
+    } else {
+        mount_as_user(options)?
+    };
     let unmounter = Unmounter {
         mount_point: options.mount_point.clone(),
         namespace,
     };
-    Ok(Mounted {
-        device: device.into(),
-        unmounter,
+    Ok(Mounted { device, unmounter })
+}
+
+fn mount_as_user(options: &MountOptions) -> Result<OwnedFd, LoopError> {
+    let source = options.source.replace('\\', r"\\").replace(',', r"\,");
+    let subtype = options.fs_type.trim_start_matches("fuse.");
+    let mut data =
+        format!("fsname={source},subtype={subtype},default_permissions,max_read={READ_BYTES_MAX}");
+    data.extend(options.flags.iter().map(|it| match it {
+        KernelFlag::ReadOnly => ",ro",
+        KernelFlag::NoExec => ",noexec",
+        KernelFlag::Synchronous => ",sync",
+        KernelFlag::DirSync => ",dirsync",
+        KernelFlag::NoAtime => ",noatime",
+        // fusermount3 always sets the first two, and its older releases lack the third.
+        KernelFlag::NoSuid | KernelFlag::NoDev | KernelFlag::NoDirAtime => "",
+    }));
+    data.extend((options.audience == Audience::AllUsers).then_some(",allow_other"));
+    fusermount::mount(&options.mount_point, &data).map_err(|error| {
+        LoopError(format!(
+            "cannot mount on {}: {error}",
+            options.mount_point.display()
+        ))
     })
 }
 
@@ -87,9 +116,11 @@ fn mount_in_current_namespace(options: &MountOptions, device: &File) -> Result<(
     }
     // Without max_read, a kernel with large pages would exceed a brick's maximum read size.
     let mut data = format!(
-        "fd={},rootmode={root_mode:o},user_id=0,group_id=0,default_permissions,allow_other,\
+        "fd={},rootmode={root_mode:o},user_id={},group_id={},default_permissions,allow_other,\
          max_read={READ_BYTES_MAX}",
-        device.as_raw_fd()
+        device.as_raw_fd(),
+        geteuid().as_raw(),
+        getegid().as_raw()
     );
     // As in mount(8): a kernel without SELinux would reject these options.
     if !options.contexts.is_empty() && has_selinux() {
@@ -99,7 +130,7 @@ fn mount_in_current_namespace(options: &MountOptions, device: &File) -> Result<(
     rustix::mount::mount(
         options.source.as_str(),
         &options.mount_point,
-        mounts::FS_TYPE,
+        options.fs_type,
         options.mount_flags(),
         data.as_c_str(),
     )
@@ -188,8 +219,8 @@ impl Unmounter {
         if rustix::mount::unmount(at, UnmountFlags::NOFOLLOW).is_ok() {
             return;
         }
-        let lazily = UnmountFlags::NOFOLLOW | UnmountFlags::DETACH;
-        if let Err(error) = rustix::mount::unmount(at, lazily) {
+
+        if let Err(error) = mounts::detach(at) {
             tracing::debug!(
                 "lazy unmount of {} failed, assuming it is already unmounted: {error}",
                 at.display()

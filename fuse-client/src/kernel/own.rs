@@ -33,7 +33,7 @@ use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
 use crate::cache::NodeId;
 use crate::fs::invalidations::KernelCache;
-use crate::options::ListingAttributes;
+use crate::options::{Idmap, ListingAttributes};
 use append_order::{AppendChunk, AppendOrder};
 use decode::{Body, DecodeError, Message};
 use device::{Channel, Received};
@@ -72,10 +72,12 @@ impl<S: RequestHandler> OwnLoop<S> {
         device: OwnedFd,
         handler: S,
         listing: ListingAttributes,
+        idmap: Idmap,
     ) -> io::Result<OwnLoop<S>> {
         let reader_role = Arc::new(ReaderRole::new(device.try_clone()?)?);
         let first = Arc::new(Channel::new(device));
-        let can_map_direct_files = handshake(&first, listing)? & init::DIRECT_IO_ALLOW_MMAP != 0;
+        let can_map_direct_files =
+            handshake(&first, listing, idmap)? & init::DIRECT_IO_ALLOW_MMAP != 0;
         let shared = Arc::new(Shared {
             handler,
             interrupts: Arc::default(),
@@ -286,7 +288,7 @@ fn append_chunk_of(message: &Message<'_>) -> Option<AppendChunk> {
 }
 
 /// Returns the negotiated capabilities.
-fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<u64> {
+fn handshake(channel: &Arc<Channel>, listing: ListingAttributes, idmap: Idmap) -> io::Result<u64> {
     let mut buffer = device::receive_buffer();
     loop {
         let len = match channel.receive(&mut buffer)? {
@@ -304,8 +306,8 @@ fn handshake(channel: &Arc<Channel>, listing: ListingAttributes) -> io::Result<u
                 "the kernel's first FUSE request is not INIT",
             ));
         };
-        let out =
-            init::negotiate(&offer, listing, crate::fs::page_bytes()).map_err(io::Error::other)?;
+        let out = init::negotiate(&offer, listing, idmap, crate::fs::page_bytes())
+            .map_err(io::Error::other)?;
         return channel
             .send(&encode::init(message.unique, &out))
             .map(|()| out.flags);

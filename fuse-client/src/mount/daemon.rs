@@ -13,8 +13,8 @@ const MOUNTED: &[u8] = b"+";
 /// Maximum length of an error message read from the child.
 const REASON_BYTES_MAX: u64 = 64 << 10;
 
-/// Forks a daemon that calls setsid(2) and runs `work`. `work` receives a callback that reports a
-/// successful mount and redirects the daemon's standard streams to /dev/null. The parent returns
+/// Forks a daemon that runs `work`. `work` receives a callback that reports a
+/// successful mount and detaches the daemon from its caller. The parent returns
 /// after that report, or when `work` fails. The child never returns.
 ///
 /// Must be called before any thread is spawned.
@@ -77,13 +77,9 @@ fn child(
             )
         })
     });
-    let outcome = match rustix::process::setsid() {
-        Ok(_) => work(mounted),
-        Err(error) => Err(format!(
-            "cannot detach the mount daemon from the terminal: {error}"
-        )),
+    let Err(message) = work(mounted) else {
+        return 0;
     };
-    let Err(message) = outcome else { return 0 };
     match to_parent.take() {
         // Ignore a write error: the parent has exited.
         Some(mut parent) => drop(parent.write_all(message.as_bytes())),
@@ -92,8 +88,12 @@ fn child(
     1
 }
 
-/// Redirects stdin, stdout and stderr to /dev/null and changes the working directory to `/`.
+/// Starts a new session, redirects the standard streams to /dev/null and changes to the directory `/`.
+///
+/// This must follow the mount: until then, autofs blocks every process that accesses the mount point
+/// outside the automounter's process group.
 fn detach_from_terminal() -> std::io::Result<()> {
+    rustix::process::setsid()?;
     let null = OpenOptions::new()
         .read(true)
         .write(true)

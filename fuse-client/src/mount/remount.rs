@@ -24,7 +24,7 @@ pub(super) fn remount(options: &MountOptions) -> Result<(), String> {
     let at = options.mount_point.display();
     let found = mounts::at(&options.mount_point)
         .map_err(|error| format!("cannot read the mount table: {error}"))?;
-    if found.is_none_or(|mount| mount.fs_type != mounts::FS_TYPE) {
+    if found.is_none_or(|mount| !mount.is_mortar()) {
         return Err(format!(
             "no Mortar volume is mounted on {at}; mount it without the option 'remount'"
         ));

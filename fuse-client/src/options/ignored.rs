@@ -4,16 +4,21 @@
 /// in effect, such as permission checks and ACLs.
 const HARMLESS: &str = "defaults auto noauto user nouser users owner group _netdev nofail \
     comment relatime norelatime strictatime nostrictatime lazytime nolazytime silent loud \
-    mand nomand iversion noiversion seclabel allow_other default_permissions user_id group_id \
+    mand nomand iversion noiversion seclabel default_permissions user_id group_id \
     max_read acl fetch-attempts fopen-keep-cache gid-timeout background-qlen congestion-threshold \
     kernel-writeback-cache auto-invalidation reader-thread-count event-history resolve-gids \
     process-name volume-name volume-id volfile-max-fetch-attempts volfile-check inode-table-size \
     invalidate-limit attr-times-granularity global-threading thin-client mem-accounting \
-    localtime-logging";
+    localtime-logging lazyatime io-engine fuse-flush-handle-interrupt fuse-setlk-handle-interrupt \
+    fuse-handle-copy_file_range fuse-dev-eperm-ratelimit-ns";
 const HARMLESS_PREFIXES: [&str; 3] = ["x-", "X-", "halo-"];
 
 /// Options that change the behaviour of a GlusterFS mount, and what applies instead.
-const UNSUPPORTED: [(&str, &str); 7] = [
+const UNSUPPORTED: [(&str, &str); 8] = [
+    (
+        "auto_unmount",
+        "the next mount removes the mount of a killed client",
+    ),
     ("noacl", "ACLs are always enforced"),
     (
         "selinux",

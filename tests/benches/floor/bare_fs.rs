@@ -118,7 +118,7 @@ impl Filesystem for BareFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         config
             .add_capabilities(InitFlags::FUSE_HANDLE_KILLPRIV_V2)
-            .expect("Linux 5.12 or later");
+            .expect("Linux 5.13 or later");
         Ok(())
     }
 

@@ -308,6 +308,13 @@ impl Session {
             let set = self.refresh_set_view()?;
             let version = self.route.version();
             let Some(brick) = self.route.choose(&set, search) else {
+                let since = search.waiting_since();
+                self.route.report_wait(self.set, since, || {
+                    search
+                        .problem()
+                        .unwrap_or("the volume or its bricks are stopped")
+                        .to_owned()
+                });
                 self.route.back_off(search);
                 continue;
             };
@@ -317,6 +324,8 @@ impl Session {
             let ticket = self.stamp_lease(request);
             let sent_at = mortar_sys::now();
             let keep_waiting = || {
+                self.route
+                    .report_wait(self.set, sent_at, || format!("{brick} does not reply"));
                 !self.route.should_abandon(brick.brick, version, sent_at)
                     && self.check_wait(waiting).is_ok()
             };
@@ -478,7 +487,11 @@ impl Session {
         );
         self.route
             .record_redirect(reply.primary, reply.epoch.as_ref());
-        search.failed(brick.brick, format!("{brick}: {}", reply.reason));
+        let reason = match reply.reason.as_str() {
+            "" => "not the primary",
+            reason => reason,
+        };
+        search.failed(brick.brick, format!("{brick}: {reason}"));
     }
 }
 

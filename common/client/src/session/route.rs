@@ -34,6 +34,8 @@ pub struct Route {
     last_reply_ms: AtomicU64,
     /// When a brick last denied this client access, in the same unit as `last_reply_ms`.
     last_denied_ms: AtomicU64,
+    /// When a blocked request may next be logged.
+    next_report_ms: AtomicU64,
     version: AtomicU64,
 }
 
@@ -60,6 +62,8 @@ struct RelayedBrick {
 #[derive(Debug)]
 pub struct BrickSearch {
     failed: Vec<BrickId>,
+    /// When the first round had failed.
+    waiting_since: Option<Instant>,
     backoff: Duration,
     problem: Option<String>,
     /// Why a brick rejected the connection in this round. It explains more than a dead host does.
@@ -70,6 +74,7 @@ impl Default for BrickSearch {
     fn default() -> Self {
         BrickSearch {
             failed: Vec::new(),
+            waiting_since: None,
             backoff: BACKOFF_INITIAL,
             problem: None,
             rejection: None,
@@ -92,6 +97,11 @@ impl BrickSearch {
         self.rejection = Some(problem);
     }
 
+    /// Returns when this was first called, which is after the first failed round.
+    pub fn waiting_since(&mut self) -> Instant {
+        *self.waiting_since.get_or_insert_with(mortar_sys::now)
+    }
+
     /// Returns the error message of a rejection, or else of the last brick that failed to serve the
     /// request.
     pub fn problem(&self) -> Option<&str> {
@@ -107,6 +117,7 @@ impl Default for Route {
             started: mortar_sys::now(),
             last_reply_ms: AtomicU64::new(0),
             last_denied_ms: AtomicU64::new(0),
+            next_report_ms: AtomicU64::new(0),
             version: AtomicU64::new(0),
         }
     }
@@ -134,6 +145,31 @@ impl Route {
             .find(|address| Some(address.brick) == primary && open(address))
             .or_else(|| set.bricks.iter().find(open))
             .cloned()
+    }
+
+    /// Logs why a request blocks, if it has waited longer than a failover takes. Rate-limited.
+    pub fn report_wait(
+        &self,
+        set: mortar_common::placement::SetIndex,
+        since: Instant,
+        why: impl FnOnce() -> String,
+    ) {
+        const REPORT_AFTER: Duration = Duration::from_secs(3);
+        const REPORT_INTERVAL_MS: u64 = 60_000;
+        let (waited, now_ms) = (since.elapsed(), mortar_sys::now_ms());
+        let claim = |next_ms| (next_ms <= now_ms).then_some(now_ms + REPORT_INTERVAL_MS);
+        if waited >= REPORT_AFTER
+            && self
+                .next_report_ms
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim)
+                .is_ok()
+        {
+            let why = why();
+            tracing::info!(
+                set = set.0,
+                "requests to a replica set block: {why}; see 'mortar doctor' on a peer"
+            );
+        }
     }
 
     /// Sleeps for the backoff delay of `search` or until the routing state changes. Then clears its

@@ -7,6 +7,7 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, SetAttr, SetTime, op, set_time};
 
 use crate::cache::{Attrs, NodeId, Timestamp, WriteOrigin};
+use crate::fs::credentials::with_ids;
 use crate::fs::file_io::handles::File;
 use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged, target_object};
 use mortar_client::session::is_unmounting;
@@ -98,7 +99,7 @@ impl Fs {
             && is_unprivileged(&caller)
             && !self.handles.is_open(gfid)
             && let Some(attrs) = self.inodes.last_attrs(node)
-            && attrs.uid != caller.uid
+            && attrs.uid != with_ids(caller).uid
             && has_set_id(attrs.mode)
         {
             return Err(FsError::NotPermitted);

@@ -6,15 +6,16 @@
 use mortar_proto::data::{Caller, SetAttr, op};
 
 use crate::cache::NodeId;
+use crate::fs::credentials::in_group;
 use crate::fs::{Fs, FsResult, is_unprivileged, target_object};
 
 impl Fs {
     /// Call before `caller` changes the contents or the owner of `node`.
     pub fn clear_foreign_setgid(&self, caller: Caller, node: NodeId) -> FsResult<()> {
         let kind_and_bits = libc::S_IFMT | libc::S_ISGID | libc::S_IXGRP;
-        if is_unprivileged(&caller)
-            && let Some(attrs) = self.inodes.last_attrs(node)
+        if let Some(attrs) = self.inodes.last_attrs(node)
             && attrs.mode & kind_and_bits == libc::S_IFREG | libc::S_ISGID
+            && is_unprivileged(&caller)
             && !in_group(&caller, attrs.gid)
         {
             let clear = SetAttr {
@@ -29,17 +30,4 @@ impl Fs {
         }
         Ok(())
     }
-}
-
-pub(super) fn in_group(caller: &Caller, gid: u32) -> bool {
-    caller.gid == gid || supplementary_groups(caller.pid).contains(&gid)
-}
-
-/// Returns the supplementary groups of process `pid` from /proc, or an empty list if the process is
-/// not visible.
-pub fn supplementary_groups(pid: u32) -> Vec<u32> {
-    let status = mortar_sys::status_of_thread(pid).unwrap_or_default();
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:"));
-    let groups = groups.unwrap_or_default().split_whitespace();
-    groups.filter_map(|group| group.parse().ok()).collect()
 }

@@ -10,9 +10,9 @@ use mortar_proto::data::{
 };
 use tracing::info;
 
-use super::setgid::in_group;
 use crate::cache::{Attrs, NodeId};
 use crate::fs::coherence::syscall_retries::Cause;
+use crate::fs::credentials::{in_group, may_list_trusted};
 use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged};
 use mortar_client::session::Idempotency;
 
@@ -125,11 +125,11 @@ impl Fs {
                 names
             }
         };
-        let unprivileged = is_unprivileged(&caller);
+        let unprivileged = std::cell::LazyCell::new(|| !may_list_trusted(&caller));
         let is_hidden = |name: &[u8]| {
             // Bricks of older releases also list their host's security labels.
             is_host_label(name.strip_suffix(b"\0").unwrap_or(name))
-                || unprivileged && name.starts_with(b"trusted.")
+                || name.starts_with(b"trusted.") && *unprivileged
         };
         if names.split_inclusive(|byte| *byte == 0).any(is_hidden) {
             names = names

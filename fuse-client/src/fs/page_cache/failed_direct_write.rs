@@ -24,9 +24,6 @@ use crate::fs::{Fs, FsResult, PageCacheMode, WriteFlags, target_object};
 /// How long the kernel's truncation is expected. It is issued immediately, but may wait for a free
 /// thread.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of reads of a thread's current system call while the thread is still running.
-const SYSCALL_POLLS_MAX: usize = 20;
-const SYSCALL_POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// The last failed direct write of a file handle, kept until the kernel's rollback truncation
 /// arrives.
@@ -91,23 +88,7 @@ enum TruncateOrigin {
 /// `/proc` shows for `thread`: ftruncate(2) or a write. Returns `Unknown` for any other call, such
 /// as io_uring, or if `/proc` is unreadable.
 fn truncate_origin(thread: u32) -> TruncateOrigin {
-    let path = format!("/proc/{thread}/syscall");
-    let mut call = None;
-    for _ in 0..SYSCALL_POLLS_MAX {
-        let Ok(text) = std::fs::read_to_string(&path) else {
-            break;
-        };
-        call = text
-            .split(' ')
-            .next()
-            .and_then(|number| number.parse().ok());
-        if call.is_some() {
-            break;
-        }
-        // The thread has not blocked on its FUSE request yet.
-        mortar_sys::sleep(SYSCALL_POLL_INTERVAL);
-    }
-    match call {
+    match crate::fs::credentials::system_call_of(thread) {
         Some(libc::SYS_ftruncate) => TruncateOrigin::Application,
         Some(
             libc::SYS_write

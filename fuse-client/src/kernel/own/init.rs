@@ -3,10 +3,10 @@
 use super::decode::InitIn;
 use super::encode::InitOut;
 use crate::kernel::{MAX_BACKGROUND, MAX_WRITE_BYTES};
-use crate::options::ListingAttributes;
+use crate::options::{Idmap, ListingAttributes};
 
 /// Supported protocol versions: from the oldest that has HANDLE_KILLPRIV_V2 and SETXATTR_EXT (Linux
-/// 5.12) to the newest whose messages this loop knows.
+/// 5.13) to the newest whose messages this loop knows.
 const MAJOR: u32 = 7;
 const MINOR_MAX: u32 = 45;
 const MINOR_MIN: u32 = 33;
@@ -28,6 +28,7 @@ const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
 const SETXATTR_EXT: u64 = 1 << 29;
 const INIT_EXT: u64 = 1 << 30;
 pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
+const ALLOW_IDMAP: u64 = 1 << 40;
 
 /// Optional capabilities to request, with their kernel names. WRITEBACK_CACHE must never be among
 /// them: the kernel would keep its own sizes and timestamps and ignore the server's.
@@ -62,7 +63,7 @@ const REQUIRED: u64 = HANDLE_KILLPRIV_V2 | SETXATTR_EXT;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "the kernel's FUSE protocol {major}.{minor} lacks features that the built-in FUSE loop needs \
-     from {MAJOR}.{MINOR_MIN} (Linux 5.12); mount with -o fuse-loop=fuser"
+     from {MAJOR}.{MINOR_MIN} (Linux 5.13); mount with -o fuse-loop=fuser"
 )]
 pub struct TooOld {
     major: u32,
@@ -77,13 +78,18 @@ pub struct TooOld {
 pub fn negotiate(
     offer: &InitIn,
     listing: ListingAttributes,
+    idmap: Idmap,
     page_bytes: usize,
 ) -> Result<InitOut, TooOld> {
     let InitIn { major, minor, .. } = *offer;
     if major != MAJOR || minor < MINOR_MIN || offer.flags & REQUIRED != REQUIRED {
         return Err(TooOld { major, minor });
     }
-    let mut flags = REQUIRED;
+    let mut flags = REQUIRED
+        | match idmap {
+            Idmap::Allowed => offer.flags & ALLOW_IDMAP,
+            Idmap::Refused => 0,
+        };
     for (name, flag) in WANTED {
         if flag == DO_READDIRPLUS && listing == ListingAttributes::Never {
             continue;
@@ -130,12 +136,24 @@ mod tests {
     #[test]
     fn enables_only_offered_capabilities_and_never_writeback_cache() {
         const WRITEBACK_CACHE: u64 = 1 << 16;
-        let out = negotiate(&offer(60, u64::MAX), ListingAttributes::Auto, PAGE).unwrap();
+        let out = negotiate(
+            &offer(60, u64::MAX),
+            ListingAttributes::Auto,
+            Idmap::Refused,
+            PAGE,
+        )
+        .unwrap();
         assert_eq!((out.major, out.minor), (7, MINOR_MAX));
         assert_eq!(out.flags & WRITEBACK_CACHE, 0);
         assert_ne!(out.flags & DO_READDIRPLUS, 0);
         let few = REQUIRED | POSIX_ACL | DO_READDIRPLUS;
-        let out = negotiate(&offer(38, few), ListingAttributes::Never, PAGE).unwrap();
+        let out = negotiate(
+            &offer(38, few),
+            ListingAttributes::Never,
+            Idmap::Refused,
+            PAGE,
+        )
+        .unwrap();
         assert_eq!((out.minor, out.flags), (38, REQUIRED | POSIX_ACL));
     }
 
@@ -147,8 +165,22 @@ mod tests {
 
     #[test]
     fn old_kernel_is_rejected_with_a_hint() {
-        let refusal = negotiate(&offer(31, u64::MAX), ListingAttributes::Auto, PAGE).unwrap_err();
+        let refusal = negotiate(
+            &offer(31, u64::MAX),
+            ListingAttributes::Auto,
+            Idmap::Refused,
+            PAGE,
+        )
+        .unwrap_err();
         assert!(refusal.to_string().contains("fuse-loop=fuser"), "{refusal}");
-        assert!(negotiate(&offer(38, SETXATTR_EXT), ListingAttributes::Auto, PAGE).is_err());
+        assert!(
+            negotiate(
+                &offer(38, SETXATTR_EXT),
+                ListingAttributes::Auto,
+                Idmap::Refused,
+                PAGE
+            )
+            .is_err()
+        );
     }
 }

@@ -98,7 +98,13 @@ impl FakeKernel {
         rustix::io::write(&ours, &requests::init(45, u64::MAX).bytes).unwrap();
         let served = handler.clone();
         let running = std::thread::spawn(move || {
-            OwnLoop::start(theirs, served, ListingAttributes::Auto)?.run()
+            OwnLoop::start(
+                theirs,
+                served,
+                ListingAttributes::Auto,
+                crate::options::Idmap::Refused,
+            )?
+            .run()
         });
         let kernel = FakeKernel {
             socket: ours,

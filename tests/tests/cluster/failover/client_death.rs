@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
@@ -245,15 +244,14 @@ fn mounting_again_replaces_a_dead_mount() {
     assert!(text.chunks(RECORD.len()).all(|record| record == RECORD));
     drop(log);
 
-    // Mounting over a live mount must not affect the live mount.
+    // Repeating a live mount changes nothing.
     let live_pid = dead.pid();
     let mut mount = host.command(tests::cluster::program("mount-mortar"));
     mount.arg("gfs01:/v01").arg(dead.path());
     mount.args(["-o", &format!("log-file={}", log_file.display())]);
     run(mount, WITHIN).ok();
-    let mut umount = Command::new("umount");
-    umount.arg(dead.path());
-    run(umount, WITHIN).ok();
+    let mounts = fs::read_to_string("/proc/mounts").unwrap();
+    assert_eq!(mounts.lines().filter(at_place).count(), 1, "{mounts}");
     assert!(host.processes().contains(&live_pid));
     dead.unmount();
     cluster.assert_healed_and_equal();

@@ -1,8 +1,8 @@
-//! Root squashing (`root-squash`): maps root on this client to the user `nobody`.
+//! Permission checks where the kernel's are not enough: under `root-squash`, and in a user namespace.
 //!
 //! The kernel checks permissions, but exempts root and processes with capabilities. So every
-//! request is checked again here, by uid and groups alone. Root is checked as, and acts as, uid and
-//! gid 65534. This does not restrain anyone who can run a different client.
+//! request is checked again here, by uid and groups alone. Squashed root is checked as, and acts as,
+//! uid and gid 65534. This does not restrain anyone who can run a different client.
 
 use std::cell::OnceCell;
 
@@ -10,43 +10,52 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, Presence};
 
 use super::request::{Operation, Request};
+use super::user_namespace::IdMap;
 use crate::cache::{Attrs, NodeId};
-use crate::fs::{
-    AttrChange, Fs, FsResult, KillSetId, OpenArgs, TimeChange, XattrReply, supplementary_groups,
-};
+use crate::fs::credentials::{NOBODY, supplementary_groups, with_ids};
+use crate::fs::{AttrChange, Fs, FsResult, KillSetId, OpenArgs, TimeChange, XattrReply};
 
 /// Open flag that the kernel sets when it opens a file for execution.
 const FMODE_EXEC: i32 = 0x20;
-/// The uid and gid of `nobody`.
-const NOBODY: u32 = 65_534;
 
 const ACL: &[u8] = b"system.posix_acl_access";
+
 /// Maximum size of an xattr value.
 const ACL_BYTES_MAX: u32 = 64 << 10;
-
 const READ: u32 = 4;
 const WRITE: u32 = 2;
 const SEARCH: u32 = 1;
 
-/// Removes root's privileges from `request` (root squashing): a caller with uid 0 becomes `nobody`.
+/// Removes root's privileges from `request`. Under root squashing, a caller with uid 0 becomes `nobody`.
+/// Otherwise the root of the user namespace `ids` keeps them over the inodes whose owners it maps.
 ///
 /// A non-root process can also be privileged, through capabilities. So every request is treated as
 /// unprivileged: it fails unless the caller's uid and groups permit it, and its writes clear the
 /// file's setuid and setgid bits.
-pub fn apply_root_squash(fs: &Fs, request: &mut Request<'_>) -> FsResult<()> {
-    let caller = match request.caller.uid {
-        0 => Caller {
-            uid: NOBODY,
-            gid: NOBODY,
-            ..request.caller
-        },
-        _ => request.caller,
+pub fn check_permissions(fs: &Fs, ids: Option<&IdMap>, request: &mut Request<'_>) -> FsResult<()> {
+    let squashes = fs.squashes_root();
+    if !squashes && ids.is_none() {
+        return Ok(());
+    }
+    let (caller, groups) = match with_ids(request.caller) {
+        root @ Caller { uid: 0, .. } if squashes => (
+            Caller {
+                uid: NOBODY,
+                gid: NOBODY,
+                ..root
+            },
+            OnceCell::from(Vec::new()),
+        ),
+        caller => (caller, OnceCell::new()),
     };
-    let groups = match request.caller.uid {
-        0 => OnceCell::from(Vec::new()),
-        _ => OnceCell::new(),
+    let root_of = ids.filter(|it| !squashes && it.users.outside(0) == Some(caller.uid));
+    let checker = PermissionChecker {
+        fs,
+        caller,
+        groups,
+        ids,
+        root_of,
     };
-    let checker = PermissionChecker { fs, caller, groups };
     checker.check_operation(request.node, &request.op)?;
     checker.clear_setid_bits(request.node, &mut request.op)?;
     request.caller = caller;
@@ -58,15 +67,38 @@ struct PermissionChecker<'a> {
     caller: Caller,
     /// The caller's supplementary groups, loaded on first use.
     groups: OnceCell<Vec<u32>>,
+    ids: Option<&'a IdMap>,
+    /// The user namespace in which the caller is root.
+    root_of: Option<&'a IdMap>,
 }
 
 impl PermissionChecker<'_> {
     fn in_group(&self, group: u32) -> bool {
-        let supplementary = || {
-            self.groups
-                .get_or_init(|| supplementary_groups(self.caller.pid))
+        // `/proc` shows an unmapped group as `nobody`.
+        let outside = |id| {
+            self.ids.map_or(Some(id), |it| {
+                it.groups.outside(id).filter(|_| id != NOBODY)
+            })
         };
-        group == self.caller.gid || supplementary().contains(&group)
+        let load = || {
+            supplementary_groups(self.caller.pid)
+                .into_iter()
+                .filter_map(outside)
+                .collect()
+        };
+        group == self.caller.gid
+            || self
+                .root_of
+                .is_some_and(|it| it.groups.inside(group).is_some())
+            || self.groups.get_or_init(load).contains(&group)
+    }
+
+    fn is_root_over(&self, attrs: &Attrs) -> bool {
+        self.root_of.is_some_and(|it| it.maps(attrs))
+    }
+
+    fn owns(&self, attrs: &Attrs) -> bool {
+        attrs.uid == self.caller.uid || self.is_root_over(attrs)
     }
 
     fn check_operation(&self, node: NodeId, op: &Operation<'_>) -> FsResult<()> {
@@ -196,9 +228,7 @@ impl PermissionChecker<'_> {
         let is_plain = attrs.mode & libc::S_IFMT == libc::S_IFREG
             && attrs.mode & libc::S_ISUID == 0
             && attrs.mode & runs_as_group != runs_as_group;
-        match attrs.uid == self.caller.uid
-            || is_plain && self.check_access(of, READ | WRITE).is_ok()
-        {
+        match self.owns(&attrs) || is_plain && self.check_access(of, READ | WRITE).is_ok() {
             true => Ok(()),
             false => Err(FsError::NotPermitted),
         }
@@ -227,14 +257,14 @@ impl PermissionChecker<'_> {
         {
             is_allowed = self.acl_allows(&attrs, &acl, wanted).unwrap_or(is_allowed);
         }
-        match is_allowed {
+        match is_allowed || self.is_root_over(&attrs) {
             true => Ok(()),
             false => Err(FsError::Access),
         }
     }
 
     fn check_owner(&self, node: NodeId) -> FsResult<()> {
-        match self.attrs(node)?.uid == self.caller.uid {
+        match self.owns(&self.attrs(node)?) {
             true => Ok(()),
             false => Err(FsError::NotPermitted),
         }
@@ -246,12 +276,12 @@ impl PermissionChecker<'_> {
     fn check_remove(&self, dir: NodeId, name: &[u8]) -> FsResult<()> {
         self.check_access(dir, WRITE | SEARCH)?;
         let attrs = self.attrs(dir)?;
-        if attrs.mode & libc::S_ISVTX == 0 || attrs.uid == self.caller.uid {
+        if attrs.mode & libc::S_ISVTX == 0 || self.owns(&attrs) {
             return Ok(());
         }
         let entry = self.fs.lookup(self.caller, dir, name)?;
         self.fs.forget(entry.node, 1);
-        match entry.attrs.uid == self.caller.uid {
+        match self.owns(&entry.attrs) {
             true => Ok(()),
             false => Err(FsError::NotPermitted),
         }
@@ -259,6 +289,9 @@ impl PermissionChecker<'_> {
 
     fn check_setattr(&self, node: NodeId, change: &AttrChange) -> FsResult<()> {
         let attrs = self.attrs(node)?;
+        if self.is_root_over(&attrs) {
+            return Ok(());
+        }
         let changes_owner = change.uid.is_some_and(|uid| uid != attrs.uid);
         let is_foreign_group = |group: u32| group != attrs.gid && !self.in_group(group);
         if changes_owner || change.gid.is_some_and(is_foreign_group) {

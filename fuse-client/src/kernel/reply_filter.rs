@@ -1,16 +1,28 @@
-//! Narrows the inode numbers in replies to 32 bits (`enable-ino32`). Node IDs keep all 64 bits, so a
-//! collision never confuses the kernel or the client.
+//! Converts the attributes in replies: owners for a user namespace, and inode numbers to 32 bits
+//! (`enable-ino32`). Node IDs keep all 64 bits, so a collision never confuses the kernel or the client.
 
 use std::sync::Arc;
 
 use super::reply::{Reply, Responder};
+use super::user_namespace::IdMap;
+use crate::cache::Attrs;
 use crate::fs::{AddOutcome, DirSink, Interrupt, ListedEntry};
 use crate::options::InodeWidth;
 
-/// Wraps a responder and converts the inode numbers that pass through it.
-pub(super) struct InodeFilter<A> {
+/// Wraps a responder and converts the attributes that pass through it.
+pub(super) struct ReplyFilter<A> {
     pub inner: A,
     pub width: InodeWidth,
+    pub ids: Option<&'static IdMap>,
+}
+
+impl<A> ReplyFilter<A> {
+    fn convert(&self, attrs: &mut Attrs) {
+        narrow(self.width, &mut attrs.ino);
+        if let Some(ids) = self.ids {
+            ids.show(attrs);
+        }
+    }
 }
 
 /// Small numbers, such as the root's, are unchanged. The result is never 0, which readdir(3) skips.
@@ -21,17 +33,17 @@ fn narrow(width: InodeWidth, ino: &mut u64) {
     }
 }
 
-impl<A: Responder> DirSink for InodeFilter<A> {
+impl<A: Responder> DirSink for ReplyFilter<A> {
     fn add(&mut self, mut entry: ListedEntry<'_>) -> AddOutcome {
         narrow(self.width, &mut entry.ino);
         if let Some((_, attrs)) = &mut entry.plus {
-            narrow(self.width, &mut attrs.ino);
+            self.convert(attrs);
         }
         self.inner.dir_buffer().add(entry)
     }
 }
 
-impl<A: Responder> Responder for InodeFilter<A> {
+impl<A: Responder> Responder for ReplyFilter<A> {
     fn dir_buffer(&mut self) -> &mut dyn DirSink {
         self
     }
@@ -47,9 +59,9 @@ impl<A: Responder> Responder for InodeFilter<A> {
     fn complete(self, mut reply: Reply) {
         match &mut reply {
             Reply::Entry(entry) | Reply::Created { entry, .. } => {
-                narrow(self.width, &mut entry.attrs.ino);
+                self.convert(&mut entry.attrs);
             }
-            Reply::Attrs(attrs, _) => narrow(self.width, &mut attrs.ino),
+            Reply::Attrs(attrs, _) => self.convert(attrs),
             _ => {}
         }
         self.inner.complete(reply);

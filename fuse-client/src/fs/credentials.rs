@@ -1,0 +1,159 @@
+//! What a FUSE request does not tell about its caller, from `/proc`.
+
+use mortar_proto::data::Caller;
+
+/// The uid and gid of `nobody`.
+pub const NOBODY: u32 = 65_534;
+/// With idmapped mounts allowed, the kernel sends this in every request that creates no object.
+const UNKNOWN_ID: u32 = u32::MAX;
+
+fn numbers<'a>(status: &'a str, field: &str) -> impl Iterator<Item = u32> + use<'a> {
+    let line = status.lines().find_map(|it| it.strip_prefix(field));
+    line.unwrap_or_default()
+        .split_whitespace()
+        .flat_map(str::parse)
+}
+
+/// Returns `caller` with its file system uid and gid. An invisible process is `nobody`. So is a kernel
+/// thread such as nfsd, which acts for other users than `/proc` shows.
+pub fn with_ids(caller: Caller) -> Caller {
+    if caller.uid != UNKNOWN_ID {
+        return caller;
+    }
+    let status = mortar_sys::status_of_thread(caller.pid).unwrap_or_default();
+    let is_process = numbers(&status, "Kthread:").next() != Some(1);
+    let [uid, gid] = ["Uid:", "Gid:"].map(|it| {
+        numbers(&status, it)
+            .nth(3)
+            .filter(|_| is_process)
+            .unwrap_or(NOBODY)
+    });
+    Caller { uid, gid, ..caller }
+}
+
+/// Returns whether the caller is not root, as an approximation of lacking CAP_FSETID.
+pub(super) fn is_unprivileged(caller: &Caller) -> bool {
+    with_ids(*caller).uid != 0
+}
+
+pub(super) fn in_group(caller: &Caller, gid: u32) -> bool {
+    // Through an idmapped mount, the ids inside the caller's user namespace are those of the volume.
+    let mapped = (caller.gid == UNKNOWN_ID)
+        .then(|| Ranges::read(&format!("/proc/{}/gid_map", caller.pid))?.outside(gid))
+        .flatten();
+    let mut groups = supplementary_groups(caller.pid)
+        .into_iter()
+        .chain([with_ids(*caller).gid]);
+    groups.any(|it| it == gid || Some(it) == mapped)
+}
+
+/// Returns whether a list of xattrs may name `trusted.*`. overlayfs lists them for a copy-up with privileges
+/// that `/proc` does not show, during another system call of the caller.
+pub(super) fn may_list_trusted(caller: &Caller) -> bool {
+    const SYS_LISTXATTRAT: libc::c_long = 465;
+
+    let is_listing = |call| {
+        [
+            libc::SYS_listxattr,
+            libc::SYS_llistxattr,
+            libc::SYS_flistxattr,
+            SYS_LISTXATTRAT,
+        ]
+        .contains(&call)
+    };
+
+    !is_unprivileged(caller)
+        || caller.uid == UNKNOWN_ID
+            && system_call_of(caller.pid).is_some_and(|it| it > 0 && !is_listing(it))
+}
+
+/// Returns the number of the system call in which `thread` waits for its FUSE request.
+pub(super) fn system_call_of(thread: u32) -> Option<libc::c_long> {
+    const POLLS_MAX: usize = 100;
+    const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_micros(100);
+    for _ in 0..POLLS_MAX {
+        let text = std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
+        match text.split(' ').next()?.parse() {
+            Ok(number) => return Some(number),
+            // The thread has not blocked yet.
+            Err(_) => mortar_sys::sleep(POLL_INTERVAL),
+        }
+    }
+    None
+}
+
+/// Returns the supplementary groups of process `pid`, or none if the process is not visible.
+pub fn supplementary_groups(pid: u32) -> Vec<u32> {
+    numbers(
+        &mortar_sys::status_of_thread(pid).unwrap_or_default(),
+        "Groups:",
+    )
+    .collect()
+}
+
+/// The content of `uid_map` or `gid_map`: for each range the first id inside, the first outside, and the count.
+#[derive(Debug)]
+pub struct Ranges(pub Vec<[u32; 3]>);
+
+impl Ranges {
+    pub fn read(path: &str) -> Option<Self> {
+        std::fs::read_to_string(path)
+            .ok()
+            .map(|it| Ranges::parse(&it))
+    }
+
+    fn parse(text: &str) -> Self {
+        let range = |line: &str| {
+            Vec::<u32>::from_iter(line.split_whitespace().flat_map(str::parse))
+                .try_into()
+                .ok()
+        };
+        Ranges(text.lines().filter_map(range).collect())
+    }
+
+    pub fn outside(&self, id: u32) -> Option<u32> {
+        self.0.iter().find_map(|[inside, outside, count]| {
+            Some(outside + id.checked_sub(*inside).filter(|it| it < count)?)
+        })
+    }
+
+    pub fn inside(&self, id: u32) -> Option<u32> {
+        self.0.iter().find_map(|[inside, outside, count]| {
+            Some(inside + id.checked_sub(*outside).filter(|it| it < count)?)
+        })
+    }
+
+    /// Returns `nobody` if the namespace has that id, and otherwise its first.
+    pub fn substitute(&self) -> u32 {
+        self.0
+            .first()
+            .filter(|_| self.outside(NOBODY).is_none())
+            .map_or(NOBODY, |it| it[0])
+    }
+
+    pub fn shown(&self, id: u32) -> u32 {
+        self.inside(id).unwrap_or_else(|| self.substitute())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unmapped_owner_is_shown_as_an_id_that_the_namespace_has() {
+        let (single, podman) = (
+            Ranges::parse("0 1000 1\n"),
+            Ranges::parse(" 0 1000 1\n 1 100000 65536\n"),
+        );
+        assert_eq!([1000, 0].map(|it| single.shown(it)), [0, 0]);
+        assert_eq!(
+            [1000, 100_004, 0].map(|it| podman.shown(it)),
+            [0, 5, NOBODY]
+        );
+        assert_eq!(
+            [0, 65_536, 65_537].map(|it| podman.outside(it)),
+            [Some(1000), Some(165_535), None]
+        );
+    }
+}

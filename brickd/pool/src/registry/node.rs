@@ -40,14 +40,14 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// Returns the default timings, tuned for a LAN: a crashed leader is replaced within 450 to 600
-    /// ms plus two round trips. Elections require that a disk can fsync a vote within
-    /// `election_min_ms`.
+    /// Returns the default timings: a crashed leader is replaced within 650 to 800 ms plus two round trips.
+    /// openraft waits `heartbeat_ms` for the reply to a heartbeat, and `election_min_ms` for a vote and its
+    /// fsync. Both leave room for a voter with a round trip of 150 ms.
     fn default() -> Self {
         Timing {
-            heartbeat_ms: 100,
-            election_min_ms: 150,
-            election_max_ms: 300,
+            heartbeat_ms: 200,
+            election_min_ms: 250,
+            election_max_ms: 400,
             snapshot_every: 1000,
             log_kept: 500,
         }

@@ -30,7 +30,7 @@ const SLOW_MS: u64 = 10_000;
 /// Timeout of a peer detach, in milliseconds. Longer, because it first changes the Raft membership.
 const DETACH_MS: u64 = 10_000;
 /// Timeout of one attempt, in milliseconds, after which the leader is looked up again.
-const ATTEMPT_MS: u64 = 700;
+const ATTEMPT_MS: u64 = 900;
 /// Timeout for a leader to confirm its leadership with a quorum, in milliseconds. Less than
 /// [`ATTEMPT_MS`], so that the sender learns that its change was not accepted.
 const CONFIRM_MS: u64 = 500;

@@ -18,6 +18,7 @@ mod report;
 mod root_names;
 mod running;
 mod scrub;
+mod sessions;
 mod set_view;
 mod settings;
 mod shared_disks;

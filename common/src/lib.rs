@@ -12,6 +12,7 @@ pub mod cpu_latency;
 pub mod destruction;
 pub mod directory_move;
 pub mod errors;
+pub mod events;
 pub mod ids;
 pub mod labels;
 pub mod latency;

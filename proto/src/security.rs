@@ -1,8 +1,10 @@
 //! Queries of a secured pool's settings.
 
+use std::collections::BTreeMap;
+
 use mortar_common::ProjectId;
 
-use crate::registry::{Client, Right, Security};
+use crate::registry::{Client, Right, Security, View};
 
 /// Stands for every volume in [`Client::rights`]. No volume has this name.
 pub const ALL_VOLUMES: &str = "all";
@@ -26,6 +28,24 @@ impl Security {
 }
 
 impl Client {
+    /// Returns the name of each right, by `VOLUME` or `VOLUME/PATH`.
+    pub fn rights_by_scope(&self, view: &View) -> BTreeMap<String, &'static str> {
+        let scope = |volume: &String| {
+            let Some(id) = self.projects.get(volume) else {
+                return volume.clone();
+            };
+            let quota = view
+                .volumes
+                .get(volume)
+                .and_then(|it| it.quotas.as_ref()?.projects.get(id));
+            format!("{volume}{}", quota.map_or("/?", |it| &it.path))
+        };
+        self.rights
+            .keys()
+            .map(|it| (scope(it), self.right_on(it).name()))
+            .collect()
+    }
+
     /// Returns the project to which the client is confined in `volume`, or [`ProjectId::NONE`].
     pub fn confinement(&self, volume: &str) -> ProjectId {
         ProjectId(self.projects.get(volume).copied().unwrap_or_default())

@@ -32,7 +32,7 @@ const TIME_SECS_MAX: u64 = u32::MAX as u64 * 3600;
 )]
 #[command(
     after_help = "Commands can be abbreviated to any unambiguous prefix: 'mortar v i' is 'mortar volume \
-         info'."
+         info'. The manual begins at /usr/share/doc/mortar/README.md."
 )]
 pub struct Cli {
     /// Options common to all commands.
@@ -115,6 +115,8 @@ pub enum Command {
     Registry(RegistryCommand),
     /// Mount a volume (same as 'mount -t mortar')
     Mount(Mount),
+    /// Show the health, peers, volumes, space and activity of the pool on one screen
+    Status,
     /// Diagnose common problems and suggest a fix for each
     Doctor,
     /// Show live throughput and latency of volumes and clients, until Ctrl-C
@@ -260,12 +262,14 @@ pub enum VolumeCommand {
     /// List the volume names
     List,
     /// Show which bricks are online
-    #[command(override_usage = "mortar volume status [<NAME>|all] [detail|clients|--check]")]
+    #[command(
+        override_usage = "mortar volume status [<NAME>|all] [HOST:/PATH] [detail|clients|tasks|locks|--check]"
+    )]
     Status {
         /// Report only problems; the exit status is 0 if there are none
         #[arg(long)]
         check: bool,
-        /// Volume name or 'all', optionally followed by 'detail' or 'clients'
+        /// Volume name or 'all', optionally followed by a brick, and by 'detail', 'clients', 'tasks' or 'locks'
         #[arg(value_name = "WORDS")]
         words: Vec<String>,
     },
@@ -388,6 +392,14 @@ pub enum VolumeCommand {
         /// The action; without one, heal the entries in the heal log
         #[arg(value_name = "WORDS")]
         words: Vec<String>,
+    },
+    /// End the sessions of one mount, which frees its file locks; it reconnects by itself
+    Evict {
+        /// Volume name
+        name: String,
+        /// The mount, as in 'volume status NAME locks' or 'clients'
+        #[arg(value_name = "HOST:PID|HOST:/MOUNTPOINT")]
+        mount: String,
     },
     /// Show each brick's latency per operation type
     #[command(

@@ -29,6 +29,10 @@ pub enum StatusView {
     Detail,
     /// The connected clients.
     Clients,
+    /// The rebalance and the remove-brick.
+    Tasks,
+    /// The file locks.
+    Locks,
 }
 
 /// Parses the arguments of `volume create NAME [replica N] [transport T] BRICK... [force]`, and
@@ -100,25 +104,32 @@ pub fn start(words: &[String]) -> Result<(Force, Option<BrickSpec>), Failure> {
         [] => Ok((Force::No, None)),
         ["force"] => Ok((Force::Yes, None)),
         ["force", brick] => Ok((Force::Yes, Some(brick.parse()?))),
+        ["force", _, ..] => Err(unrecognized_after(2, words, &["nothing more"])),
         _ => Err(unrecognized(words, &["force"])),
     }
 }
 
-/// Parses the `[VOLUME|all] [detail|clients]` arguments of `volume status`. Returns the volume name
-/// (`None` for all volumes) and the output format.
-pub fn status(words: &[String]) -> Result<(Option<&str>, StatusView), Failure> {
-    let (volume, rest) = match words.split_first() {
-        Some((first, rest)) if parse_status_view(first).is_none() => (Some(first.as_str()), rest),
-        _ => (None, words),
-    };
-    let volume = volume.filter(|name| *name != "all");
-    match rest {
-        [] => Ok((volume, StatusView::Table)),
-        [word] => match parse_status_view(word) {
-            Some(view) => Ok((volume, view)),
-            None => Err(unrecognized(words, &["detail", "clients"])),
-        },
-        _ => Err(unrecognized(words, &["detail", "clients"])),
+/// Parses the `[VOLUME|all] [BRICK] [VIEW]` arguments of `volume status`. The volume name is `None` for all volumes.
+pub fn status(words: &[String]) -> Result<(Option<&str>, Option<BrickSpec>, StatusView), Failure> {
+    let mut rest = words.iter().map(String::as_str).peekable();
+    // A volume may be named like the other views.
+    let volume = rest
+        .next_if(|it| !["detail", "clients"].contains(it))
+        .filter(|it| *it != "all");
+    let brick = rest
+        .next_if(|it| it.contains(":/"))
+        .map(str::parse)
+        .transpose()?;
+    let view = rest
+        .next_if(|it| parse_status_view(it).is_some())
+        .and_then(parse_status_view);
+    match rest.count() {
+        0 => Ok((volume, brick, view.unwrap_or(StatusView::Table))),
+        left => Err(unrecognized_after(
+            words.len() - left,
+            words,
+            &["detail", "clients", "tasks", "locks"],
+        )),
     }
 }
 
@@ -186,7 +197,7 @@ pub fn reset(words: &[String]) -> Result<Vec<String>, Failure> {
     match strs(words)[..] {
         [] | ["force"] | ["all"] | ["all", "force"] => Ok(Vec::new()),
         [key] | [key, "force"] => Ok(vec![key.to_owned()]),
-        _ => Err(unrecognized(words, &["force"])),
+        _ => Err(unrecognized_after(1, words, &["force"])),
     }
 }
 
@@ -312,6 +323,8 @@ fn parse_status_view(word: &str) -> Option<StatusView> {
     match word {
         "detail" => Some(StatusView::Detail),
         "clients" => Some(StatusView::Clients),
+        "tasks" => Some(StatusView::Tasks),
+        "locks" => Some(StatusView::Locks),
         _ => None,
     }
 }
@@ -319,9 +332,12 @@ fn parse_status_view(word: &str) -> Option<StatusView> {
 /// Builds gluster's "unrecognized word" error for the first argument that is not one of the `known`
 /// keywords. If all are known keywords, blames the last argument.
 fn unrecognized(words: &[String], known: &[&str]) -> Failure {
-    let wrong = words
-        .iter()
-        .position(|word| !known.contains(&word.as_str()));
+    unrecognized_after(0, words, known)
+}
+
+/// Like [`unrecognized`], if the first `accepted` arguments are names or were understood.
+fn unrecognized_after(accepted: usize, words: &[String], known: &[&str]) -> Failure {
+    let wrong = (accepted..words.len()).find(|at| !known.contains(&words[*at].as_str()));
     let at = wrong.unwrap_or(words.len().saturating_sub(1));
     let word = words.get(at).map_or("", String::as_str);
     Failure(format!(

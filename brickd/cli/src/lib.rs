@@ -22,6 +22,7 @@ mod grammar;
 mod heal;
 mod keywords;
 mod local_commands;
+mod locks;
 mod migrate;
 mod peer;
 mod profile;
@@ -36,6 +37,7 @@ mod security;
 mod session;
 mod set_headings;
 mod states;
+mod status;
 mod top;
 mod volume;
 mod volume_options;
@@ -319,6 +321,7 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Client(command) => security::client(command, &session).await,
         Command::Csi(args) => mortar_csi::run(args).await.map(|exited| match exited {}),
         Command::Enroll(args) => enrollment::enroll(&args, global).await,
+        Command::Status => status::run(&session).await,
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {
             directory,

@@ -255,7 +255,7 @@ fn text(reply: &RegistryStatusReply) -> String {
     text
 }
 
-fn leader(reply: &RegistryStatusReply) -> String {
+pub fn leader(reply: &RegistryStatusReply) -> String {
     match reply
         .members
         .iter()
@@ -270,7 +270,7 @@ fn leader(reply: &RegistryStatusReply) -> String {
 /// Formats the registry status as `{local, leader, term, applied, last_log, snapshot, generation,
 /// state, members: [{id, host, voter, matched, lag, reachable}]}`. `leader` is null if there is no
 /// leader.
-fn to_json(reply: &RegistryStatusReply) -> Value {
+pub fn to_json(reply: &RegistryStatusReply) -> Value {
     let members = reply.members.iter().map(|member| {
         json!({
             "id": PeerId(member.id).to_string(),

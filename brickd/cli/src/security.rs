@@ -161,22 +161,7 @@ fn list(security: &Security, view: &View) -> Result<Report, Failure> {
 
 /// Returns the rights of `client` by volume or directory, and as they are typed.
 pub fn describe_rights(client: &Client, view: &View) -> (BTreeMap<String, &'static str>, String) {
-    let scope = |volume: &String| {
-        let Some(id) = client.projects.get(volume) else {
-            return volume.clone();
-        };
-        let quota = view
-            .volumes
-            .get(volume)
-            .and_then(|it| it.quotas.as_ref()?.projects.get(id));
-        format!("{volume}{}", quota.map_or("/?", |it| &it.path))
-    };
-    let rights = BTreeMap::from_iter(
-        client
-            .rights
-            .keys()
-            .map(|it| (scope(it), client.right_on(it).name())),
-    );
+    let rights = client.rights_by_scope(view);
     let words = Vec::from_iter(
         rights
             .iter()

@@ -62,6 +62,7 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
         VolumeCommand::Heal { name, words } => heal::run(name, &words, session).await,
         VolumeCommand::Profile { name, words } => profile::run(&name, &words, session).await,
         VolumeCommand::Quota { name, words } => super::quota::run(&name, &words, session).await,
+        VolumeCommand::Evict { name, mount } => super::locks::evict(&name, &mount, session).await,
         VolumeCommand::Check { name } => check::run(name, session).await,
     }
 }

@@ -6,7 +6,7 @@ use brickd_pool::admin::health::role_name;
 use mortar_common::{BrickId, Incarnation, SessionId};
 use mortar_proto::control::{BrickState, VolumeStatusReply};
 use mortar_proto::registry::Volume;
-use mortar_proto::wire;
+
 use serde_json::{Value, json};
 
 use crate::format::{brick_name, format_bytes, operations_json, status_word};
@@ -21,7 +21,7 @@ use crate::{Failure, Report, keywords};
 
 mod health;
 
-pub use health::check;
+pub use health::{check, examine};
 
 /// Width of the first column. Longer names wrap over several lines.
 const NAME_WIDTH: usize = 43;
@@ -32,11 +32,36 @@ const CLIENT_DASHES: &str = "----------------------------------------------";
 /// Runs `mortar volume status [VOLUME|all] [detail|clients]`, which reports the state of each
 /// brick.
 pub async fn run(words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
-    let (name, view) = keywords::status(words)?;
-    let (replies, note) = query_status(name, session).await?;
+    let (name, brick, view) = keywords::status(words)?;
+    let (mut replies, note) = query_status(name, session).await?;
+    if let Some(brick) = brick {
+        replies.iter_mut().for_each(|it| {
+            it.bricks
+                .retain(|it| it.path == brick.path && it.host.eq_ignore_ascii_case(&brick.host))
+        });
+        replies.retain(|it| !it.bricks.is_empty());
+        if replies.is_empty() {
+            return Err(Failure(format!(
+                "volume status: failed: there is no brick {brick}: see 'mortar volume info'"
+            )));
+        }
+    }
     let mut text: String = match view {
         _ if replies.is_empty() => "No volumes present\n".to_owned(),
         StatusView::Table => replies.iter().map(table).collect(),
+        StatusView::Locks => {
+            return crate::locks::list(
+                replies.iter().filter_map(started).map(|it| &it.name),
+                session,
+            )
+            .await;
+        }
+        StatusView::Tasks => replies
+            .iter()
+            .map(|it| {
+                started(it).map_or_else(|| not_started(it), |volume| tasks_section(volume, it))
+            })
+            .collect(),
         StatusView::Detail => replies.iter().map(detail).collect(),
         StatusView::Clients => replies.iter().map(clients).collect(),
     };
@@ -79,12 +104,15 @@ fn table(reply: &VolumeStatusReply) -> String {
         let name = brick_name(&brick.host, &brick.path);
         dialect.add_note(&mut text, &format!("{space}Note: {name}: {}", brick.detail));
     }
-    let _ = write!(
-        text,
-        " \nTask Status of Volume {name}\n{DASHES}\n{}\n \n",
+    text + " \n" + &tasks_section(volume, reply)
+}
+
+fn tasks_section(volume: &Volume, reply: &VolumeStatusReply) -> String {
+    format!(
+        "Task Status of Volume {}\n{DASHES}\n{}\n \n",
+        volume.name,
         tasks_text(volume, reply)
-    );
-    text
+    )
 }
 
 fn tasks_text(volume: &Volume, reply: &VolumeStatusReply) -> String {
@@ -216,7 +244,7 @@ fn clients(reply: &VolumeStatusReply) -> String {
                 format!("{}:{}", client.host, client.pid),
                 client.bytes_read,
                 client.bytes_written,
-                wire::NEWEST
+                client.level
             );
         }
     }

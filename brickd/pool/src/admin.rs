@@ -19,7 +19,7 @@ mod heal;
 pub mod health;
 mod lost_set;
 mod move_targets;
-pub(crate) mod overview;
+pub mod overview;
 pub(crate) mod peer_rpc;
 pub(crate) mod peers;
 mod provisioning;
@@ -30,6 +30,7 @@ mod replica_count;
 mod restart;
 mod serve;
 mod service;
+mod sessions;
 mod shrink;
 mod state_reason;
 mod status;
@@ -37,8 +38,7 @@ mod volume_options;
 mod volumes;
 
 use std::collections::BTreeSet;
-use std::future::Future;
-use std::pin::Pin;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +54,7 @@ use tonic::transport::Channel;
 use crate::registry::LocalBricks;
 
 pub use bricks::BrickSpec;
+pub use futures::future::BoxFuture;
 pub use peer_rpc::DirectPeers;
 pub use serve::{ServeError, serve_socket};
 
@@ -77,9 +78,6 @@ const START_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent calls to this host's bricks, so that a hung disk cannot exhaust the
 /// thread pool.
 const LOCAL_CALLS_MAX: usize = 16;
-
-/// A boxed future, which keeps the traits below usable as trait objects.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The error of a failed admin command: a message for the administrator. Nothing was changed,
 /// unless the message says otherwise.

@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod admin_adapters;
 pub mod auth;
+pub mod history;
 pub mod registry;
 pub mod security;
 mod volume_tree;

@@ -8,6 +8,7 @@ mod secure;
 
 use std::sync::Arc;
 
+use mortar_common::events::{self, Kind};
 use mortar_net::{Key, KeyError, Secret, Token, authority};
 use mortar_proto::control::security_server::Security as Service;
 use mortar_proto::control::{
@@ -70,6 +71,7 @@ impl SecurityService {
     }
 
     async fn commit(&self, what: What) -> Result<(), Refusal> {
+        let described = describe(&what);
         let what = Some(command::What::ChangeSecurity(ChangeSecurity {
             what: Some(what),
         }));
@@ -81,7 +83,7 @@ impl SecurityService {
         outcome
             .refusal
             .is_empty()
-            .then_some(())
+            .then(|| events::record(Kind::Command, &described))
             .ok_or(Refusal(outcome.refusal))
     }
 
@@ -321,6 +323,26 @@ impl Service for SecurityService {
             })),
             _ => Err(Status::permission_denied(UNKNOWN_KEY)),
         }
+    }
+}
+
+/// Describes a change for the status page.
+fn describe(what: &What) -> String {
+    match what {
+        What::Begin(_) => "pool secure: TLS is optional".to_owned(),
+        What::Require(_) => "pool secure: TLS is required".to_owned(),
+        What::Rotate(_) => "pool rotate-ca".to_owned(),
+        What::WebToken(_) => "pool web-token".to_owned(),
+        What::AddClient(it) => format!(
+            "client add {}",
+            it.client.as_ref().map_or("", |it| &it.name)
+        ),
+        What::SetRights(it) => format!("client set {}", it.name),
+        What::RemoveClient(name) => format!("client remove {name}"),
+        What::Revoke(_) => "repeat missed revocations".to_owned(),
+        What::IssueToken(_) => "client token create".to_owned(),
+        What::RevokeToken(name) => format!("client token revoke {name}"),
+        What::Enroll(it) => format!("enroll {}", it.name),
     }
 }
 

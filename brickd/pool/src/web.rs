@@ -1,6 +1,7 @@
 //! The HTTP endpoints of brickd, served on the same port as everything else: Prometheus metrics and
 //! a live status page of the pool.
 
+mod history;
 mod latencies;
 mod metrics;
 mod pool;
@@ -64,6 +65,11 @@ pub fn page_router(admin: AdminService) -> Router {
     Router::new()
         .route("/", file(html, include_str!("web/page.html")))
         .route("/page.js", file(script, include_str!("web/page.js")))
+        .route(
+            "/elements.js",
+            file(script, include_str!("web/elements.js")),
+        )
+        .route("/history.js", file(script, include_str!("web/history.js")))
         .route("/page.css", file(style, include_str!("web/page.css")))
         .route("/pool.json", get(serve_pool_json))
         .layer(axum::middleware::map_response(add_security_headers))
@@ -107,7 +113,17 @@ async fn serve_pool_json(State(cache): State<OverviewCache>) -> Response {
     let text = match known.filter(|(cached_at, _)| cached_at.elapsed() < OVERVIEW_TTL) {
         Some((_, text)) => text.clone(),
         None => {
-            let text = pool::to_json(&cache.admin.pool_overview().await).to_string();
+            let admin = &cache.admin;
+            let (overview, histories, (view, registry)) = tokio::join!(
+                admin.pool_overview(),
+                admin.histories(),
+                admin.registry_state()
+            );
+            let mut json = pool::to_json(&overview);
+            json["history"] = history::to_json(&histories);
+            json["registry"] = pool::registry(&registry);
+            json["tls"] = pool::tls(&view);
+            let text = json.to_string();
             *last = Some((mortar_sys::now(), text.clone()));
             text
         }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use mortar_common::BrickId;
+use mortar_common::events::{self, Kind};
 use mortar_proto::data::EpochRef;
 use mortar_proto::registry::Epoch;
 
@@ -29,21 +31,48 @@ impl Replica {
             self.keep_orphans_if_forced(&epoch)?;
             let mut newest = self.stored_epoch.lock();
             if epoch.number < *newest {
-                return Ok(false);
+                return Ok(None);
             }
             *newest = epoch.number;
             let mut state = self.store.stored_state();
+            let previous = state.epoch.clone().unwrap_or_default();
             state.history = history.clone();
             state.lost_epochs = self.lock_core().lost_epochs().to_vec();
             state.alone = standalone.then_some(reference);
             state.set_epoch(epoch.clone(), self.setting().me, self.setting().incarnation);
             state.last_number = state.last_number.max(self.lock_core().last_number());
-            self.store.store_state(&state).map(|()| true)
+            self.store.store_state(&state).map(|()| Some(previous))
         });
         match stored {
-            Ok(false) => {}
-            Ok(true) => self.event(|core, now| core.on_epoch_stored(reference, now)),
+            Ok(None) => {}
+            Ok(Some(previous)) => {
+                self.event(|core, now| core.on_epoch_stored(reference, now));
+                self.record_events(&previous, &epoch);
+            }
             Err(error) => self.disk_failed(&error),
+        }
+    }
+
+    /// Records how the replica set has changed, if this replica is the primary of `new`.
+    fn record_events(&self, old: &Epoch, new: &Epoch) {
+        if new.primary != self.setting.me.0 || old.primary == 0 {
+            return;
+        }
+        let record = |kind, brick, what| {
+            let (volume, brick) = (
+                &self.setting.volume_name,
+                self.ports.name_of(BrickId(brick)),
+            );
+            events::record(kind, &format!("{volume}: {brick} {what}"));
+        };
+        for left in old.in_sync.iter().filter(|it| !new.lists(it.brick)) {
+            record(Kind::Eviction, left.brick, "is no longer in sync");
+        }
+        for joined in new.in_sync.iter().filter(|it| !old.lists(it.brick)) {
+            record(Kind::Heal, joined.brick, "is in sync");
+        }
+        if new.primary != old.primary {
+            record(Kind::Failover, new.primary, "has become primary");
         }
     }
 

@@ -128,6 +128,7 @@ pub struct Replica {
     /// The newest epoch submitted to disk. The lock serializes stores, so the stored epoch never
     /// regresses.
     stored_epoch: Mutex<u64>,
+    started: std::time::Instant,
     /// The highest change number that `.mortar/volume` records as durable on this replica.
     recorded_sync: AtomicU64,
     space: SpaceTracker,
@@ -188,6 +189,7 @@ impl Replica {
             merge_read_epoch: AtomicU64::new(0),
             change_clock: Mutex::default(),
             last_query_replies: Mutex::default(),
+            started: mortar_sys::now(),
             stored_epoch: Mutex::new(stored.epoch.as_ref().map_or(0, |epoch| epoch.number)),
             recorded_sync: AtomicU64::new(stored.synced),
             space: SpaceTracker::default(),

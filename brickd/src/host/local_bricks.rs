@@ -8,7 +8,8 @@ use mortar_common::placement::SetIndex;
 use mortar_common::{BrickId, VolumeId};
 use mortar_proto::control::{
     BrickState, CheckAsk, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest,
-    RootNames, RootNamesRequest, VolumeHealReply, VolumeHealRequest,
+    RootNames, RootNamesRequest, SessionsReply, SessionsRequest, VolumeHealReply,
+    VolumeHealRequest,
 };
 use mortar_proto::data::{self, Op, Role};
 
@@ -29,6 +30,10 @@ impl LocalBricks for BrickHost {
 
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply {
         report::heal(self, request)
+    }
+
+    fn sessions(&self, request: &SessionsRequest) -> SessionsReply {
+        super::sessions::serve(self, request)
     }
 
     fn root_names(&self, request: &RootNamesRequest, ends: Option<(IpAddr, IpAddr)>) -> RootNames {

@@ -24,7 +24,7 @@ use super::{BrickHost, reserve_from_options};
 /// Maximum time to wait for the local registry view to catch up with the requesting host's.
 const VIEW_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a heal report may ask other replica sets for paths. Its caller waits 2.5 s in all.
-const PATHS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const PATHS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn states(host: &BrickHost, volume: &str) -> Vec<BrickState> {
     let view = host.registry.view();
@@ -154,6 +154,7 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     state.set_role(shown);
     state.detail = detail;
     state.clients = replica.clients();
+    state.uptime_secs = replica.uptime().as_secs();
     (state.bytes_read, state.bytes_written) = replica.traffic();
     state.operations = replica.operation_times();
 }
@@ -287,6 +288,11 @@ pub(super) fn heal(host: &BrickHost, request: &VolumeHealRequest) -> VolumeHealR
 /// Gives the conflicts and damaged files in `report` their paths in a mount, where the administrator
 /// repairs them. An entry keeps its brick path if the other is not found.
 fn use_volume_paths(paths: &mut VolumePaths<'_>, set: SetIndex, report: &mut BrickHeal) {
+    for entry in report.entries.iter_mut().filter(|it| {
+        it.why.is_empty() && it.path.split('/').nth(1) == Some(mortar_common::name::POINTERS_DIR)
+    }) {
+        entry.why = "internal: directory entries that refer to other replica sets".to_owned();
+    }
     for entry in report
         .entries
         .iter_mut()
@@ -346,7 +352,7 @@ fn authoritative_bricks(host: &BrickHost, volume: &Volume, brick: u64) -> Vec<u6
     }
 }
 
-fn local_replicas(host: &BrickHost, volume: &Volume) -> Vec<Arc<Replica>> {
+pub(super) fn local_replicas(host: &BrickHost, volume: &Volume) -> Vec<Arc<Replica>> {
     volume
         .bricks
         .iter()

@@ -5,7 +5,6 @@ use mortar_proto::control::{
     BrickHeal, BrickState, HealAction, PeerState, Relocations, VolumeHealReply, VolumeStatusReply,
 };
 use mortar_proto::registry::{View, Volume, VolumeStatus};
-use mortar_proto::wire;
 
 use super::xml::Element;
 use crate::format::{brick_name, status_word, type_word};
@@ -126,7 +125,7 @@ fn info_of(view: &View, volume: &Volume) -> Element {
 pub fn volume_status(view: &View, replies: &[VolumeStatusReply], shown: StatusView) -> Element {
     let volumes = replies.iter().filter_map(|reply| {
         let volume = started(reply)?;
-        let bricks = reply.bricks.iter();
+        let bricks = reply.bricks.iter().filter(|_| shown != StatusView::Tasks);
         let mut nodes = Vec::from_iter(bricks.map(|brick| brick_node(view, brick, shown)));
         if shown == StatusView::Table {
             nodes.extend(
@@ -184,7 +183,7 @@ fn brick_node(view: &View, brick: &BrickState, shown: StatusView) -> Element {
     );
     let node = node((&brick.host, &brick.path), uuid, Some(brick.port), pid);
     match shown {
-        StatusView::Table => node,
+        StatusView::Table | StatusView::Tasks | StatusView::Locks => node,
         StatusView::Detail => node
             .field("sizeTotal", brick.bytes_total)
             .field("sizeFree", brick.bytes_free)
@@ -201,7 +200,7 @@ fn brick_node(view: &View, brick: &BrickState, shown: StatusView) -> Element {
                     .field("hostname", format!("{}:{}", client.host, client.pid))
                     .field("bytesRead", client.bytes_read)
                     .field("bytesWrite", client.bytes_written)
-                    .field("opVersion", wire::NEWEST)
+                    .field("opVersion", client.level)
             });
             let status = Element::new("clientsStatus").field("clientCount", brick.clients.len());
             node.child(status.children(clients))

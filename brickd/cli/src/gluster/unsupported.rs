@@ -45,8 +45,8 @@ const COMMANDS: [UnsupportedCommand; 14] = [
     ),
     volume(
         "clear-locks",
-        "a lock is released when its process exits or its client disconnects; 'mortar volume \
-         status NAME clients' lists the clients",
+        "'mortar volume status NAME locks' lists the locks, and 'mortar volume evict NAME HOST:PID' \
+         frees those of one mount",
     ),
     volume(
         "statedump",

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use mortar_proto::control::admin_server::{Admin, AdminServer};
 use mortar_proto::control::{
     BrickName, DoctorReply, Done, Empty, PeerDetachRequest, PeerName, PeerStatusReply,
-    PoolAdminAllowRequest, RegistryRecoverRequest, RegistryStatusReply, VolumeAddBrickRequest,
-    VolumeCheckReply, VolumeCreateRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
-    VolumeRebalanceRequest, VolumeRemoveBrickRequest, VolumeReplaceBrickRequest,
-    VolumeResetBrickRequest, VolumeResetRequest, VolumeSetRequest, VolumeStartRequest,
-    VolumeStatusReply,
+    PoolAdminAllowRequest, RegistryRecoverRequest, RegistryStatusReply, SessionsReply,
+    SessionsRequest, VolumeAddBrickRequest, VolumeCheckReply, VolumeCreateRequest, VolumeHealReply,
+    VolumeHealRequest, VolumeName, VolumeRebalanceRequest, VolumeRemoveBrickRequest,
+    VolumeReplaceBrickRequest, VolumeResetBrickRequest, VolumeResetRequest, VolumeSetRequest,
+    VolumeStartRequest, VolumeStatusReply,
 };
 use mortar_proto::registry::View;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -48,12 +48,12 @@ pub struct RunOutput {
 }
 
 impl RunOutput {
-    /// Asserts that the command succeeded, with standard error empty or ending in a confirmation
+    /// Asserts that the command succeeded, with only warnings on standard error or a confirmation
     /// prompt, and returns its standard output.
     pub fn ok(self) -> String {
         assert_eq!(self.code, Some(0), "{self:?}");
         assert!(
-            self.err.is_empty() || self.err.ends_with("(y/n) "),
+            self.err.lines().all(|it| it.starts_with("Warning: ")) || self.err.ends_with("(y/n) "),
             "{self:?}"
         );
         self.out
@@ -333,6 +333,10 @@ impl Admin for MockAdmin {
     async fn registry_restore(&self, _: Request<View>) -> RpcResult<Done> {
         self.record_change("restore".to_owned(), "")
     }
+    async fn volume_sessions(&self, _: Request<SessionsRequest>) -> RpcResult<SessionsReply> {
+        Ok(Response::new(SessionsReply::default()))
+    }
+
     async fn doctor(&self, _: Request<Empty>) -> RpcResult<DoctorReply> {
         Ok(Response::new(DoctorReply::default()))
     }

@@ -71,6 +71,16 @@ pub(super) struct Locks {
     waits: HashMap<LockOwner, Vec<(Gfid, Lock)>>,
 }
 
+impl super::SessionTable {
+    /// Returns all file locks, by file.
+    pub fn all_locks(&self) -> impl Iterator<Item = (Gfid, Lock)> {
+        self.locks
+            .objects
+            .iter()
+            .flat_map(|(gfid, held)| held.iter().map(|it| (*gfid, *it)))
+    }
+}
+
 impl Locks {
     pub(super) fn apply(&mut self, gfid: Gfid, lock: &Lock, whole: LockScope) {
         let mut held = self.objects.remove(&gfid).unwrap_or_default();

@@ -8,6 +8,9 @@ use mortar_net::Fingerprint;
 
 use super::SessionTable;
 
+/// A session resumes after this time if its eviction is interrupted.
+const SUSPENSION_MS: u64 = 7_000;
+
 /// Who may use a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Owner {
@@ -36,6 +39,19 @@ impl SessionTable {
             Owner::Unknown | Owner::Revoked => None,
         });
         bound.collect()
+    }
+
+    /// Makes the requests of `session` wait, for a limited time.
+    pub fn suspend(&mut self, session: SessionId, now_ms: u64) {
+        if let Some(session) = self.sessions.get_mut(session) {
+            session.suspended_ms = Some(now_ms);
+        }
+    }
+
+    /// Returns for how long `session` has been suspended, if it still is.
+    pub fn suspended_for_ms(&self, session: SessionId, now_ms: u64) -> Option<u64> {
+        Some(now_ms.saturating_sub(self.sessions.get(session)?.suspended_ms?))
+            .filter(|it| *it < SUSPENSION_MS)
     }
 
     /// Makes every later claim of `session` fail.

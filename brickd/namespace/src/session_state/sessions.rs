@@ -36,6 +36,8 @@ pub(super) struct Session {
     pub(super) last_activity_ms: Option<u64>,
     pub(super) reply_cache: ReplyCache,
     pub(super) owner: Owner,
+    /// When this primary last suspended it for an eviction.
+    pub(super) suspended_ms: Option<u64>,
 }
 
 #[derive(Debug, Default)]

@@ -1,10 +1,13 @@
 //! An overview of the pool's current state: peers, volumes, pending heals and problems.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 use mortar_proto::control::{
-    BrickHeal, HealAction, PeerState, VolumeHealRequest, VolumeStatusReply,
+    BrickHeal, BrickState, ClientState, CopyRole, HealAction, PeerState, RegistryStatusReply,
+    VolumeHealRequest, VolumeStatusReply,
 };
-use mortar_proto::registry::VolumeStatus;
+use mortar_proto::registry::{View, Volume, VolumeStatus};
 
 use super::{AdminService, health};
 
@@ -55,6 +58,12 @@ impl AdminService {
         }
     }
 
+    /// Returns the registry's view, and its Raft status unless that takes long.
+    pub(crate) async fn registry_state(&self) -> (Arc<View>, RegistryStatusReply) {
+        let status = tokio::time::timeout(super::PEER_TIMEOUT, self.registry.status()).await;
+        (self.registry.view(), status.unwrap_or_default())
+    }
+
     async fn heal_counts(&self, status: &VolumeStatusReply) -> Vec<BrickHeal> {
         let volume = status.volume.as_ref();
         let Some(volume) = volume.filter(|it| it.status() == VolumeStatus::VolumeStarted) else {
@@ -76,5 +85,78 @@ impl VolumeOverview {
             None => health::volume_problems(&self.status, &self.heals),
             Some(_) => Vec::new(),
         }
+    }
+}
+
+/// Returns the (total, free) bytes of a volume, summed over its replica sets. Each set contributes
+/// the smallest total and the smallest free space among its bricks; bricks that report no size are
+/// skipped. Sets on the same disks count once. Free bytes exclude reserved space.
+pub fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
+    let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
+    let mut sum = (0, 0);
+    for set in volume.sets.iter().map(|set| set.index) {
+        let known = bricks.iter().filter(|it| it.bytes_total > 0);
+        let of_set: Vec<&BrickState> = known.filter(|it| volume.set_of(it.id) == set).collect();
+        let disks = of_set
+            .iter()
+            .map(|it| (it.host.as_str(), it.device.as_str()));
+        let disks: Vec<(&str, &str)> = disks.collect();
+        let sizes = of_set
+            .iter()
+            .map(|it| (it.bytes_total, health::bytes_usable(it)));
+        let least = sizes.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)));
+        if let Some((total, free)) = least
+            && !counted.contains(&disks)
+        {
+            sum = (sum.0 + total, sum.1 + free);
+            counted.push(disks);
+        }
+    }
+    sum
+}
+
+/// Returns one entry per mount of `volume`, with its byte counts summed over all replica sets. Each
+/// set's client list is taken from one brick, preferably the primary. Internal sessions between
+/// replica sets are left out.
+pub fn clients<'a>(
+    volume: &'a Volume,
+    bricks: &'a [BrickState],
+) -> impl Iterator<Item = ClientState> + 'a {
+    let mut mounts: Vec<ClientState> = Vec::new();
+    for set in volume.sets.iter().map(|set| set.index) {
+        let of_set = bricks.iter().filter(|it| volume.set_of(it.id) == set);
+        // Only the primary serves clients, so prefer its list.
+        let Some(most) =
+            { of_set }.max_by_key(|it| (it.role() == CopyRole::CopyPrimary, it.clients.len()))
+        else {
+            continue;
+        };
+        let sessions = most.clients.iter();
+        for client in sessions.filter(|it| it.mount_point != mortar_proto::INTER_SET_MOUNT_POINT) {
+            let is_same_mount = |known: &&mut ClientState| {
+                (&known.host, known.pid, &known.mount_point)
+                    == (&client.host, client.pid, &client.mount_point)
+            };
+            match mounts.iter_mut().find(is_same_mount) {
+                Some(known) => {
+                    known.bytes_read += client.bytes_read;
+                    known.bytes_written += client.bytes_written;
+                    if known.operations.is_empty() {
+                        known.operations.clone_from(&client.operations);
+                    }
+                }
+                None => mounts.push(client.clone()),
+            }
+        }
+    }
+    mounts.into_iter()
+}
+
+/// Returns `off`, `optional` or `required`.
+pub fn tls_state(view: &View) -> &'static str {
+    match &view.security {
+        None => "off",
+        Some(it) if it.required => "required",
+        Some(_) => "optional",
     }
 }

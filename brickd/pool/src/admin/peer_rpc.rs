@@ -6,8 +6,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use mortar_proto::control::pool_client::PoolClient;
 use mortar_proto::control::{
-    BrickState, CheckPage, CheckRequest, Empty, Examined, Identity, PrepareBrickReply,
-    PrepareBrickRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
+    BrickState, CheckPage, CheckRequest, Empty, Examined, History, Identity, PrepareBrickReply,
+    PrepareBrickRequest, SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest,
+    VolumeName,
 };
 use mortar_proto::registry::{Peer, View};
 use mortar_sys::Mutex;
@@ -179,6 +180,46 @@ impl AdminService {
         }
         let mut client = self.pool_client(peer)?;
         await_reply_with_timeout(timeout, peer, client.local_heal(request)).await
+    }
+
+    /// Runs one step of `request` on the primaries of `peer`.
+    pub(super) async fn sessions_on(
+        &self,
+        peer: &Peer,
+        request: SessionsRequest,
+    ) -> Result<SessionsReply, Refusal> {
+        // Finding the paths of locked files reads directories.
+        let timeout = if request.evict.is_empty() {
+            CHECK_PAGE_TIMEOUT
+        } else {
+            PEER_TIMEOUT
+        };
+        if self.is_local(peer) {
+            return self
+                .call_local_with_timeout(timeout, peer, move |local| local.sessions(&request))
+                .await;
+        }
+        await_reply_with_timeout(
+            timeout,
+            peer,
+            self.pool_client(peer)?.local_sessions(request),
+        )
+        .await
+    }
+
+    /// Returns the history of each peer that replies, with its host name.
+    pub(crate) async fn histories(&self) -> Vec<(String, History)> {
+        let view = self.registry.view();
+        let replies = view.peers.values().map(|peer| async move {
+            let history = match self.is_local(peer) {
+                true => crate::history::of_this_host(),
+                false => await_reply(peer, self.pool_client(peer).ok()?.local_history(Empty {}))
+                    .await
+                    .ok()?,
+            };
+            Some((peer.host.clone(), history))
+        });
+        join_all(replies).await.into_iter().flatten().collect()
     }
 
     /// Fetches one page of `volume check` data from a brick on `peer`.

@@ -1,13 +1,15 @@
 //! The gRPC interface of the admin service: one thin wrapper per RPC.
 
+use futures::TryFutureExt;
+use mortar_common::events::{self, Kind};
 use mortar_proto::control::admin_server::Admin;
 use mortar_proto::control::{
-    BrickName, DoctorReply, Done, Empty, PeerDetachRequest, PeerName, PeerStatusReply,
-    PoolAdminAllowRequest, RegistryRecoverRequest, RegistryStatusReply, VolumeAddBrickRequest,
-    VolumeCreateRequest, VolumeHealReply, VolumeHealRequest, VolumeName, VolumeQuotaReply,
-    VolumeQuotaRequest, VolumeRebalanceRequest, VolumeRemoveBrickRequest,
-    VolumeReplaceBrickRequest, VolumeResetBrickRequest, VolumeResetRequest, VolumeSetRequest,
-    VolumeStartRequest, VolumeStatusReply,
+    BrickName, DoctorReply, Done, Empty, HealAction, PeerDetachRequest, PeerName, PeerStatusReply,
+    PoolAdminAllowRequest, QuotaAction, RegistryRecoverRequest, RegistryStatusReply, SessionsReply,
+    SessionsRequest, VolumeAddBrickRequest, VolumeCreateRequest, VolumeHealReply,
+    VolumeHealRequest, VolumeName, VolumeQuotaReply, VolumeQuotaRequest, VolumeRebalanceRequest,
+    VolumeRemoveBrickRequest, VolumeReplaceBrickRequest, VolumeResetBrickRequest,
+    VolumeResetRequest, VolumeSetRequest, VolumeStartRequest, VolumeStatusReply,
 };
 use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
@@ -23,13 +25,18 @@ impl Admin for AdminService {
 
     async fn peer_probe(&self, request: Request<PeerName>) -> RpcResult<Done> {
         let PeerName { host, token } = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.probe(&host, &token).await })
-            .await
+        let what = format!("peer probe {host}");
+        self.run_command(
+            what,
+            |admin| async move { admin.probe(&host, &token).await },
+        )
+        .await
     }
 
     async fn peer_detach(&self, request: Request<PeerDetachRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.detach(request).await })
+        let what = format!("peer detach {}", request.host);
+        self.run_command(what, |admin| async move { admin.detach(request).await })
             .await
     }
 
@@ -39,44 +46,68 @@ impl Admin for AdminService {
 
     async fn pool_admin_allow(&self, request: Request<PoolAdminAllowRequest>) -> RpcResult<Done> {
         let hosts = request.into_inner().hosts;
-        self.run_to_completion(|admin| async move { admin.allow_administrators(hosts).await })
-            .await
+        let what = format!("pool admin-allow {}", hosts.join(" "));
+        self.run_command(what, |admin| async move {
+            admin.allow_administrators(hosts).await
+        })
+        .await
     }
 
     async fn volume_create(&self, request: Request<VolumeCreateRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.create_volume(request).await })
-            .await
+        let what = format!("volume create {}", request.volume);
+        self.run_command(
+            what,
+            |admin| async move { admin.create_volume(request).await },
+        )
+        .await
     }
 
     async fn volume_start(&self, request: Request<VolumeStartRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.start_volume(request).await })
-            .await
+        let what = format!("volume start {} {}", request.volume, request.trusted_brick);
+        self.run_command(
+            what,
+            |admin| async move { admin.start_volume(request).await },
+        )
+        .await
     }
 
     async fn volume_stop(&self, request: Request<VolumeName>) -> RpcResult<Done> {
         let name = request.into_inner().volume;
-        self.run_to_completion(|admin| async move { admin.stop_volume(&name).await })
+        let what = format!("volume stop {name}");
+        self.run_command(what, |admin| async move { admin.stop_volume(&name).await })
             .await
     }
 
     async fn volume_delete(&self, request: Request<VolumeName>) -> RpcResult<Done> {
         let name = request.into_inner().volume;
-        self.run_to_completion(|admin| async move { admin.delete_volume(&name).await })
-            .await
+        let what = format!("volume delete {name}");
+        self.run_command(
+            what,
+            |admin| async move { admin.delete_volume(&name).await },
+        )
+        .await
     }
 
     async fn volume_set(&self, request: Request<VolumeSetRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.set_options(request).await })
-            .await
+        let what = format!("volume set {} {:?}", request.volume, request.options);
+        self.run_command(
+            what,
+            |admin| async move { admin.set_options(request).await },
+        )
+        .await
     }
 
     async fn volume_reset(&self, request: Request<VolumeResetRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.reset_options(request).await })
-            .await
+        let what = format!("volume reset {} {}", request.volume, request.keys.join(" "));
+        self.run_command(
+            what,
+            |admin| async move { admin.reset_options(request).await },
+        )
+        .await
     }
 
     async fn volume_replace_brick(
@@ -84,8 +115,15 @@ impl Admin for AdminService {
         request: Request<VolumeReplaceBrickRequest>,
     ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.replace_brick(request).await })
-            .await
+        let what = format!(
+            "volume replace-brick {} {} {}",
+            request.volume, request.brick, request.with
+        );
+        self.run_command(
+            what,
+            |admin| async move { admin.replace_brick(request).await },
+        )
+        .await
     }
 
     async fn volume_reset_brick(
@@ -93,13 +131,27 @@ impl Admin for AdminService {
         request: Request<VolumeResetBrickRequest>,
     ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.reset_brick(request).await })
-            .await
+        let what = format!(
+            "volume reset-brick {} {} {}",
+            request.volume,
+            request.brick,
+            word(request.step().as_str_name())
+        );
+        self.run_command(
+            what,
+            |admin| async move { admin.reset_brick(request).await },
+        )
+        .await
     }
 
     async fn volume_add_brick(&self, request: Request<VolumeAddBrickRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.add_brick(request).await })
+        let what = format!(
+            "volume add-brick {} {}",
+            request.volume,
+            request.bricks.join(" ")
+        );
+        self.run_command(what, |admin| async move { admin.add_brick(request).await })
             .await
     }
 
@@ -108,13 +160,27 @@ impl Admin for AdminService {
         request: Request<VolumeRemoveBrickRequest>,
     ) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.remove_brick(request).await })
-            .await
+        let what = format!(
+            "volume remove-brick {} {} {}",
+            request.volume,
+            request.bricks.join(" "),
+            word(request.step().as_str_name())
+        );
+        self.run_command(
+            what,
+            |admin| async move { admin.remove_brick(request).await },
+        )
+        .await
     }
 
     async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.rebalance(request).await })
+        let what = format!(
+            "volume rebalance {}: {}",
+            request.volume,
+            word(request.status().as_str_name())
+        );
+        self.run_command(what, |admin| async move { admin.rebalance(request).await })
             .await
     }
 
@@ -123,9 +189,22 @@ impl Admin for AdminService {
         request: Request<VolumeQuotaRequest>,
     ) -> RpcResult<VolumeQuotaReply> {
         let (request, (send, quota)) = (request.into_inner(), tokio::sync::oneshot::channel());
+        let is_query = matches!(
+            request.action(),
+            QuotaAction::QuotaRefreshPaths | QuotaAction::QuotaGet
+        );
+        let what = format!(
+            "volume quota {} {} {}",
+            request.volume,
+            word(request.action().as_str_name()),
+            request.path
+        );
         let done = self.run_to_completion(|admin| async move {
             // The caller may have disconnected.
             let _ = send.send(admin.quota(request).await?);
+            if !is_query {
+                events::record(Kind::Command, what.trim_end());
+            }
             Ok(String::new())
         });
         let done = Some(done.await?.into_inner());
@@ -148,7 +227,25 @@ impl Admin for AdminService {
     }
 
     async fn volume_heal(&self, request: Request<VolumeHealRequest>) -> RpcResult<VolumeHealReply> {
-        Ok(Response::new(self.heal_volume(request.into_inner()).await))
+        let request = request.into_inner();
+        let is_query = matches!(
+            request.action(),
+            HealAction::HealInfo
+                | HealAction::HealInfoSummary
+                | HealAction::HealInfoSplitBrain
+                | HealAction::HealCount
+        );
+        let what = format!(
+            "volume heal {} {} {}",
+            request.volume,
+            word(request.action().as_str_name()),
+            request.argument
+        );
+        let reply = self.heal_volume(request).await;
+        if !is_query && reply.done.as_ref().is_some_and(|it| !it.failed) {
+            events::record(Kind::Command, what.trim_end());
+        }
+        Ok(Response::new(reply))
     }
 
     async fn volume_check(
@@ -160,18 +257,50 @@ impl Admin for AdminService {
         ))
     }
 
+    async fn volume_sessions(&self, request: Request<SessionsRequest>) -> RpcResult<SessionsReply> {
+        let request = request.into_inner();
+        let (reply, done) = match self.volume(&request.volume) {
+            Ok(volume) if request.evict.is_empty() => {
+                let (reply, missing) = self.on_all_primaries(&volume, request).await;
+                (
+                    reply,
+                    Done {
+                        failed: false,
+                        message: missing.unwrap_or_default(),
+                    },
+                )
+            }
+            Ok(_) | Err(_) => {
+                let what = format!("volume evict {}", request.volume);
+                let done =
+                    self.run_command(what, |admin| async move { admin.evict(request).await });
+                (SessionsReply::default(), done.await?.into_inner())
+            }
+        };
+        Ok(Response::new(SessionsReply {
+            done: Some(done),
+            ..reply
+        }))
+    }
+
     async fn brick_stop(&self, request: Request<BrickName>) -> RpcResult<Done> {
         let brick = request.into_inner().brick;
         let down = BrickStatus::BrickDown;
-        self.run_to_completion(|admin| async move { admin.start_or_stop_brick(&brick, down).await })
-            .await
+        let what = format!("brick stop {brick}");
+        self.run_command(what, |admin| async move {
+            admin.start_or_stop_brick(&brick, down).await
+        })
+        .await
     }
 
     async fn brick_start(&self, request: Request<BrickName>) -> RpcResult<Done> {
         let brick = request.into_inner().brick;
         let up = BrickStatus::BrickUp;
-        self.run_to_completion(|admin| async move { admin.start_or_stop_brick(&brick, up).await })
-            .await
+        let what = format!("brick start {brick}");
+        self.run_command(what, |admin| async move {
+            admin.start_or_stop_brick(&brick, up).await
+        })
+        .await
     }
 
     async fn registry_status(&self, _: Request<Empty>) -> RpcResult<RegistryStatusReply> {
@@ -185,7 +314,8 @@ impl Admin for AdminService {
 
     async fn registry_restore(&self, request: Request<View>) -> RpcResult<Done> {
         let view = request.into_inner();
-        self.run_to_completion(|admin| async move { admin.restore(view).await })
+        let what = "registry restore".to_owned();
+        self.run_command(what, |admin| async move { admin.restore(view).await })
             .await
     }
 
@@ -195,7 +325,8 @@ impl Admin for AdminService {
 
     async fn registry_recover(&self, request: Request<RegistryRecoverRequest>) -> RpcResult<Done> {
         let force = request.into_inner().force;
-        self.run_to_completion(|admin| async move { admin.recover(force).await })
+        let what = "registry recover".to_owned();
+        self.run_command(what, |admin| async move { admin.recover(force).await })
             .await
     }
 }
@@ -222,7 +353,7 @@ impl AdminService {
             true => "the pool has been restored from the backup file".to_owned(),
             false => format!(
                 "the pool has been restored from the backup file; add the other hosts again with \
-                 {}",
+                 {}. Also probe the hosts that have joined since the backup, and detach those that have left",
                 probes.join(", ")
             ),
         };
@@ -237,6 +368,21 @@ impl AdminService {
             ));
         }
         Ok(self.registry.recover().await? + &admitted(&self.registry.view()))
+    }
+
+    /// Like [`Self::run_to_completion`], and records the command `what` for the status page if it succeeds.
+    async fn run_command<F>(
+        &self,
+        what: String,
+        change: impl FnOnce(AdminService) -> F,
+    ) -> RpcResult<Done>
+    where
+        F: Future<Output = Result<String, Refusal>> + Send + 'static,
+    {
+        self.run_to_completion(|admin| {
+            change(admin).inspect_ok(move |_| events::record(Kind::Command, what.trim_end()))
+        })
+        .await
     }
 
     /// Runs a mutating admin command on a separate task and converts its result to a `Done` reply.
@@ -259,6 +405,13 @@ impl AdminService {
             ))),
         }
     }
+}
+
+/// Turns the name of a protobuf constant, such as `QUOTA_LIMIT_BYTES`, into `limit-bytes`.
+fn word(constant: &str) -> String {
+    Vec::from_iter(constant.split('_').skip(1))
+        .join("-")
+        .to_lowercase()
 }
 
 /// Names everybody whom a secured pool admits, as sentences to append to the outcome of a recovery.

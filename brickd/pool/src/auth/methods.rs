@@ -49,9 +49,11 @@ impl Requirement {
                 "Admin",
                 "VolumeStart" | "VolumeStop" | "VolumeSet" | "VolumeReset" | "VolumeQuota",
             ) => Requirement::VolumeAdmin,
-            ("Admin", "VolumeStatus" | "VolumeHeal" | "VolumeCheck" | "VolumeRebalance") => {
-                Requirement::VolumeAdmin
-            }
+            (
+                "Admin",
+                "VolumeStatus" | "VolumeHeal" | "VolumeCheck" | "VolumeRebalance"
+                | "VolumeSessions",
+            ) => Requirement::VolumeAdmin,
             ("Admin", _) | ("Security", "GetSettings") => Requirement::PoolAdmin,
             ("Security", "Report" | "GetPolicy") => Requirement::Peer,
             ("Security", _) => Requirement::AuthenticatedAdmin,

@@ -7,7 +7,7 @@ use mortar_common::VolumeId;
 use mortar_common::placement::SetIndex;
 use mortar_proto::control::{
     BrickState, CheckPage, CheckRequest, PrepareBrickReply, PrepareBrickRequest, RootNames,
-    RootNamesRequest, VolumeHealReply, VolumeHealRequest,
+    RootNamesRequest, SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest,
 };
 use mortar_proto::data::{self, Op};
 
@@ -36,6 +36,11 @@ pub trait LocalBricks: Send + Sync {
     /// Executes a `volume heal` request on this host: starts a heal, reports heal status or
     /// resolves a split-brain.
     fn heal(&self, request: &VolumeHealRequest) -> VolumeHealReply;
+    /// Lists the file locks of the primaries on this host, or runs one step of an eviction there.
+    fn sessions(&self, _request: &SessionsRequest) -> SessionsReply {
+        SessionsReply::default()
+    }
+
     /// Returns one page of the listing of a local brick's objects, for the consistency check
     /// `volume check`.
     fn check(&self, request: &CheckRequest) -> CheckPage;

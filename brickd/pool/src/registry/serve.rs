@@ -9,10 +9,11 @@ use mortar_common::ProjectId;
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::raft_server::{Raft, RaftServer};
 use mortar_proto::control::{
-    BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, HealAction, Identity, JoinReply,
-    JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
+    BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, HealAction, History, Identity,
+    JoinReply, JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
     RaftMessage, RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest,
-    VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
+    SessionsReply, SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName,
+    WatchViewRequest,
 };
 use mortar_proto::registry::{Command, Outcome, Right, View};
 use mortar_proto::wire;
@@ -298,6 +299,18 @@ impl Pool for RegistryService {
         let request = request.into_inner();
         self.with_bricks(move |bricks| bricks.prepare(&request))
             .await
+    }
+
+    async fn local_sessions(
+        &self,
+        request: Request<SessionsRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
+        self.with_bricks(move |bricks| bricks.sessions(request.get_ref()))
+            .await
+    }
+
+    async fn local_history(&self, _: Request<Empty>) -> Result<Response<History>, Status> {
+        Ok(Response::new(crate::history::of_this_host()))
     }
 
     async fn local_heal(

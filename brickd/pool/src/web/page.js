@@ -3,13 +3,15 @@
 // Users choose the names of volumes, hosts and directories. All text enters the page through `make`, as text nodes,
 // so a name cannot inject markup. A null in the reply means unknown and is shown as a dash.
 
+import {
+  NOT_KNOWN, applyFilter, bytes, clock, count, digits, longList, make, meter, micros, name, note, pace, room, state, table, update,
+} from "./elements.js";
+import { chartsPart, eventsPart } from "./history.js";
+
 const ASK_EVERY_MS = 2_000;
 const ANSWER_WITHIN_MS = 10_000;
 const RATES_OF_MS = 10_000; // window over which rates are averaged
-const CLIENTS_MAX = 20; // clients shown per volume
-const QUOTAS_MAX = 20; // quota limits shown per volume
 
-const NOT_KNOWN = "–";
 const WELL = "well";
 const BUSY = "busy";
 const WRONG = "wrong";
@@ -82,19 +84,23 @@ function forgetOldSamples(now) {
 
 function showPool(pool) {
   const problems = pool.problems.length;
-  const says = problems === 0 ? "Healthy" : count(problems, "problem");
+  const full = pool.volumes.flatMap((volume) => volume.quotas).filter((quota) => quota.used >= quota.limit).length;
+  const says = (problems === 0 ? "Healthy" : count(problems, "problem")) + (full ? `; ${count(full, "quota")} at the limit` : "");
   document.title = `${says} – ${pool.host}`;
   update("header", "header", { role: "status", class: problems === 0 ? WELL : WRONG }, [
     make("h1", {}, says, " ", note("pool status from ", name(pool.host))),
     problems > 0 && make("ul", {}, pool.problems.map((problem) => make("li", {}, problem))),
   ]);
   update("main", "main", {}, [
-    peersPart(pool),
+    make("div", { class: "pool" }, peersPart(pool), tlsPart(pool.tls)),
+    chartsPart(pool.history),
     pool.volumes.length === 0 ? noVolume() : pool.volumes.map((volume) => volumePart(volume, pool.time_ms)),
+    eventsPart(pool.history, pool.time_ms),
     make("footer", {}, `Mortar ${pool.release} at ${clock(pool.time_ms)}. `,
       `Rates and means cover the last ${RATES_OF_MS / 1000} seconds. `,
       "99 %: 99th percentile latency."),
   ]);
+  applyFilter();
   forgetOldSamples(pool.time_ms);
 }
 
@@ -113,9 +119,24 @@ function peersPart(pool) {
   const rows = pool.peers.map((peer) => {
     const is = peer.local ? "this host" : peer.connected ? "connected" : "not connected";
     const words = peer.state === "Peer in Cluster" ? is : `${is}, ${peer.state}`;
-    return [state(peer.connected ? WELL : WRONG, name(peer.host)), peer.port, words];
+    const member = pool.registry.members.find((it) => it.host === peer.host);
+    const role = member ? [member.role, member.lag > 0 && `, ${member.lag} behind`] : NOT_KNOWN;
+    return [state(peer.connected ? WELL : WRONG, name(peer.host)), peer.port, words, role];
   });
-  return make("section", { class: "peers" }, make("h2", {}, "Peers"), table(["Host", "Port", "State"], rows));
+  const voters = pool.registry.members.filter((it) => it.role !== "learner");
+  const reachable = voters.filter((it) => it.reachable).length;
+  const hasQuorum = 2 * reachable > voters.length && voters.some((it) => it.role === "leader");
+  return make("section", { class: "words" }, make("h2", {}, "Peers"),
+    voters.length > 0 && make("p", {}, state(hasQuorum ? WELL : WRONG,
+      `The registry has ${hasQuorum ? "a" : "no"} quorum: ${reachable} of ${count(voters.length, "voter")}, term ${pool.registry.term}.`)),
+    longList(["Host", "Port", "State", "Registry"], rows));
+}
+
+function tlsPart(tls) {
+  const rights = (client) => Object.entries(client.rights).map((it) => it.join("=")).join(" ");
+  return make("section", { class: "words" }, make("h2", {}, `TLS is ${tls.state}`),
+    tls.state !== "required" && make("p", {}, "Hosts need no key until ", make("code", {}, "mortar pool secure"), " succeeds."),
+    tls.clients.length > 0 && longList(["Client", "Rights"], tls.clients.map((it) => [name(it.name), name(rights(it))])));
 }
 
 function noVolume() {
@@ -133,8 +154,8 @@ function volumePart(volume, now) {
     isStarted ? room(volume) : make("p", {}, make("code", {}, `mortar volume start ${volume.name}`), " starts it."),
     make("div", { class: "parts" },
       make("div", {}, sets.map((set) => setPart(volume, set, sets.length > 1, now)), rebalancePart(volume),
-        isStarted && quotasPart(volume),
-        isStarted && clientsPart(volume, now)),
+        isStarted && clientsPart(volume, now),
+        isStarted && quotasPart(volume)),
       make("div", { class: "operations" },
         operationsPart("Client operations", [volume.name, "clients"], volume.clients, now),
         operationsPart("Brick operations", [volume.name, "bricks"], volume.bricks, now))));
@@ -149,7 +170,7 @@ function setPart(volume, set, isOneOfSeveral, now) {
   ]);
   return [
     make("h3", {}, isOneOfSeveral ? `Replica set ${set}` : "Replicas"),
-    table(["Brick", "Free", "Read", "Written"], rows),
+    longList(["Brick", "Free", "Read", "Written"], rows),
     healLine(bricks),
     conflictsLine(bricks, volume),
   ];
@@ -213,35 +234,31 @@ function movesLine({ set, moves }, runs) {
 }
 
 function clientsPart(volume, now) {
-  const busiest = volume.clients.toSorted((one, other) => allBytes(other) - allBytes(one)).slice(0, CLIENTS_MAX);
+  const busiest = volume.clients.toSorted((one, other) => allBytes(other) - allBytes(one));
   const rows = busiest.map((client) => [
     [name(`${client.host}:${client.mount_point}`), note(`pid ${client.pid}, release ${client.release}`)],
     ...traffic([volume.name, client.host, client.pid, client.mount_point], client, now),
   ]);
-  const others = volume.clients.length - busiest.length;
   return [
     make("h3", {}, "Clients"),
-    rows.length > 0 ? table(["Mount", "Read", "Written"], rows) : make("p", {}, "No host has mounted this volume."),
-    others > 0 && make("p", {}, `${count(others, "other")} with less traffic. `,
-      make("code", {}, `mortar volume status ${volume.name} clients`), " lists all."),
+    rows.length > 0 ? longList(["Mount", "Read", "Written"], rows) : make("p", {}, "No host has mounted this volume."),
   ];
 }
 
-function quotasPart({ name: volume, quotas = [] }) {
+function quotasPart({ quotas }) {
   if (quotas.length === 0) return null;
-  const fullest = quotas.toSorted((one, other) => other.used / other.limit - one.used / one.limit).slice(0, QUOTAS_MAX);
+  const fullest = quotas.toSorted((one, other) => other.used / other.limit - one.used / one.limit);
   const rows = fullest.map(({ path, state: progress, resource, used, limit, soft_limit }) => {
     const amount = (number) => (resource === "bytes" ? bytes(number) : count(number, "object"));
     return [
-      [state(used >= limit ? WRONG : used >= soft_limit ? BUSY : WELL, name(path)), progress !== "active" && note(progress)],
+      [state(used >= limit || progress === "missing" ? WRONG : used >= soft_limit ? BUSY : WELL, name(path)), progress !== "active" && note(progress)],
       [amount(used), meter({ bytes_total: limit, bytes_free: limit - used })],
       amount(limit),
     ];
   });
   return [
     make("h3", {}, "Quotas"),
-    table(["Directory", "Used", "Limit"], rows),
-    quotas.length > QUOTAS_MAX && make("p", {}, make("code", {}, `mortar volume quota ${volume} list`), " lists all."),
+    longList(["Directory", "Used", "Limit"], rows),
   ];
 }
 
@@ -298,109 +315,5 @@ function within(buckets, share) {
   return at < bounds.length ? `≤ ${micros(bounds[at])}` : `> ${micros(bounds.at(-1))}`;
 }
 
-// ---- Formatting ----
-
-function count(number, one, several = `${one}s`) {
-  return `${number.toLocaleString("en")} ${number === 1 ? one : several}`;
-}
-
-/// Formats a number with up to two decimals, aiming for three digits. The integer part is never shortened.
-function digits(number) {
-  const after = number === 0 || number >= 99.95 ? 0 : number >= 9.995 ? 1 : 2;
-  return number.toLocaleString("en", { minimumFractionDigits: after, maximumFractionDigits: after });
-}
-
-function bytes(number) {
-  if (number === null) return NOT_KNOWN;
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-  const at = units.findIndex((_, power) => number < 1000 * 1024 ** power);
-  const unit = at < 0 ? units.length - 1 : at;
-  return `${unit === 0 ? Math.round(number) : digits(number / 1024 ** unit)} ${units[unit]}`;
-}
-
-function micros(number) {
-  if (number < 1000) return `${Math.round(number)} µs`;
-  return number < 1_000_000 ? `${digits(number / 1000)} ms` : `${digits(number / 1_000_000)} s`;
-}
-
-function duration(seconds) {
-  if (seconds < 90) return count(Math.ceil(seconds), "second");
-  if (seconds < 90 * 60) return count(Math.round(seconds / 60), "minute");
-  return seconds < 36 * 3600 ? count(Math.round(seconds / 3600), "hour") : count(Math.round(seconds / 86_400), "day");
-}
-
-function pace(bytesPerSecond, secondsLeft) {
-  const words = [bytesPerSecond && `${bytes(bytesPerSecond)}/s`, secondsLeft && `${duration(secondsLeft)} left`];
-  return words.filter(Boolean);
-}
-
-function clock(ms) {
-  return new Date(ms).toLocaleTimeString();
-}
-
-// ---- Elements ----
-
-/// Characters that hide or reorder text.
-const CONTROLS = /[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;
-
-/// Creates a DOM element. Children may be elements, strings or nested arrays of both; null and false are skipped.
-function make(tag, attributes, ...children) {
-  const element = document.createElement(tag);
-  for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
-  for (const child of children.flat(Infinity)) {
-    if (child === null || child === false) continue;
-    element.append(child instanceof Node ? child : document.createTextNode(String(child).replace(CONTROLS, "�")));
-  }
-  return element;
-}
-
-const name = (text) => make("bdi", {}, text);
-const note = (...words) => make("small", {}, ...words);
-
-/// Renders `words` with the status icon for `how` (WELL, BUSY or WRONG). The text must convey the status too.
-const state = (how, ...words) => make("span", { class: `state ${how}` }, ...words);
-
-function room(volume) {
-  if (!volume.bytes_total) return null;
-  const words = `${bytes(volume.bytes_free)} of ${bytes(volume.bytes_total)} free`;
-  return make("p", { class: "room" }, meter(volume), " ", words);
-}
-
-function meter({ bytes_total, bytes_free }) {
-  const used = (bytes_total - bytes_free) / bytes_total;
-  return make("meter", { value: used.toFixed(3), high: 0.9, optimum: 0, "aria-label": "used" });
-}
-
-/// Builds a table in which the first cell of each row is a row header. The ARIA roles are explicit because some
-/// browsers drop the implicit ones in the narrow layout (`display: flex`).
-function table(headings, rows) {
-  const row = (...cells) => make("tr", { role: "row" }, ...cells);
-  const head = headings.map((words) => make("th", { role: "columnheader", scope: "col" }, words));
-  const heading = (cell) => make("th", { role: "rowheader", scope: "row" }, cell);
-  const figure = (cell) => make("td", { role: "cell" }, cell);
-  const body = rows.map(([first, ...rest]) => row(heading(first), rest.map(figure)));
-  return make("table", { role: "table" },
-    make("thead", { role: "rowgroup" }, row(head)), make("tbody", { role: "rowgroup" }, body));
-}
-
-/// Patches the element at `selector` in place, changing only the nodes that differ. This preserves text selections
-/// and keeps screen readers from repeating themselves.
-function update(selector, tag, attributes, children) {
-  become(document.querySelector(selector), make(tag, attributes, children));
-}
-
-function become(old, wanted) {
-  for (const { name: key } of [...old.attributes]) if (!wanted.hasAttribute(key)) old.removeAttribute(key);
-  for (const { name: key, value } of wanted.attributes) old.setAttribute(key, value);
-  const children = [...wanted.childNodes];
-  while (old.childNodes.length > children.length) old.lastChild.remove();
-  children.forEach((child, at) => {
-    const there = old.childNodes[at];
-    if (!there) old.append(child);
-    else if (there.nodeName !== child.nodeName) there.replaceWith(child);
-    else if (child instanceof Element) become(there, child);
-    else if (there.data !== child.data) there.data = child.data;
-  });
-}
-
+document.querySelector("#filter").addEventListener("input", applyFilter);
 askForEver();

@@ -3,14 +3,16 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use mortar_common::latency::BOUNDS_US;
-use mortar_proto::control::{BrickHeal, BrickState, ClientState, CopyRole, PeerState, Relocations};
+use mortar_proto::control::{
+    BrickHeal, BrickState, ClientState, PeerState, RegistryStatusReply, Relocations,
+};
 use mortar_proto::data::OperationTimes;
 use mortar_proto::quota::{QuotaReport, Resource};
-use mortar_proto::registry::{RebalanceStatus, Volume, VolumeStatus};
+use mortar_proto::registry::{RebalanceStatus, View, Volume, VolumeStatus};
 use serde_json::{Value, json};
 
 use crate::admin::health::{bytes_usable, role_name};
-use crate::admin::overview::{PoolOverview, VolumeOverview};
+use crate::admin::overview::{PoolOverview, VolumeOverview, capacity, clients, tls_state};
 
 /// Serializes the pool overview as the body of `/pool.json`: `{host, release, time_ms, bounds_us,
 /// problems, peers, volumes}`.
@@ -25,6 +27,29 @@ pub fn to_json(overview: &PoolOverview) -> Value {
         "peers": overview.peers.iter().map(peer).collect::<Vec<Value>>(),
         "volumes": overview.volumes.iter().filter_map(volume).collect::<Vec<Value>>(),
     })
+}
+
+/// Returns `{term, generation, members: [{host, role, reachable, lag}]}`.
+pub fn registry(status: &RegistryStatusReply) -> Value {
+    let members = status.members.iter().map(|it| {
+        let role = match it.voter {
+            _ if it.id == status.leader => "leader",
+            true => "voter",
+            false => "learner",
+        };
+        json!({ "host": it.host, "role": role, "reachable": it.reachable, "lag": it.lag })
+    });
+    json!({ "term": status.term, "generation": status.generation, "members": Vec::from_iter(members) })
+}
+
+/// Returns `{state, clients: [{name, rights}]}`.
+pub fn tls(view: &View) -> Value {
+    let mut clients = Vec::from_iter(view.security.iter().flat_map(|it| it.clients.values()));
+    clients.sort_by_key(|it| &it.name);
+    let clients = clients
+        .iter()
+        .map(|it| json!({ "name": it.name, "rights": it.rights_by_scope(view) }));
+    json!({ "state": tls_state(view), "clients": Vec::from_iter(clients) })
 }
 
 fn limits(report: &QuotaReport) -> impl Iterator<Item = Value> {
@@ -84,31 +109,6 @@ fn volume(volume_overview: &VolumeOverview) -> Option<Value> {
     }))
 }
 
-/// Returns the (total, free) bytes of a volume, summed over its replica sets. Each set contributes
-/// the smallest total and the smallest free space among its bricks; bricks that report no size are
-/// skipped. Sets on the same disks count once. Free bytes exclude reserved space.
-fn capacity(volume: &Volume, bricks: &[BrickState]) -> (u64, u64) {
-    let mut counted: Vec<Vec<(&str, &str)>> = Vec::new();
-    let mut sum = (0, 0);
-    for set in volume.sets.iter().map(|set| set.index) {
-        let known = bricks.iter().filter(|it| it.bytes_total > 0);
-        let of_set: Vec<&BrickState> = known.filter(|it| volume.set_of(it.id) == set).collect();
-        let disks = of_set
-            .iter()
-            .map(|it| (it.host.as_str(), it.device.as_str()));
-        let disks: Vec<(&str, &str)> = disks.collect();
-        let sizes = of_set.iter().map(|it| (it.bytes_total, bytes_usable(it)));
-        let least = sizes.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)));
-        if let Some((total, free)) = least
-            && !counted.contains(&disks)
-        {
-            sum = (sum.0 + total, sum.1 + free);
-            counted.push(disks);
-        }
-    }
-    sum
-}
-
 fn brick(volume: &Volume, brick: &BrickState, heal: Option<&BrickHeal>) -> Value {
     json!({
         "host": brick.host,
@@ -143,43 +143,6 @@ fn rebalance_progress(relocations: &Relocations) -> Value {
         "detail": relocations.detail,
         "is_done": relocations.is_done,
     })
-}
-
-/// Returns one entry per mount of `volume`, with its byte counts summed over all replica sets. Each
-/// set's client list is taken from one brick, preferably the primary. Internal sessions between
-/// replica sets are left out.
-fn clients<'a>(
-    volume: &'a Volume,
-    bricks: &'a [BrickState],
-) -> impl Iterator<Item = ClientState> + 'a {
-    let mut mounts: Vec<ClientState> = Vec::new();
-    for set in volume.sets.iter().map(|set| set.index) {
-        let of_set = bricks.iter().filter(|it| volume.set_of(it.id) == set);
-        // Only the primary serves clients, so prefer its list.
-        let Some(most) =
-            { of_set }.max_by_key(|it| (it.role() == CopyRole::CopyPrimary, it.clients.len()))
-        else {
-            continue;
-        };
-        let sessions = most.clients.iter();
-        for client in sessions.filter(|it| it.mount_point != mortar_proto::INTER_SET_MOUNT_POINT) {
-            let is_same_mount = |known: &&mut ClientState| {
-                (&known.host, known.pid, &known.mount_point)
-                    == (&client.host, client.pid, &client.mount_point)
-            };
-            match mounts.iter_mut().find(is_same_mount) {
-                Some(known) => {
-                    known.bytes_read += client.bytes_read;
-                    known.bytes_written += client.bytes_written;
-                    if known.operations.is_empty() {
-                        known.operations.clone_from(&client.operations);
-                    }
-                }
-                None => mounts.push(client.clone()),
-            }
-        }
-    }
-    mounts.into_iter()
 }
 
 fn client(client: ClientState) -> Value {

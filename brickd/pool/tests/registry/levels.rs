@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use brickd_pool::registry::{ProbeOutcome, RegistryError};
 use mortar_proto::control::pool_server::{Pool, PoolServer};
 use mortar_proto::control::{
-    BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, Identity, JoinReply, JoinRequest,
-    LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest, RecallReply,
-    RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest, VolumeHealReply,
-    VolumeHealRequest, VolumeName, WatchViewRequest,
+    BarrierReply, CheckPage, CheckRequest, Done, Empty, Examined, History, Identity, JoinReply,
+    JoinRequest, LeaveRequest, LocalBricksReply, PrepareBrickReply, PrepareBrickRequest,
+    RecallReply, RecallRequest, RegistryStatusReply, RootNames, RootNamesRequest, SessionsReply,
+    SessionsRequest, VolumeHealReply, VolumeHealRequest, VolumeName, WatchViewRequest,
 };
 use mortar_proto::registry::{Command, Outcome, View};
 use mortar_proto::wire;
@@ -97,6 +97,14 @@ impl Pool for OldPeer {
     async fn examine(&self, _: Request<Empty>) -> RpcResult<Examined> {
         unavailable()
     }
+    async fn local_sessions(&self, _: Request<SessionsRequest>) -> RpcResult<SessionsReply> {
+        unavailable()
+    }
+
+    async fn local_history(&self, _: Request<Empty>) -> RpcResult<History> {
+        unavailable()
+    }
+
     async fn recall(&self, _: Request<RecallRequest>) -> RpcResult<RecallReply> {
         unavailable()
     }

@@ -159,12 +159,17 @@ impl Replica {
         OperationTimes::of(&self.usage.latencies)
     }
 
+    /// Returns the time since this replica started.
+    pub fn uptime(&self) -> std::time::Duration {
+        self.started.elapsed()
+    }
+
     /// Returns the bytes (read, written) for clients since this replica started.
     pub fn traffic(&self) -> (u64, u64) {
         self.usage.bytes()
     }
 
-    /// Returns the identity and I/O statistics of every open session, for `volume status V
+    /// Returns the identity and I/O statistics of every mount's session, for `volume status V
     /// clients`, and drops the statistics of ended sessions.
     pub fn clients(&self) -> Vec<ClientState> {
         let session_state = self.lock_session_state();
@@ -179,7 +184,9 @@ impl Replica {
                 ..ClientState::default()
             })
         });
-        let mut states: Vec<ClientState> = states.collect();
+        let mut states = Vec::from_iter(
+            states.filter(|it| it.mount_point != mortar_proto::INTER_SET_MOUNT_POINT),
+        );
         drop(session_state);
         self.usage.retain_sessions(&sessions);
         let clients = self.usage.clients();

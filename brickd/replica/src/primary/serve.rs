@@ -441,7 +441,15 @@ impl Replica {
         self.check_lock_origin(session, locked_in)?;
         let mut sessions = self.lock_session_state();
         match sessions.session_status(session) {
-            SessionStatus::Known => sessions.record_activity(session, now_ms()),
+            SessionStatus::Known => {
+                let now_ms = now_ms();
+                sessions.record_activity(session, now_ms);
+                if sessions.suspended_for_ms(session, now_ms).is_some() {
+                    return Err(NotServed::not_ready(
+                        "an administrator is evicting this mount",
+                    ));
+                }
+            }
             SessionStatus::Unknown if opens_session(request) => {}
             SessionStatus::Unknown => {
                 let status = ReplyStatus::ReplyUnknownSession;

@@ -11,8 +11,10 @@ use brickd_namespace::session_state::SessionStatus;
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::destruction::Site;
+use mortar_common::events::{self, Kind};
 use mortar_common::{Gfid, SessionId};
 use mortar_net::Fingerprint;
+use mortar_proto::INTER_SET_MOUNT_POINT;
 use mortar_proto::data::change::Step;
 use mortar_proto::data::{EpochRef, FreeStep, ReplyStatus, SessionEndStep};
 use mortar_sys::now_ms;
@@ -109,11 +111,58 @@ impl Replica {
         Err(NotServed::new(ReplyStatus::ReplyFenced, reason))
     }
 
+    /// The first step of an eviction: makes the requests of `sessions` wait until their leases have ended.
+    pub fn suspend_sessions(&self, sessions: &[SessionId]) {
+        // A client that still responds keeps its buffered writes.
+        let mut files = self.lock_session_state().leases.buffered_files();
+        files.retain(|file| {
+            sessions
+                .iter()
+                .any(|it| !self.has_other_writer(&[*file], Some(*it)))
+        });
+        self.recall_writes(&files, None);
+        sessions
+            .iter()
+            .for_each(|it| self.lock_session_state().suspend(*it, now_ms()));
+    }
+
+    /// The second step: ends the suspended `sessions`. Returns whether none of them is left.
+    pub fn evict_sessions(self: &Arc<Self>, sessions: &[SessionId]) -> bool {
+        for &session in sessions {
+            let Some(waited_ms) = self
+                .lock_session_state()
+                .suspended_for_ms(session, now_ms())
+            else {
+                continue;
+            };
+            mortar_sys::sleep(Duration::from_millis(
+                LEASE_WAIT_MS.saturating_sub(waited_ms),
+            ));
+            info!(%session, "ending a client session: an administrator has evicted it");
+            self.end_session(session);
+            self.callbacks.remove(session);
+        }
+        self.streams.flush();
+        sessions
+            .iter()
+            .all(|it| self.lock_session_state().session_status(*it) != SessionStatus::Known)
+    }
+
     /// If this fails, the session expires later.
     fn end_session(self: &Arc<Self>, session: SessionId) {
+        let state = self.lock_session_state().session_state(session);
         let step = Step::SessionEnd(SessionEndStep { session: session.0 });
         if let Err(reason) = self.run_internal_step(&step) {
             debug!(?reason, "session expiry postponed");
+        } else if let Some(it) = state.filter(|it| it.mount_point != INTER_SET_MOUNT_POINT) {
+            let (volume, set) = (&self.setting.volume_name, self.setting.set);
+            events::record(
+                Kind::Eviction,
+                &format!(
+                    "{volume}: replica set {set} has evicted the mount {}:{}",
+                    it.host, it.mount_point
+                ),
+            );
         }
     }
 

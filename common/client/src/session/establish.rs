@@ -178,12 +178,12 @@ impl Session {
         if lost_locks == 0 {
             tracing::info!(
                 "session {old:016x} ended and was replaced by session {new:016x}: this client \
-                 timed out, or all bricks that knew the session restarted"
+                 timed out or was evicted, or all bricks that knew the session restarted"
             );
         } else {
             tracing::warn!(
                 "session {old:016x} ended and was replaced by session {new:016x}: this client \
-                 timed out, or all bricks that knew the session restarted. {lost_locks} locks are \
+                 timed out or was evicted, or all bricks that knew the session restarted. {lost_locks} locks are \
                  lost: the locked files return EIO until they are closed. Until then, all \
                  modifications by the processes that held the locks also fail with EIO"
             );

@@ -1,0 +1,157 @@
+//! `mortar volume status VOLUME locks` and `mortar volume evict`.
+
+use mortar_common::SessionId;
+use mortar_proto::control::{ClientState, CopyRole, SessionsReply, SessionsRequest};
+use mortar_proto::data::{LockKind, LockType};
+use serde_json::json;
+
+use crate::format::table;
+use crate::query::query_status;
+use crate::session::Session;
+use crate::{Failure, Report, report_outcome};
+
+async fn send(
+    volume: &str,
+    evict: Vec<u64>,
+    session: &Session<'_>,
+) -> Result<SessionsReply, Failure> {
+    let request = SessionsRequest {
+        volume: volume.to_owned(),
+        evict,
+        ..SessionsRequest::default()
+    };
+    session
+        .call(session.client().await?.volume_sessions(request))
+        .await
+}
+
+/// Lists the locks of `volumes`. The JSON form is `{notes, locks: [{volume, path, kind, type, start, end, host,
+/// pid, mount_point, process}]}`. `end` is null for the end of the file, and `pid` is that of the mount's client.
+pub async fn list(
+    volumes: impl Iterator<Item = &String>,
+    session: &Session<'_>,
+) -> Result<Report, Failure> {
+    let (mut rows, mut json, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+    for volume in volumes {
+        let mut reply = send(volume, Vec::new(), session).await?;
+        notes.extend(
+            reply
+                .done
+                .filter(|it| !it.message.is_empty())
+                .map(|it| format!("Locks of {volume} may be missing: {}.", it.message)),
+        );
+        notes.extend(
+            (reply.omitted > 0).then(|| format!("{volume} has {} more locks.", reply.omitted)),
+        );
+        reply.locks.sort_by(|one, other| one.path.cmp(&other.path));
+        for it in reply.locks {
+            let (
+                lock,
+                ClientState {
+                    host,
+                    pid,
+                    mount_point,
+                    ..
+                },
+            ) = (it.lock.unwrap_or_default(), it.holder.unwrap_or_default());
+            let kind = if lock.kind() == LockKind::LockFlock {
+                "flock"
+            } else {
+                "fcntl"
+            };
+            let mode = if lock.r#type() == LockType::LockRead {
+                "read"
+            } else {
+                "write"
+            };
+            let end = Some(lock.end).filter(|it| *it < i64::MAX as u64);
+            json.push(json!({
+                "volume": volume, "path": it.path, "kind": kind, "type": mode, "start": lock.start, "end": end,
+                "host": host, "pid": pid, "mount_point": mount_point, "process": lock.pid,
+            }));
+            let range = format!(
+                "{}-{}",
+                lock.start,
+                end.map_or("end".to_owned(), |it| it.to_string())
+            );
+            rows.push([
+                format!("{volume}:{}", it.path),
+                format!("{kind} {mode}"),
+                range,
+                format!("{host}:{pid}"),
+                mount_point,
+                lock.pid.to_string(),
+            ]);
+        }
+    }
+    let text = table(
+        ["File", "Lock", "Bytes", "Mount", "Mount point", "Process"],
+        &rows,
+    ) + &notes.join("\n");
+    Ok(Report::new(text, json!({ "notes": notes, "locks": json })))
+}
+
+/// Returns the sessions that the primaries have of the one mount that `wanted` names.
+pub async fn find_mount(
+    volume: &str,
+    wanted: &str,
+    session: &Session<'_>,
+) -> Result<Vec<ClientState>, Failure> {
+    let failed = |why: String| Failure(format!("volume evict: failed: {why}"));
+    let is_named = |it: &ClientState| {
+        let rest = wanted
+            .strip_prefix(&it.host)
+            .and_then(|it| it.strip_prefix(':'));
+        rest.is_some_and(|rest| {
+            rest == it.pid.to_string() || std::path::Path::new(rest) == &it.mount_point
+        }) || wanted
+            .split(',')
+            .any(|id| id == SessionId(it.session).to_string())
+    };
+    let (status, mut found) = (
+        query_status(Some(volume), session)
+            .await?
+            .0
+            .pop()
+            .unwrap_or_default(),
+        Vec::new(),
+    );
+    if let Some(why) = brickd_pool::admin::health::sets_without_primary(&status).first() {
+        return Err(failed(format!("{why}: bring it back first")));
+    }
+    for brick in status
+        .bricks
+        .into_iter()
+        .filter(|it| it.role() == CopyRole::CopyPrimary)
+    {
+        let mut named = brick.clients.into_iter().filter(is_named);
+        found.extend(named.next());
+        if named.next().is_some() {
+            return Err(failed(format!(
+                "several mounts are named {wanted}: give the session ids of one, separated by commas, from 'mortar --json volume status {volume}'"
+            )));
+        }
+    }
+    match found.is_empty() {
+        true => Err(failed(format!(
+            "{volume} has no mount {wanted}: give HOST:PID from 'mortar volume status {volume} clients'"
+        ))),
+        false => Ok(found),
+    }
+}
+
+/// Runs `volume evict`.
+pub async fn evict(volume: &str, mount: &str, session: &Session<'_>) -> Result<Report, Failure> {
+    let sessions = find_mount(volume, mount, session)
+        .await?
+        .iter()
+        .map(|it| it.session)
+        .collect();
+    report_outcome(
+        "volume evict",
+        send(volume, sessions, session)
+            .await?
+            .done
+            .unwrap_or_default(),
+    )
+}

@@ -1,5 +1,7 @@
 //! Compatibility with the tools that drive GlusterFS's CLI: its program name, its text and its XML.
 
+pub mod arbiter;
+pub mod calls;
 pub mod schema;
 mod unsupported;
 pub mod xml;

@@ -19,6 +19,16 @@ use crate::{Failure, Report, keywords};
 /// confirm before all split-brain files are resolved from one brick.
 pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume heal", &name)?;
+    if let [setting, switch] = words
+        && setting == "granular-entry-heal"
+    {
+        return crate::volume_options::set(
+            name,
+            &[format!("cluster.{setting}"), switch.clone()],
+            session,
+        )
+        .await;
+    }
     let parsed = keywords::heal(words)?;
     let action = parsed.action();
     let resolves_all_files =

@@ -63,13 +63,7 @@ pub fn create(name: &str, words: &[String]) -> Result<VolumeCreateRequest, Failu
                 })?;
             }
             "transport" => transport = values::keyword(value("transport")?),
-            "arbiter" | "thin-arbiter" => {
-                return Err(Failure(format!(
-                    "'{word}' is not needed in Mortar: a third peer without a brick acts as a \
-                     witness; add one with 'mortar peer probe HOST' and create the volume with \
-                     replica 2"
-                )));
-            }
+
             "disperse" | "disperse-data" | "redundancy" | "stripe" => {
                 return Err(Failure(format!(
                     "'{word}' volumes do not exist in Mortar: use 'replica' instead"

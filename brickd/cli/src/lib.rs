@@ -5,7 +5,7 @@
 //! Every command returns a [`Report`] (text and JSON) or a [`Failure`] (one sentence on standard
 //! error), and this module prints the result. The exit status is 0 only on success.
 //!
-//! With `--xml`, a command prints the element that GlusterFS would, or else its text in `output`.
+//! With `--xml`, a command prints the element that GlusterFS would, and a change also its text in `output`.
 //! With `--json`, each command prints one object. It has `ok`, and also `message` if `ok` is false
 //! or the command reports nothing else. The other fields are documented with each command's code.
 
@@ -65,7 +65,7 @@ use session::Session;
 pub struct Report {
     text: String,
     json: Value,
-    xml: Option<Element>,
+    xml: Vec<Element>,
     verdict: Verdict,
     next: Next,
 }
@@ -115,7 +115,7 @@ impl Report {
         Report {
             json: json!({ "message": text.trim_end() }),
             text,
-            xml: None,
+            xml: Vec::new(),
             verdict: Verdict::Good,
             next: Next::End,
         }
@@ -126,7 +126,7 @@ impl Report {
         Report {
             text,
             json,
-            xml: None,
+            xml: Vec::new(),
             verdict: Verdict::Good,
             next: Next::End,
         }
@@ -144,9 +144,17 @@ impl Report {
     /// Sets the form that `--xml` prints.
     fn with_xml(self, xml: impl Into<Option<Element>>) -> Self {
         Report {
-            xml: xml.into(),
+            xml: Vec::from_iter(xml.into()),
             ..self
         }
+    }
+
+    /// Makes `--xml` print `xml` beside the text of a change.
+    fn and_xml(mut self, xml: Option<Element>) -> Self {
+        self.xml
+            .push(Element::with_text("output", self.text.trim_end()));
+        self.xml.extend(xml);
+        self
     }
 
     fn render(self, format: Format) -> String {
@@ -156,9 +164,10 @@ impl Report {
             Format::Json => render_json(self.json, is_good),
             Format::Xml => {
                 let text = self.text.trim_end();
-                let body = self
-                    .xml
-                    .unwrap_or_else(|| Element::with_text("output", text));
+                let body = match self.xml.is_empty() {
+                    true => vec![Element::with_text("output", text)],
+                    false => self.xml,
+                };
                 xml::document((!is_good).then_some(text), body)
             }
         }
@@ -178,7 +187,9 @@ pub fn main() -> ExitCode {
     if local_commands::is_mount_helper() {
         return fuse_client::mount::main();
     }
-    let cli = match Cli::try_parse_from(without_trailing_cr(std::env::args_os().collect())) {
+    let cli = match Cli::try_parse_from(gluster::calls::translate(without_trailing_cr(
+        std::env::args_os().collect(),
+    ))) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };
@@ -273,6 +284,9 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
         .map(|word| word.to_string_lossy().into_owned())
         .collect();
     match gluster::explain_unsupported(&arguments) {
+        _ if arguments == ["--print-logdir"] => {
+            exit_code(&print(&mut std::io::stdout(), "/var/log/mortar"))
+        }
         Some(failure) if error.use_stderr() => {
             let has = |flag: &str| arguments.iter().any(|word| word == flag);
             fail(&failure, Format::from_flags(has("--json"), has("--xml")))
@@ -289,6 +303,9 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
 
 fn run(cli: Cli) -> Result<Report, Failure> {
     let global = &cli.global;
+    if global.xml {
+        gluster::calls::check_has_xml(&cli.command)?;
+    }
     match cli.command {
         Command::Demo(args) => mortar_demo::run(&args)
             .map(|()| Report::message(""))
@@ -322,6 +339,8 @@ async fn run_admin_command(command: Command, global: &Global) -> Result<Report, 
         Command::Csi(args) => mortar_csi::run(args).await.map(|exited| match exited {}),
         Command::Enroll(args) => enrollment::enroll(&args, global).await,
         Command::Status => status::run(&session).await,
+        Command::Snapshot { query, .. } => Ok(gluster::calls::no_snapshots(&query)),
+        Command::System { .. } => gluster::calls::own_uuid(&session).await,
         Command::Doctor => doctor::run(&session).await,
         Command::Bench {
             directory,

@@ -3,17 +3,22 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use mortar_proto::control::BrickState;
+use mortar_proto::control::{BrickState, VolumeResetRequest, VolumeSetRequest};
 use mortar_proto::data::OperationTimes;
 use serde_json::{Value, json};
 
 use super::format::{brick_name, operations_json};
+use super::gluster::{Dialect, schema};
 use super::query::{check_name, query_status};
 use super::session::Session;
 use super::{Failure, Report};
 
 /// Sampling period of `info incremental`.
 const INTERVAL: Duration = Duration::from_secs(5);
+const SWITCHES: [&str; 2] = [
+    "diagnostics.count-fop-hits",
+    "diagnostics.latency-measurement",
+];
 
 /// Runs `mortar volume profile`: reports each brick's operation latencies, either cumulative or
 /// over the next few seconds. `start` and `stop` are no-ops, because profiling is always on.
@@ -21,10 +26,35 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
     check_name("volume profile", name)?;
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let interval = match words[..] {
-        ["info"] | ["info", "cumulative"] => None,
-        ["info", "incremental"] => Some(INTERVAL),
-        ["start" | "stop"] => {
+        ["info"] | ["info", "cumulative" | "peek"] => None,
+        ["info", "incremental"] | ["info", "incremental", "peek"] => Some(INTERVAL),
+        [verb @ ("start" | "stop")] => {
             query_status(Some(name), session).await?;
+            // Exporters read a profile only if these options are on. An older pool refuses them.
+            let (volume, keys, mut client) = (
+                name.to_owned(),
+                SWITCHES.map(str::to_owned),
+                session.client().await?,
+            );
+            match verb {
+                _ if Dialect::current() == Dialect::Mortar => {}
+                "start" => {
+                    _ = session
+                        .call(client.volume_set(VolumeSetRequest {
+                            volume,
+                            options: keys.map(|it| (it, "on".to_owned())).into(),
+                        }))
+                        .await?
+                }
+                _ => {
+                    _ = session
+                        .call(client.volume_reset(VolumeResetRequest {
+                            volume,
+                            keys: keys.into(),
+                        }))
+                        .await?
+                }
+            }
             return Ok(Report::message(format!(
                 "volume profile: {name}: success: profiling is always on; 'mortar volume profile \
                  {name} info' shows the results"
@@ -55,10 +85,10 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
     let text = bricks.iter().map(|brick| text(brick, &heading)).collect();
     let json: Vec<Value> = bricks.iter().map(to_json).collect();
     let seconds = interval.map(|it| it.as_secs());
-    Ok(Report::new(
-        text,
-        json!({ "seconds": seconds, "bricks": json }),
-    ))
+    Ok(
+        Report::new(text, json!({ "seconds": seconds, "bricks": json }))
+            .with_xml(schema::profile(name, &bricks, seconds)),
+    )
 }
 
 async fn bricks(name: &str, session: &Session<'_>) -> Result<Vec<BrickState>, Failure> {

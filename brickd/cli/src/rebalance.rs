@@ -7,12 +7,13 @@ use mortar_proto::registry::{RebalanceStatus, Volume};
 use serde_json::{Value, json};
 
 use crate::format::{brick_name, format_bytes, format_hms};
+use crate::gluster::xml::Element;
 use crate::gluster::{Dialect, schema};
 use crate::query::check_name;
 use crate::session::Session;
 use crate::states::rebalance::{
     COMPLETED, IN_PROGRESS, add_counts, elapsed_secs, migration_sources, progress_by_host,
-    secs_left, status_of,
+    secs_left, status_of, task_id,
 };
 use crate::{Failure, Next, Report, report_outcome};
 
@@ -49,11 +50,18 @@ pub async fn run(
         }
     };
     let request = VolumeRebalanceRequest {
-        volume: name,
+        volume: name.clone(),
         status: status.into(),
     };
     let mut client = session.client().await?;
-    report_outcome(&what, session.call(client.volume_rebalance(request)).await?)
+    let report = report_outcome(&what, session.call(client.volume_rebalance(request)).await?)?;
+    let xml = session.xml(|view| {
+        Element::new("volRebalance").field(
+            "task-id",
+            view.volumes.get(&name).map(task_id).unwrap_or_default(),
+        )
+    });
+    Ok(report.and_xml(xml.await?))
 }
 
 /// Accepts GlusterFS's `fix-layout start`, which has no work to do.

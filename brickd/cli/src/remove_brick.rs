@@ -10,7 +10,9 @@ use mortar_proto::control::{
 use mortar_proto::registry::{Brick, BrickStatus, ReplicaSet, Volume};
 use serde_json::{Value, json};
 
-use crate::format::{brick_name, format_bytes, format_hms};
+use crate::format::{brick_name, format_bytes, format_hms, format_task_id};
+use crate::gluster::schema;
+use crate::gluster::xml::Element;
 use crate::keywords::{self, RemoveBrick};
 use crate::query::check_name;
 use crate::session::Session;
@@ -67,10 +69,30 @@ pub async fn run(
         ..request
     };
     let mut client = session.client().await?;
-    report_outcome(
+    let report = report_outcome(
         what,
-        session.call(client.volume_remove_brick(request)).await?,
-    )
+        session
+            .call(client.volume_remove_brick(request.clone()))
+            .await?,
+    )?;
+    let xml = session.xml(|view| {
+        let volume = view
+            .volumes
+            .get(&request.volume)
+            .cloned()
+            .unwrap_or_default();
+        let named = volume.bricks.iter().filter(|it| {
+            request
+                .bricks
+                .iter()
+                .any(|name| name.ends_with(&format!(":{}", it.path)))
+        });
+        let drain = named
+            .filter_map(|it| Some(volume.set_with(it.id)?.drain))
+            .max();
+        Element::new("volRemoveBrick").field("task-id", format_task_id(drain.unwrap_or(0)))
+    });
+    Ok(report.and_xml(xml.await?))
 }
 
 async fn show_status(
@@ -93,15 +115,21 @@ async fn show_status(
         let bricks: Vec<String> = named.iter().map(BrickSpec::to_string).collect();
         failed(format!("{} is not part of volume {name}", bricks.join(" ")))
     })?;
-    let report = |progress: &Progress<'_>| {
+    let report = async |progress: &Progress<'_>| {
         let next = match watch && !progress.is_done {
             true => Next::Again,
             false => Next::End,
         };
-        Ok(Report::new(text(progress), to_json(&name, set, progress)).with_next(next))
+        let moved = set.relocations(&reply.bricks).cloned().unwrap_or_default();
+        let xml = session
+            .xml(|view| schema::remove_brick_status(view, set, &moved, progress))
+            .await?;
+        Ok(Report::new(text(progress), to_json(&name, set, progress))
+            .with_xml(xml)
+            .with_next(next))
     };
     if set.drain != 0 {
-        return report(&drain_progress(set, &reply.bricks));
+        return report(&drain_progress(set, &reply.bricks)).await;
     }
     let (_, new) = volume.old_and_new_bricks(set);
     if new.is_empty() {
@@ -121,7 +149,7 @@ async fn show_status(
     let (old, _) = volume.old_and_new_bricks(set);
     let down = |brick: &&Brick| brick.status() == BrickStatus::BrickDown && old.contains(&brick.id);
     progress.commit_interrupted = volume.bricks.iter().any(|brick| down(&brick));
-    report(&progress)
+    report(&progress).await
 }
 
 /// Estimates the progress and remaining time of migrating replica set `set` to its new bricks. The

@@ -12,6 +12,7 @@ use mortar_proto::registry::{BrickStatus, Epoch, ReplicaSet, View, Volume};
 use serde_json::{Value, json};
 
 use super::format::{brick_name, status_word, type_word};
+use super::gluster::arbiter::Rewritten;
 use super::gluster::{Dialect, schema};
 use super::grammar::VolumeCommand;
 use super::keywords::{self, Force};
@@ -27,10 +28,9 @@ const STOP_QUESTION: &str =
     "Stopping volume will make its data inaccessible. Do you want to continue?";
 const DELETE_QUESTION: &str =
     "Deleting volume will erase all information about the volume. Do you want to continue?";
-const TWO_VOTERS_QUESTION: &str = "Replica 2 volumes in a pool of two voters are prone to split-brain: during a network \
+const TWO_VOTERS_WARNING: &str = "Replica 2 volumes in a pool of two voters are prone to split-brain: during a network \
      partition between the two hosts, each may keep accepting writes without quorum. A third peer \
-     as witness prevents this; it needs no brick ('mortar peer probe HOST'). Do you still want to \
-     continue?";
+     as witness prevents this; it needs no brick ('mortar peer probe HOST').";
 /// Minimum number of voters with which one can break a tie.
 const VOTERS_SAFE: usize = 3;
 
@@ -69,16 +69,30 @@ pub async fn run(command: VolumeCommand, session: &Session<'_>) -> Result<Report
 
 async fn create(name: &str, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     let what = format!("volume create: {name}");
-    let request = keywords::create(name, words)
-        .map_err(|failure| Failure(format!("{what}: failed: {failure}")))?;
+    let failed = |failure| Failure(format!("{what}: failed: {failure}"));
+    let rewritten = Rewritten::new(words, 0).map_err(failed)?;
+    let request = keywords::create(name, &rewritten.words).map_err(failed)?;
+    rewritten.check_witnesses(session).await.map_err(failed)?;
     let mut client = session.client().await?;
-    if request.replica == 2 && !request.force {
-        let view = session.call(client.get_view(Empty {})).await?;
-        if view.peers.len() < VOTERS_SAFE {
-            session.prompter().confirm(&what, TWO_VOTERS_QUESTION)?;
-        }
+    let may_split = request.replica == 2
+        && session.call(client.get_view(Empty {})).await?.peers.len() < VOTERS_SAFE;
+    let is_forced = request.force;
+    if may_split && !is_forced {
+        session.prompter().confirm(
+            &what,
+            &format!("{TWO_VOTERS_WARNING} Do you still want to continue?"),
+        )?;
     }
-    report_outcome(&what, session.call(client.volume_create(request)).await?)
+    let report = report_outcome(&what, session.call(client.volume_create(request)).await?)?;
+    rewritten.conclude(name, session).await;
+    if may_split && is_forced {
+        super::print_status(&format!("Warning: {TWO_VOTERS_WARNING}"));
+    }
+    Ok(report.and_xml(
+        session
+            .xml(|view| schema::volume_create(view, name))
+            .await?,
+    ))
 }
 
 async fn start(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
@@ -320,12 +334,24 @@ async fn add_brick(
 ) -> Result<Report, Failure> {
     let what = "volume add-brick";
     check_name(what, &name)?;
-    let request = keywords::add_brick(words)
-        .map_err(|failure| Failure(format!("{what}: failed: {failure}")))?;
+    let failed = |failure| Failure(format!("{what}: failed: {failure}"));
+    let rewritten = match session.view().await?.volumes.get(&name) {
+        Some(volume) => Rewritten::for_volume(words, volume),
+        None => Rewritten::new(words, 0),
+    }
+    .map_err(failed)?;
+    rewritten.check_witnesses(session).await.map_err(failed)?;
+    if rewritten.adds_no_replica() {
+        rewritten.conclude(&name, session).await;
+        return Ok(Report::message(format!("{what}: success")));
+    }
+    let request = keywords::add_brick(&rewritten.words).map_err(failed)?;
     let request = VolumeAddBrickRequest {
-        volume: name,
+        volume: name.clone(),
         ..request
     };
     let mut client = session.client().await?;
-    report_outcome(what, session.call(client.volume_add_brick(request)).await?)
+    let report = report_outcome(what, session.call(client.volume_add_brick(request)).await?)?;
+    rewritten.conclude(&name, session).await;
+    Ok(report)
 }

@@ -7,6 +7,7 @@ use brickd_options::TABLE;
 use mortar_proto::control::{VolumeResetRequest, VolumeSetRequest};
 use serde_json::{Map, Value, json};
 
+use super::gluster::xml::Element;
 use super::gluster::{Dialect, schema};
 use super::query::check_name;
 use super::session::Session;
@@ -15,8 +16,10 @@ use super::{Failure, Report, keywords, print_status, report_outcome};
 
 /// Runs `volume set`.
 pub async fn set(name: String, pairs: &[String], session: &Session<'_>) -> Result<Report, Failure> {
-    if name == "help" && pairs.is_empty() {
-        return Ok(set_help());
+    match (name.as_str(), pairs) {
+        ("help", []) => return Ok(set_help().with_xml(help_xml())),
+        ("help-xml", []) => return Ok(Report::message(help_xml().render()).with_xml(help_xml())),
+        _ => {}
     }
     let what = "volume set";
     let failed = |why: String| Failure(format!("{what}: failed: {why}"));
@@ -82,10 +85,55 @@ fn set_help() -> Report {
     Report::new(text, json!({ "options": json.collect::<Vec<Value>>() }))
 }
 
+fn help_xml() -> Element {
+    Element::new("options").children(TABLE.iter().map(|it| {
+        Element::new("option")
+            .field("defaultValue", it.default)
+            .field("description", it.description)
+            .field("name", it.key)
+    }))
+}
+
+/// Runs `volume get all`. Mortar's only pool-wide values are its levels.
+async fn get_of_pool(key: &str, session: &Session<'_>) -> Result<Report, Failure> {
+    let levels = [
+        ("cluster.op-version", session.view().await?.level),
+        ("cluster.max-op-version", mortar_proto::wire::LEVEL),
+    ];
+    let rows = Vec::from_iter(
+        levels
+            .iter()
+            .filter(|it| key == "all" || key == it.0)
+            .map(|it| [it.0.to_owned(), it.1.to_string()]),
+    );
+    if rows.is_empty() {
+        return Err(Failure(format!(
+            "volume get: failed: {} is no pool-wide option: specify a volume",
+            key.escape_debug()
+        )));
+    }
+    let json = Map::from_iter(
+        rows.iter()
+            .map(|[key, value]| (key.clone(), json!({ "value": value, "default": true }))),
+    );
+    let xml = schema::volume_options(
+        rows.iter()
+            .map(|[key, value]| (key.as_str(), value.as_str())),
+    );
+    Ok(Report::new(
+        crate::format::table(["Option", "Value"], &rows),
+        json!({ "volume": "all", "options": json }),
+    )
+    .with_xml(xml))
+}
+
 /// Runs `volume get`: reports the value of option `key`, or of every option for `all`. The JSON is
 /// `{"volume", "options": {KEY: {value, default}}}`, where `default` is true if the option is not
 /// set explicitly.
 pub async fn get(name: &str, key: &str, session: &Session<'_>) -> Result<Report, Failure> {
+    if name == "all" {
+        return get_of_pool(key, session).await;
+    }
     let what = "volume get";
     check_name(what, name)?;
     let failed = |why: String| Failure(format!("{what}: failed: {why}"));

@@ -34,7 +34,28 @@ enum Position {
 }
 
 /// Keys, separated by spaces. A trailing `*` matches any rest, and the first match applies.
-const OPTIONS: [(&str, Treatment); 12] = [
+const OPTIONS: [(&str, Treatment); 18] = [
+    (
+        "features.trash",
+        Treatment::Fixed(Position::Off, "Mortar has no trash: keep backups"),
+    ),
+    (
+        "features.ctime",
+        Treatment::Ignored("all replicas always have the same timestamps"),
+    ),
+    (
+        "client.strict-locks",
+        Treatment::Ignored("a file whose lock is lost always returns EIO"),
+    ),
+    (
+        "server.manage-gids",
+        Treatment::Ignored("the client's kernel checks permissions, with all groups of a user"),
+    ),
+    (
+        "cluster.min-free-disk",
+        Treatment::Ignored("new files avoid full replica sets; see storage.reserve"),
+    ),
+    ("storage.build-pgfid", Treatment::Ignored(TUNING)),
     (
         "nfs.disable",
         Treatment::Fixed(Position::On, "Mortar has no built-in NFS server"),

@@ -70,6 +70,11 @@ pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
             "{key} is not a settable option: use 'mortar volume quota NAME enable' or 'disable'"
         )));
     }
+    if key == "auth.ssl-allow" {
+        return Err(InvalidOption(format!(
+            "{key} is not a settable option: use 'mortar pool secure' and 'mortar client add'"
+        )));
+    }
     let guess = nearest(key).map_or_else(
         || "See 'mortar volume set help'.".to_owned(),
         |near| format!("Did you mean {near}?"),

@@ -135,7 +135,7 @@ fn options_of_glusterfs_are_never_ignored_silently() {
         ("nfs.disable", "off", "always on"),
         ("client.ssl", "on", "pool secure"),
         ("features.worm", "on", "the mount option"),
-        ("features.trash", "on", "does not exist"),
+        ("features.trash", "on", "no trash"),
         (
             "performance.writebehind",
             "on",

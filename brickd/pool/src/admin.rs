@@ -57,6 +57,7 @@ pub use bricks::BrickSpec;
 pub use futures::future::BoxFuture;
 pub use peer_rpc::DirectPeers;
 pub use serve::{ServeError, serve_socket};
+pub use volumes::resolve_brick_hosts;
 
 /// Name of the admin socket in the data directory.
 pub const SOCKET_NAME: &str = "admin.sock";

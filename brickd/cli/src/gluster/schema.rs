@@ -1,21 +1,24 @@
 //! Converts brickd's replies to the XML elements that GlusterFS prints for the same commands.
 
 use mortar_common::VolumeId;
+use mortar_common::latency::BOUNDS_US;
 use mortar_proto::control::{
     BrickHeal, BrickState, HealAction, PeerState, Relocations, VolumeHealReply, VolumeStatusReply,
 };
-use mortar_proto::registry::{View, Volume, VolumeStatus};
+use mortar_proto::registry::{ReplicaSet, View, Volume, VolumeStatus};
 
 use super::xml::Element;
-use crate::format::{brick_name, status_word, type_word};
+use crate::format::{brick_name, format_task_id, status_word, type_word};
 use crate::keywords::StatusView;
 use crate::states::volume::{is_online, self_heal_pids, started, tasks};
-use crate::states::{heal, rebalance};
+use crate::states::{drain, heal, rebalance};
 
 /// GlusterFS's number for the state "Peer in Cluster".
 const PEER_IN_CLUSTER: u32 = 3;
 /// GlusterFS's number for the operation `rebalance status`.
 const REBALANCE_STATUS: u32 = 3;
+/// GlusterFS's number for the operation `profile info`.
+const PROFILE_INFO: u32 = 3;
 /// brickd does not report the block size. Sizes are in bytes, so no tool computes with it.
 const BLOCK_BYTES: u32 = 4096;
 const NOT_AVAILABLE: &str = "N/A";
@@ -262,15 +265,8 @@ fn heal_of(element: Element, brick: &BrickHeal, action: HealAction) -> Element {
 
 /// `volume rebalance … status`. Mortar counts neither lookups nor failures: it retries.
 pub fn rebalance_status(view: &View, volume: &Volume, reply: &VolumeStatusReply) -> Element {
-    let progress = |element: Element, moved: &Relocations, status| {
-        let element = element
-            .field("files", moved.files)
-            .field("size", moved.bytes)
-            .field("lookups", 0)
-            .field("failures", 0)
-            .field("skipped", moved.skipped);
-        with_status(element, status)
-            .field("runtime", format!("{}.00", rebalance::elapsed_secs(volume)))
+    let progress = |element, moved: &Relocations, status| {
+        with_counts(element, moved, status, rebalance::elapsed_secs(volume))
     };
     let (hosts, mut total) = (
         rebalance::progress_by_host(volume, reply),
@@ -288,4 +284,86 @@ pub fn rebalance_status(view: &View, volume: &Volume, reply: &VolumeStatusReply)
         .field("nodeCount", nodes.len())
         .children(nodes)
         .child(progress(Element::new("aggregate"), &total, status))
+}
+
+/// `volume create`.
+pub fn volume_create(view: &View, name: &str) -> Element {
+    let id = view
+        .volumes
+        .get(name)
+        .and_then(|it| VolumeId::from_slice(&it.id))
+        .map_or(String::new(), |it| it.to_string());
+    Element::new("volCreate").child(Element::new("volume").field("name", name).field("id", id))
+}
+
+/// `volume remove-brick … status`. `moved` is the count of the set's primary, which does all the work.
+pub fn remove_brick_status(
+    view: &View,
+    set: &ReplicaSet,
+    moved: &Relocations,
+    state: &drain::Progress<'_>,
+) -> Element {
+    let status = drain::status_word(state.is_done);
+    let nodes = state.targets.iter().map(|it| {
+        let node = Element::new("node")
+            .field("nodeName", &it.brick.host)
+            .field("id", uuid_of_host(view, &it.brick.host));
+        with_counts(
+            node,
+            &it.brick.relocations.clone().unwrap_or_default(),
+            status,
+            0,
+        )
+    });
+    Element::new("volRemoveBrick")
+        .field("task-id", format_task_id(set.drain))
+        .field("nodeCount", state.targets.len())
+        .children(nodes)
+        .child(with_counts(Element::new("aggregate"), moved, status, 0))
+}
+
+fn with_counts(element: Element, moved: &Relocations, status: &str, secs: u64) -> Element {
+    let element = element
+        .field("files", moved.files)
+        .field("size", moved.bytes)
+        .field("lookups", 0)
+        .field("failures", 0)
+        .field("skipped", moved.skipped);
+    with_status(element, status).field("runtime", format!("{secs}.00"))
+}
+
+/// `volume profile … info`, for the last `interval_secs` or else since each brick started.
+pub fn profile(name: &str, bricks: &[BrickState], interval_secs: Option<u64>) -> Element {
+    let online = Vec::from_iter(bricks.iter().filter(|it| it.online).map(|brick| {
+        let operations = brick.operations.iter().map(|it| {
+            // Only its histogram bucket is known.
+            let shortest_us = it
+                .buckets
+                .iter()
+                .zip(BOUNDS_US)
+                .take_while(|it| *it.0 == 0)
+                .last()
+                .map_or(0, |it| it.1);
+            Element::new("fop")
+                .field("name", it.operation.to_uppercase())
+                .field("hits", it.count())
+                .field("avgLatency", it.mean_us())
+                .field("minLatency", shortest_us)
+                .field("maxLatency", it.longest_us)
+        });
+        let stats = Element::new(interval_secs.map_or("cumulativeStats", |_| "intervalStats"))
+            .child(Element::new("blockStats"))
+            .child(Element::new("fopStats").children(operations))
+            .field("duration", interval_secs.unwrap_or(brick.uptime_secs))
+            .field("totalRead", brick.bytes_read)
+            .field("totalWrite", brick.bytes_written);
+        Element::new("brick")
+            .field("brickName", brick_name(&brick.host, &brick.path))
+            .child(stats)
+    }));
+    Element::new("volProfile")
+        .field("volname", name)
+        .field("profileOp", PROFILE_INFO)
+        .field("brickCount", online.len())
+        .children(online)
 }

@@ -60,6 +60,15 @@ impl Element {
         self
     }
 
+    /// Returns a document with this element as its root.
+    pub fn render(&self) -> String {
+        let mut writer = Writer::new_with_indent(Vec::new(), b' ', 2);
+        let declaration = Event::Decl(BytesDecl::new("1.0", Some("UTF-8"), Some("yes")));
+        // Writing to memory cannot fail.
+        let _ = writer.write_event(declaration).and(self.write(&mut writer));
+        String::from_utf8_lossy(&writer.into_inner()).into_owned()
+    }
+
     fn write(&self, to: &mut Writer<Vec<u8>>) -> io::Result<()> {
         let attribute = self.attribute.iter().map(|it| (it.0, it.1.as_str()));
         let start = BytesStart::new(self.name).with_attributes(attribute);
@@ -76,17 +85,13 @@ impl Element {
 }
 
 /// Renders the output of a command: its result `body`, and its `error` if it has failed.
-pub fn document(error: Option<&str>, body: Element) -> String {
+pub fn document(error: Option<&str>, body: Vec<Element>) -> String {
     let root = Element::new("cliOutput")
         .field("opRet", error.map_or(0, |_| -1))
         .field("opErrno", error.map_or(0, |_| INTERNAL_ERROR))
         .field("opErrstr", error.unwrap_or_default())
-        .child(body);
-    let mut writer = Writer::new_with_indent(Vec::new(), b' ', 2);
-    let declaration = Event::Decl(BytesDecl::new("1.0", Some("UTF-8"), Some("yes")));
-    // Writing to memory cannot fail.
-    let _ = writer.write_event(declaration).and(root.write(&mut writer));
-    String::from_utf8_lossy(&writer.into_inner()).into_owned()
+        .children(body);
+    root.render()
 }
 
 #[cfg(test)]
@@ -96,7 +101,7 @@ mod tests {
     #[test]
     fn any_text_yields_well_formed_xml() {
         let brick = Element::with_text("brick", "h:/<a&b>\u{1}").attribute("uuid", "\"");
-        let text = document(Some("no"), brick.field("name", "x"));
+        let text = document(Some("no"), vec![brick.field("name", "x")]);
         assert!(text.contains("<opRet>-1</opRet>"), "{text}");
         let brick = r#"<brick uuid="&quot;">h:/&lt;a&amp;b&gt;\u{1}<name>x</name>"#;
         assert!(text.contains(brick), "{text}");

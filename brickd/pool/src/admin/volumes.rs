@@ -378,7 +378,7 @@ pub(super) fn shares_a_host_in_its_set(placed: &[(Peer, BrickSpec)], replica: u3
 
 /// Pairs each brick specification with the peer that hosts it, matching by host name first and then
 /// by resolved address. Fails if a host matches no peer, or if its address matches several.
-pub(super) async fn resolve_brick_hosts(
+pub async fn resolve_brick_hosts(
     peers: &[Peer],
     specs: Vec<BrickSpec>,
 ) -> Result<Vec<(Peer, BrickSpec)>, Refusal> {

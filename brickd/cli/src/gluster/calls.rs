@@ -1,0 +1,101 @@
+//! The flags and queries that exist only because GlusterFS's tools use them.
+
+use std::ffi::OsString;
+
+use mortar_proto::control::Empty;
+use serde_json::json;
+
+use super::xml::Element;
+use crate::grammar::{
+    ClientCommand, Command, MemberCommand, PoolCommand, RegistryCommand, TokenCommand,
+    VolumeCommand,
+};
+use crate::session::Session;
+use crate::{Failure, Report};
+
+/// Flags without effect. The CLI keeps no log, and finds its own socket and address family.
+const IGNORED_FLAGS: [&str; 7] = [
+    "--nolog",
+    "--log-file",
+    "--log-level",
+    "--glusterd-sock",
+    "--inet6",
+    "--wignore",
+    "--wignore-partition",
+];
+
+/// Removes the ignored flags, and translates `volume inode-quota`. The arguments of other programs stay.
+pub fn translate(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let is_word = |it: &&mut OsString| !it.as_encoded_bytes().starts_with(b"-");
+    let mut words = arguments.iter_mut().skip(1).filter(is_word);
+    if let (Some(first), Some(second)) = (words.next(), words.next())
+        && "volume".starts_with(&*first.to_string_lossy())
+        && second == "inode-quota"
+    {
+        *second = "quota".into();
+    }
+    let mut is_own = true;
+    arguments.retain(|it| {
+        let word = it.to_string_lossy();
+        is_own &= word != "--" && !(word.len() > 1 && "daemon".starts_with(&*word));
+        !(is_own && IGNORED_FLAGS.contains(&word.split('=').next().unwrap_or_default()))
+    });
+    arguments
+}
+
+/// Fails for a query that has no XML schema. A tool would take its text for an empty result.
+pub fn check_has_xml(command: &Command) -> Result<(), Failure> {
+    let lacks_xml = match command {
+        Command::Pool(PoolCommand::AdminAllow { hosts }) => hosts.is_empty(),
+        Command::Lock(lock) => !lock.free,
+        Command::Volume(VolumeCommand::Status { check, words }) => {
+            *check || words.iter().skip(1).any(|it| it == "locks")
+        }
+        other => matches!(
+            other,
+            Command::Status
+                | Command::Doctor
+                | Command::Top { .. }
+                | Command::Registry(RegistryCommand::Status)
+                | Command::Member(MemberCommand::List { .. })
+                | Command::Volume(VolumeCommand::Check { .. })
+                | Command::Client(ClientCommand::List | ClientCommand::Token(TokenCommand::List))
+        ),
+    };
+    match lacks_xml {
+        true => Err(Failure(
+            "this query has no XML, because GlusterFS lacks it: use --json".to_owned(),
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Answers `snapshot info`, `list` or `status`.
+pub fn no_snapshots(query: &str) -> Report {
+    let xml = match query {
+        "list" => Element::new("snapList").field("count", 0),
+        "status" => Element::new("snapStatus").child(Element::new("snapshots")),
+        _ => Element::new("snapInfo")
+            .field("count", 0)
+            .child(Element::new("snapshots")),
+    };
+    Report::message("No snapshots present").with_xml(xml)
+}
+
+/// Answers `system:: uuid get`.
+pub async fn own_uuid(session: &Session<'_>) -> Result<Report, Failure> {
+    let peers = session
+        .call(session.client().await?.peer_status(Empty {}))
+        .await?
+        .peers;
+    let local = peers.into_iter().find(|it| it.local).and_then(|it| it.peer);
+    let uuid = local
+        .ok_or_else(|| {
+            Failure("this host is in no pool: probe a peer, or create a volume".to_owned())
+        })?
+        .uuid;
+    Ok(
+        Report::new(format!("UUID: {uuid}"), json!({ "uuid": uuid }))
+            .with_xml(Element::new("uuidGenerate").field("uuid", &uuid)),
+    )
+}

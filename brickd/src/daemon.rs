@@ -23,6 +23,7 @@ use brickd_pool::security::SecurityService;
 use brickd_pool::{admin, web};
 use brickd_replica::core::Timing as ReplicaTiming;
 use brickd_replica::link;
+use clap::builder::TypedValueParser;
 use mortar_common::{CpuLatency, Incarnation, cpu_latency};
 use mortar_proto::control::security_server::SecurityServer;
 use sd_notify::NotifyState;
@@ -50,7 +51,7 @@ pub const DEFAULT_PORT: u16 = admin::PORT;
 )]
 pub struct Config {
     /// Directory that stores the registry and this peer's identity
-    #[arg(long, env = "MORTAR_DATA_DIR", default_value = "/var/lib/mortar")]
+    #[arg(long, env = "MORTAR_DATA_DIR", default_value = "/var/lib/mortar", value_parser = clap::builder::PathBufValueParser::new().try_map(check_data_dir))]
     pub data_dir: PathBuf,
     /// Address and port to listen on
     #[arg(
@@ -444,6 +445,16 @@ fn default_host(listen: SocketAddr) -> String {
 
 /// Time allowed for a new connection's Hello. Equals the connect timeout of peer links.
 pub(crate) const HELLO_TIMEOUT: Duration = link::CONNECT_TIMEOUT;
+
+/// A new directory would make this host a new peer.
+fn check_data_dir(path: PathBuf) -> Result<PathBuf, &'static str> {
+    match path.as_os_str().as_encoded_bytes().ends_with(b"\r") && !path.exists() {
+        true => {
+            Err("it ends in a carriage return: save the file that sets it with Unix line endings")
+        }
+        false => Ok(path),
+    }
+}
 
 #[cfg(test)]
 mod tests {

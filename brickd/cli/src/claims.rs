@@ -190,6 +190,14 @@ async fn join(group: &str, holder: &Holder, global: &Global) -> Result<ExitCode,
     }
 }
 
+/// Returns who holds the lock `name`, if that is known.
+pub async fn holder_of(name: &str, global: &Global) -> Option<String> {
+    let list = PoolClient::new(global).list().await.ok()?;
+    find(&list.claims, ClaimKind::ClaimLock, name)
+        .next()
+        .map(|it| it.holder.clone())
+}
+
 /// Runs `mortar lock NAME --free`, which revokes the lock from its holder. A live holder finds out
 /// at its next renewal and kills its command. Fails if nobody holds the lock.
 pub async fn break_lock(name: &str, global: &Global) -> Result<Report, Failure> {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::format::brick_name;
 use crate::gluster::{Dialect, schema};
-use crate::prompt::Prompter;
+
 use crate::query::check_name;
 use crate::session::Session;
 use crate::set_headings::SetHeadings;
@@ -15,8 +15,7 @@ use crate::states::heal::{entry_label, format_count, is_connected, pending_count
 use crate::{Failure, Report, keywords};
 
 /// Runs `mortar volume heal` on volume `name`. The arguments `words` select the action: launch,
-/// enable or disable healing, report on it, or resolve split-brain. An interactive user must
-/// confirm before all split-brain files are resolved from one brick.
+/// enable or disable healing, report on it, or resolve split-brain.
 pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Result<Report, Failure> {
     check_name("volume heal", &name)?;
     if let [setting, switch] = words
@@ -31,18 +30,7 @@ pub async fn run(name: String, words: &[String], session: &Session<'_>) -> Resul
     }
     let parsed = keywords::heal(words)?;
     let action = parsed.action();
-    let resolves_all_files =
-        action == HealAction::HealSplitSourceBrick && parsed.argument.is_empty();
-    // For compatibility with existing scripts, proceed without confirmation if there is no
-    // terminal.
-    if resolves_all_files && !matches!(session.prompter(), Prompter::Unavailable) {
-        let question = format!(
-            "This discards the other bricks' version of every file that 'mortar volume heal \
-             {name} info split-brain' lists, including changes made since the hosts reconnected. \
-             Do you want to continue?"
-        );
-        session.prompter().confirm("volume heal", &question)?;
-    }
+
     let mut client = session.client().await?;
     let request = VolumeHealRequest {
         volume: name.clone(),

@@ -342,6 +342,7 @@ fn unrecognized_after(accepted: usize, words: &[String], known: &[&str]) -> Fail
     ))
 }
 
-fn strs(words: &[String]) -> Vec<&str> {
+/// Borrows `words`, for slice patterns.
+pub fn strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }

@@ -14,6 +14,7 @@
 mod bench;
 mod check;
 mod claims;
+mod consequences;
 mod doctor;
 mod enrollment;
 mod format;
@@ -322,7 +323,12 @@ fn run(cli: Cli) -> Result<Report, Failure> {
         command => {
             let runtime = mortar_sys::runtime("cli", 0)
                 .map_err(|error| Failure(format!("cannot start the async runtime: {error}")))?;
-            runtime.block_on(run_admin_command(command, global))
+            let execute = Box::pin(run_admin_command(command.clone(), global));
+            runtime.block_on(consequences::guard(
+                &command,
+                &Session::new(global),
+                execute,
+            ))
         }
     }
 }

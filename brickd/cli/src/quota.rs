@@ -93,8 +93,7 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
         limit,
         project: 0,
     };
-    if session
-        .quota(request)
+    if super::session::with_progress(session.quota(request))
         .await
         .map_err(failed)?
         .is_some_and(|it| it.state() == QuotaState::QuotaScanning)
@@ -103,6 +102,26 @@ pub async fn run(name: &str, words: &[String], session: &Session<'_>) -> Result<
             "existing files are still being scanned: 'mortar volume quota {name} list' shows the \
              progress"
         ));
+    }
+    if limit.is_some_and(|it| it.hard > 0) {
+        let is_over = |it: &QuotaReport| {
+            Path::new(&it.quota.path) == Path::new(path)
+                && Resource::ALL.into_iter().any(|of| {
+                    it.quota
+                        .limit(of)
+                        .is_some_and(|limit| it.usage.of(of) > limit.hard)
+                })
+        };
+        if reports(name, session)
+            .await
+            .unwrap_or_default()
+            .iter()
+            .any(is_over)
+        {
+            print_status(&format!(
+                "Warning: {path} is above its limit already, so nothing more fits"
+            ));
+        }
     }
     Ok(Report::message(SUCCESS).with_xml(Element::new("volQuota")))
 }

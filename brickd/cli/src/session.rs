@@ -8,7 +8,25 @@ use mortar_proto::registry::View;
 
 use crate::gluster::xml::Element;
 use crate::grammar::Global;
+use crate::print_progress;
 use crate::prompt::Prompter;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Awaits `request`, and meanwhile shows its duration on a terminal.
+pub async fn with_progress<T>(request: impl Future<Output = T>) -> T {
+    let (mut request, mut waited) = (std::pin::pin!(request), Duration::ZERO);
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(PROGRESS_INTERVAL, &mut request).await {
+            if !waited.is_zero() {
+                print_progress("");
+            }
+            return outcome;
+        }
+        waited += PROGRESS_INTERVAL;
+        print_progress(&format!("waiting for brickd: {} s", waited.as_secs()));
+    }
+}
 
 /// Returns `--host` if it is given, and otherwise the admin socket.
 pub fn address_of(global: &Global) -> BrickdAddress {
@@ -41,6 +59,19 @@ impl<'a> Session<'a> {
             timeout: Duration::from_secs(global.timeout),
         };
         Session { global, admin }
+    }
+
+    /// Returns the global flags.
+    pub fn global(&self) -> &Global {
+        self.global
+    }
+
+    /// Like [`Admin::call`], and shows a terminal that the request is still in progress.
+    pub async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    ) -> Result<T, Failure> {
+        with_progress(self.admin.call(call)).await
     }
 
     /// Returns the handler for confirmation prompts, as selected by `--mode`.

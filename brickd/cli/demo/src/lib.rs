@@ -9,14 +9,16 @@
 mod compare;
 mod interruption;
 mod pool;
+mod steps;
 mod workload;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use compare::Comparison;
 use pool::Pool;
+use steps::StepLog;
 use workload::{LatencyProbe, TreeSize, copy_tree, read_tree, source_tree};
 
 /// Options of `mortar demo`.
@@ -267,22 +269,4 @@ fn compare_bricks(pool: &Pool, steps: &mut StepLog) -> Result<(), String> {
         bytes as f64 / 1_048_576.0
     ));
     Ok(())
-}
-
-/// Prints each demo step with its duration.
-struct StepLog {
-    last: Instant,
-}
-
-impl StepLog {
-    fn begin() -> Self {
-        StepLog {
-            last: mortar_sys::now(),
-        }
-    }
-
-    fn report(&mut self, what: &str) {
-        println!("{:>8.2} s  {what}", self.last.elapsed().as_secs_f64());
-        self.last = mortar_sys::now();
-    }
 }

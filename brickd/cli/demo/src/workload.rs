@@ -93,6 +93,7 @@ fn copy_directory(
         } else if kind.is_file() && amount.files < FILES_MAX {
             amount.bytes += fs::copy(&source, &copy).map_err(|error| failed(&copy, error))?;
             amount.files += 1;
+            crate::steps::count_file();
         }
     }
     Ok(())
@@ -118,6 +119,7 @@ pub fn read_tree(root: &Path, interruption: &Interruption) -> Result<TreeSize, S
                     .and_then(|mut file| file.read_to_end(&mut bytes))
                     .map_err(failed)?;
                 amount.files += 1;
+                crate::steps::count_file();
                 amount.bytes += bytes.len() as u64;
             }
         }

@@ -156,6 +156,7 @@ impl PoolClient {
     ) -> Result<T, (Failure, IsFinal)> {
         let address = &self.addresses[self.current];
         let lost = |why: &str| (unreachable(address, why), IsFinal::No);
+        let is_reused = self.client.is_some();
         let client = match &mut self.client {
             Some(client) => client,
             none => {
@@ -178,6 +179,8 @@ impl PoolClient {
                     ),
                     IsFinal::Yes,
                 ),
+                // The next connection reads the key directory again.
+                Code::PermissionDenied if is_reused => lost(status.message()),
                 Code::PermissionDenied => (Failure(status.message().to_owned()), IsFinal::Yes),
                 _ if std::error::Error::source(&status).is_some() => {
                     lost("the connection was lost")

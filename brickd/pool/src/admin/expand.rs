@@ -11,7 +11,9 @@ use mortar_proto::control::{
 };
 use mortar_proto::layout::to_ranges;
 use mortar_proto::registry::command::What;
-use mortar_proto::registry::{AddSets, Volume, VolumeStatus};
+use mortar_proto::registry::{
+    AddSets, Rebalance, RebalanceStatus, SetRebalance, Volume, VolumeStatus,
+};
 use mortar_proto::wire::LEVEL_SETS;
 
 use super::bricks::{self, BrickSpec};
@@ -47,7 +49,10 @@ impl AdminService {
         };
         let planned = placed.into_iter().enumerate().map(planned).collect();
         let provisioning = Provisioning::for_volume(&volume, planned, request.force)?;
-        self.provision_sets(&volume, provisioning).await
+        let completed = volume.rebalance.filter(|it| {
+            it.status() == RebalanceStatus::RebalanceRuns && volume.is_rebalanced(states.values())
+        });
+        self.provision_sets(&volume, provisioning, completed).await
     }
 
     /// Fails if a replicated volume with a single replica set has files in split-brain. They must
@@ -77,6 +82,7 @@ impl AdminService {
         &self,
         volume: &Volume,
         provisioning: Provisioning,
+        completed: Option<Rebalance>,
     ) -> Result<String, Refusal> {
         let limits = self
             .run_prepare_step(&provisioning, PrepareStep::PrepareCheck)
@@ -93,6 +99,18 @@ impl AdminService {
             .layout()
             .map_err(|error| Refusal(format!("volume {}: {error}", volume.name)))?;
         let command = async {
+            // A completed rebalance would resume as soon as it sees the empty sets.
+            if let Some(completed) = completed {
+                let rebalance = Some(Rebalance {
+                    status: RebalanceStatus::RebalanceStopped.into(),
+                    ..completed
+                });
+                self.propose(What::SetRebalance(SetRebalance {
+                    volume: volume.name.clone(),
+                    rebalance,
+                }))
+                .await?;
+            }
             let cut_over = self.choose_cut_over(volume).await?;
             Ok(What::AddSets(AddSets {
                 volume: volume.name.clone(),
@@ -123,9 +141,18 @@ impl AdminService {
             1 => bricks::two_peer_warning(old + more, volume.replica, peers),
             _ => "",
         };
+        let is_rebalancing = completed.is_none()
+            && volume
+                .rebalance
+                .is_some_and(|it| it.status() == RebalanceStatus::RebalanceRuns);
+        let existing = match (is_rebalancing, volume.sets.iter().any(|it| it.drain != 0)) {
+            (true, _) => "The rebalance in progress also moves existing data there.",
+            (false, true) => "The remove-brick in progress also moves existing data there.",
+            (false, false) => "Existing data is not moved.",
+        };
         Ok(format!(
             "new files and directories are now also placed on the new \
-             bricks. Existing data is not moved.{warning}"
+             bricks. {existing}{warning}"
         ))
     }
 }

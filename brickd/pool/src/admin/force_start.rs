@@ -89,7 +89,7 @@ pub(super) fn add_advice(volume: &Volume, bricks: &mut [BrickState], quorum: Quo
         };
         brick.detail += &format!(
             ". If the brick or peer that this brick is waiting for is permanently lost, {advice}. \
-             That discards any changes that only the other replicas have. If a heal of this brick \
+             That can discard any changes that only the other replicas have. If a heal of this brick \
              was interrupted, files can mix old and new data, and those that it was renaming are \
              moved to .mortar/stray in the brick"
         );

@@ -1,0 +1,186 @@
+//! The consequences of the `mortar volume` commands.
+
+use mortar_common::values;
+use mortar_proto::registry::Volume;
+
+use super::{Consequence, ask, list, mounts, name_of, of_stopping, security};
+use crate::grammar::VolumeCommand;
+use crate::keywords::strs;
+use crate::locks::find_mount;
+use crate::session::Session;
+
+pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option<Consequence> {
+    let volume = async |name: &str| session.view().await.ok()?.volumes.remove(name);
+    let warn_of = |what: &str, names: Vec<String>| {
+        (!names.is_empty()).then(|| Consequence::Warning(format!("{what}: {}.", list(names))))
+    };
+    match command {
+        VolumeCommand::Stop { name, .. } => warn_of(
+            "These mounts lose access until the volume is started",
+            mounts(Some(name), session).await,
+        ),
+        VolumeCommand::Delete { name, .. } => {
+            let clients = security(session)
+                .await?
+                .clients
+                .into_values()
+                .filter(|it| it.rights.contains_key(name));
+            warn_of(
+                "The rights of these clients on the volume are deleted with it",
+                clients.map(|it| it.name).collect(),
+            )
+        }
+        VolumeCommand::Start { words, .. } => {
+            let ["force", brick] = strs(words)[..] else {
+                return None;
+            };
+            ask(
+                "volume start",
+                format!(
+                    "{brick} serves with the data that it has. Changes that only the other replicas of its set have can be lost for good."
+                ),
+            )
+        }
+        VolumeCommand::Set { name, pairs } => {
+            let effects = Vec::from_iter(
+                pairs
+                    .chunks_exact(2)
+                    .filter_map(|it| of_option(&it[0], &it[1])),
+            );
+            effects.first()?;
+            ask(
+                "volume set",
+                format!(
+                    "{} All mounts of the volume: {}.",
+                    effects.join(" "),
+                    list(mounts(Some(name), session).await)
+                ),
+            )
+        }
+        VolumeCommand::Quota { name, words } => {
+            let quotas = async || volume(name).await?.quotas;
+            match strs(words)[..] {
+                ["disable"] => warn_of(
+                    "These directories lose their limits",
+                    quotas()
+                        .await?
+                        .projects
+                        .into_values()
+                        .map(|it| it.path)
+                        .collect(),
+                ),
+                // A question would delay the cancellation of a deletion.
+                ["remove" | "remove-path", path] if quotas().await?.at(path)?.is_provisioned => {
+                    warn_of(
+                        "This directory is detached from its Kubernetes claim for good",
+                        vec![path.to_owned()],
+                    )
+                }
+                _ => None,
+            }
+        }
+        VolumeCommand::ReplaceBrick { words, .. } => {
+            let [old, new, "commit", "force"] = strs(words)[..] else {
+                return None;
+            };
+            ask(
+                "volume replace-brick",
+                format!(
+                    "{old} leaves the volume for good, and {new} is healed from the in-sync replicas."
+                ),
+            )
+        }
+        VolumeCommand::ResetBrick { words, .. } => match strs(words)[..] {
+            [brick, "start"] => ask("volume reset-brick", of_stopping(brick, session).await?),
+            [brick, _, "commit", "force"] => ask(
+                "volume reset-brick",
+                format!(
+                    "What {brick} holds now no longer counts: it is rebuilt from the in-sync replicas."
+                ),
+            ),
+            _ => None,
+        },
+        VolumeCommand::AddBrick { name, words } => {
+            let (request, volume) = (crate::keywords::add_brick(words).ok()?, volume(name).await?);
+            let is_first_change = volume.former_layouts.is_empty()
+                && volume.rebalance.is_none()
+                && !volume.moves_directories;
+            (is_first_change && [0, volume.replica].contains(&request.replica))
+                .then(|| of_ban("volume add-brick", &volume, "0.1.0"))
+        }
+        VolumeCommand::Rebalance { name, words, .. } if words.first()? == "start" => {
+            of_migration("volume rebalance", &volume(name).await?)
+        }
+        VolumeCommand::RemoveBrick { name, words, .. } => {
+            let bricks = Vec::from_iter(words.iter().filter(|it| it.contains(":/")).cloned());
+            match words.last()?.as_str() {
+                "start" => of_migration("volume remove-brick start", &volume(name).await?),
+                "commit" => ask(
+                    "volume remove-brick commit",
+                    format!("These bricks leave the volume for good: {}.", list(bricks)),
+                ),
+                "force" => warn_of("These bricks leave the volume for good", bricks),
+                _ => None,
+            }
+        }
+        VolumeCommand::Heal { name, words } => match strs(words)[..] {
+            ["split-brain", "source-brick", _] => ask(
+                "volume heal",
+                format!(
+                    "This discards the other bricks' version of every file that 'mortar volume heal {name} info split-brain' lists, including changes made since the hosts reconnected."
+                ),
+            ),
+            ["split-brain", "source-brick", _, file]
+            | ["split-brain", "latest-mtime" | "bigger-file", file] => ask(
+                "volume heal",
+                format!("One version of {file} is kept, and the other is discarded for good."),
+            ),
+            _ => None,
+        },
+        VolumeCommand::Evict { name, mount } => {
+            let mount = name_of(find_mount(name, mount, session).await.ok()?.first()?);
+            ask(
+                "volume evict",
+                format!(
+                    "The mount {mount} loses its file locks, and can lose buffered writes. The processes that held the locks get EIO."
+                ),
+            )
+        }
+        VolumeCommand::Create { .. }
+        | VolumeCommand::Info { .. }
+        | VolumeCommand::List
+        | VolumeCommand::Status { .. }
+        | VolumeCommand::Get { .. }
+        | VolumeCommand::Reset { .. }
+        | VolumeCommand::Rebalance { .. }
+        | VolumeCommand::Profile { .. }
+        | VolumeCommand::Check { .. } => None,
+    }
+}
+
+fn of_option(key: &str, text: &str) -> Option<String> {
+    let (key, value) = brickd_options::assign(key, text).ok()?.entry?;
+    let is_on = values::switch(&value) == Some(true);
+    Some(match key.as_str() {
+"auth.allow" if !["*", "all"].contains(&value.as_str()) => format!("Clients that do not match {value} are shut out."),
+"auth.reject" if !value.eq_ignore_ascii_case("none") => format!("Clients that match {value} are shut out."),
+"features.read-only" if is_on => "All changes fail with EROFS.".to_owned(),
+"server.root-squash" if is_on => "Root on the clients acts as nobody. Users behind a kernel NFS gateway lose their rights until it mounts again, and those behind an idmapped mount for good.".to_owned(),
+_ => return None })
+}
+
+fn of_migration(what: &'static str, volume: &Volume) -> Option<Consequence> {
+    (volume.sets.len() > 1 && !volume.moves_directories)
+        .then(|| of_ban(what, volume, "0.2.0 or older"))
+}
+
+fn of_ban(what: &'static str, volume: &Volume, release: &str) -> Consequence {
+    let text = format!(
+        "Clients of Mortar {release} that are not mounted now can be shut out of {} until they are upgraded.",
+        volume.name
+    );
+    match volume.has_no_old_clients {
+        true => Consequence::Warning(text + " None has used this volume."),
+        false => Consequence::Question(what, text),
+    }
+}

@@ -11,6 +11,7 @@ mod maintenance;
 mod os;
 mod plan;
 mod pool;
+mod quotas;
 mod random;
 mod scenarios;
 mod search;

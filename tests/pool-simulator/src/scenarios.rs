@@ -16,6 +16,7 @@ mod merges_in_use;
 mod migrations;
 mod open_files;
 mod overwrites;
+mod quotas;
 mod removed_sets;
 mod renames;
 mod repairs;
@@ -117,6 +118,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         migrations::ALL,
         open_files::ALL,
         overwrites::ALL,
+        quotas::ALL,
         removed_sets::ALL,
         renames::ALL,
         repairs::ALL,

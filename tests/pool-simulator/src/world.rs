@@ -15,9 +15,9 @@ use crate::os::scheduler::{now, sleep};
 use crate::plan::{CLIENTS, DURATION, PEERS, Part, Plan};
 use crate::pool::{PATIENCE, Pool, eventually};
 use crate::random::Random;
-use crate::split_brain;
 use crate::workload::Workload;
 use crate::workload::archive::Archive;
+use crate::{quotas, split_brain};
 
 /// The directory of all workloads, which may have a quota.
 pub const TOP: &str = "/top";
@@ -114,7 +114,8 @@ impl World {
             let mut disturbers = vec![scope.spawn(|| self.watch_evictions())];
             for (number, part, random) in self.plan.parts.iter().cloned() {
                 match part {
-                    Part::VolumeOption(_) | Part::Quota | Part::SplitBrain | Part::Witness => {}
+                    Part::VolumeOption(_) | Part::SplitBrain | Part::Witness => {}
+                    Part::Quota => disturbers.push(scope.spawn(|| quotas::churn(self, random))),
                     Part::Archive => _ = scope.spawn(|| self.archive.clone().run(self, random)),
                     Part::Workload(workload) => {
                         scope.spawn(move || workload.run(self, &format!("{TOP}/{number}"), random));
@@ -206,6 +207,11 @@ impl World {
         };
         // A power loss can keep a directory entry, and lose its unsynced file in another replica set.
         let may_dangle = self.checker.applied_since(Excuse::UnsyncedLoss, self.began);
+        if self.plan.has(&Part::Quota) {
+            quotas::verify(self, may_dangle);
+            quotas::remove_others(self);
+            quotas::verify(self, may_dangle);
+        }
         if !may_dangle {
             check();
         }

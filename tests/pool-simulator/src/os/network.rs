@@ -81,6 +81,8 @@ struct Network {
     cuts: Vec<(IpAddr, IpAddr)>,
     /// The hosts of which some packets are late.
     congested: Vec<IpAddr>,
+    /// A host, and the time that its packets take in each direction.
+    distant: Option<(IpAddr, Duration)>,
     /// How many more packets of at least which size [`wait_for_packets`] awaits.
     awaited: (u64, usize),
     /// Woken when the lock is released, because waking a task may close its sockets.
@@ -96,6 +98,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     deliveries: BTreeSet::new(),
     cuts: Vec::new(),
     congested: Vec::new(),
+    distant: None,
     awaited: (0, 0),
     to_wake: Vec::new(),
 });
@@ -153,6 +156,13 @@ impl Network {
         )
     }
 
+    fn distance(&self, id: EndId) -> Duration {
+        let End { local, remote, .. } = self.ends[&id];
+        self.distant
+            .filter(|it| (it.0 == local.ip()) != (it.0 == remote.ip()))
+            .map_or(Duration::ZERO, |it| it.1)
+    }
+
     fn is_cut(&self, from: SocketAddr, to: SocketAddr) -> bool {
         self.cuts.contains(&(from.ip(), to.ip()))
     }
@@ -170,6 +180,7 @@ impl Network {
         if hosts.iter().any(|it| self.congested.contains(it)) && self.random.percent(25) {
             latency += self.random.millis(0..CONGESTION_DELAY_MAX_MS);
         }
+        latency += self.distance(id);
         if let (Packet::Data(data), (1.., len_min)) = (&packet, self.awaited)
             && data.len() >= len_min
         {
@@ -219,7 +230,19 @@ impl Network {
             }
             return;
         }
-        while let Some((_, packet)) = self.end(id).in_flight.pop_front() {
+        let distance = self.distance(id);
+        if let Some((sent_at, _)) = self.ends[&id]
+            .in_flight
+            .iter()
+            .find(|it| it.0 + distance > now)
+        {
+            self.schedule(id, *sent_at + distance);
+        }
+        while let Some((_, packet)) = self
+            .end(id)
+            .in_flight
+            .pop_front_if(|it| it.0 + distance <= now)
+        {
             match (packet, is_peer_open) {
                 (Packet::Data(bytes), true) => self.end(id.peer()).received.extend(&bytes),
                 (Packet::Fin, true) => self.end(id.peer()).is_at_eof = true,
@@ -350,6 +373,11 @@ pub fn wait_for_packets(count: u64, len_min: usize, timeout: Duration) {
     let mut network = lock();
     network.awaited = (count, len_min);
     drop(AWAITED_SENT.wait_timeout_while(network, timeout, |it| it.awaited.0 > 0));
+}
+
+/// Lengthens every round trip between `host` and the others.
+pub fn move_away(host: Host, round_trip: Duration) {
+    lock().distant = Some((address_of(host), round_trip / 2));
 }
 
 /// Runs `work` while a quarter of the packets from and to `host` are late.

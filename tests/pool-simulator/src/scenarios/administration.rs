@@ -66,12 +66,15 @@ fn deleting_a_claim_removes_only_its_directory(world: &World, _: &mut Random) {
         app.store(&format!("{path}/dir/file"), b"data").unwrap();
         quota
     });
+    world.pool.run("quota v limit-usage / 1GB");
+    world.pool.run("quota v limit-usage /deleted/dir 1MB");
     send_for_claim(QuotaAction::QuotaDelete, "", deleted.id);
     eventually("the claim is gone", || match app.stat("/deleted") {
         Err(failed) if failed.error == FsError::NotFound => Ok(()),
         other => Err(other.map(drop)),
     });
     assert_eq!(app.load("/kept/dir/file").unwrap(), b"data");
+    assert!(!world.pool.run("quota v list").contains("/deleted"));
 }
 
 /// Each side uses its own claims, and takes the directories of the other side's claims out of them.

@@ -14,6 +14,7 @@ use crate::random::Random;
 use crate::world::World;
 
 scenarios! {
+    a_distant_witness_completes_the_quorum { peers: 2 }
     the_failure_of_any_host_is_a_bounded_pause { parts: &[QUICK_FAILBACK] }
     the_failure_of_any_host_is_a_bounded_pause as without_a_witness { peers: 2, parts: &[QUICK_FAILBACK] }
     two_hosts_with_two_sets_fail_in_turn { peers: 2, sets: 2, parts: &[SPREAD] }
@@ -149,4 +150,22 @@ fn a_short_partition_evicts_no_replica(world: &World, _: &mut Random) {
         sleep(OUTAGE);
     });
     assert_eq!(world.pool.epoch(), epoch);
+}
+
+fn a_distant_witness_completes_the_quorum(world: &World, _: &mut Random) {
+    let ([app, ..], pool) = (world.apps(), &world.pool);
+    crate::os::network::move_away(PEERS[2], Duration::from_millis(150));
+    pool.add_peer();
+    for (victim, survivor) in [(PEERS[0], PEERS[1]), (PEERS[1], PEERS[0])] {
+        pool.wait_for_text(survivor, "registry status", "Voters: 3 (3 reachable)");
+        pool.while_killed(&[victim], || {
+            let began = crate::os::scheduler::now();
+            app.commit("file");
+            assert!(crate::os::scheduler::now() - began < Duration::from_secs(6));
+            for host in [survivor, PEERS[2]].repeat(4) {
+                pool.mortar_on(host, "volume set v user.note set").unwrap();
+            }
+        });
+        pool.wait_healed();
+    }
 }

@@ -15,6 +15,7 @@ use crate::random::Random;
 use crate::world::World;
 
 scenarios! {
+    an_evicted_mount_changes_nothing_once_its_lock_is_free { sets: 2, parts: &[super::SPREAD], seeds: 2 }
     a_change_with_an_unknown_outcome_is_repeated_only_if_nobody_can_tell { replicas: 1 }
     a_change_is_not_repeated_without_its_lock { replicas: 1 }
     a_change_that_starting_replicas_refuse_is_applied_once {}
@@ -116,4 +117,41 @@ fn a_session_with_an_unknown_set_is_retried_with_pauses(world: &World, _: &mut R
     drop(["stop v", "delete v"].map(|it| world.pool.run(it)));
     // The log asserts that no thread spins.
     sleep(Duration::from_secs(10));
+}
+
+/// The lock is in one replica set, and the journal that it protects in another.
+fn an_evicted_mount_changes_nothing_once_its_lock_is_free(world: &World, _: &mut Random) {
+    let ([holder, rival, _], paths) = (
+        world.apps(),
+        [0, 1].map(|it| world.store_in(it, &format!("/top/in{it}-"), b"")),
+    );
+    let [locked, journal] = paths
+        .each_ref()
+        .map(|it| holder.open(it, libc::O_RDWR).unwrap());
+    locked.lock(LockType::LockWrite).unwrap();
+    let listed: serde_json::Value =
+        serde_json::from_str(&world.pool.run("status v locks --json")).unwrap();
+    let lock = &listed["locks"][0];
+    assert_eq!(lock["path"], paths[0]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            world.pool.run(&format!(
+                "evict v {}:{}",
+                lock["host"].as_str().unwrap(),
+                lock["pid"]
+            ))
+        });
+        scope.spawn(|| {
+            while journal.write(0, b"old").is_ok() {
+                sleep(Duration::from_millis(1));
+            }
+        });
+        let file = rival.open(&paths[0], libc::O_RDWR).unwrap();
+        while file.lock(LockType::LockWrite).is_err() {
+            sleep(Duration::from_millis(5));
+        }
+        rival.store(&paths[1], b"new").unwrap();
+    });
+    drop((locked, journal));
+    assert_eq!(holder.load(&paths[1]).unwrap(), b"new");
 }

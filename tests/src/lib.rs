@@ -9,6 +9,7 @@ pub mod counted;
 pub mod counting_proxy;
 pub mod faults;
 pub mod fuzz;
+pub mod guest;
 pub mod locks;
 pub mod mapping;
 pub mod model;

@@ -3,6 +3,7 @@
 mod access;
 mod bad_input;
 mod brickd;
+mod consequences;
 mod doctor;
 mod gluster_options;
 mod gluster_tools;

@@ -207,3 +207,31 @@ fn deleted_claims_leave_nothing_behind() {
         }
     }
 }
+
+#[test]
+fn running_claim_follows_the_keys_in_its_secret() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let (mut kubelet, peer) = (Kubelet::start(&cluster, "node"), cluster.host("gfs01"));
+    let claim = kubelet.create("claim", 1 << 20).unwrap();
+    kubelet.stage(&claim);
+    let pod = kubelet.publish(&claim, "pod", false).unwrap();
+    for (name, cut_off) in [
+        ("first", "pool secure --force"),
+        ("second", "client remove first"),
+    ] {
+        peer.mortar(cut_off).ok();
+        let keys = mortar_net::KeyDir::new(&cluster.scratch_dir(name));
+        peer.mortar(&format!(
+            "client add {name} {} v01=admin",
+            keys.new_token().unwrap()
+        ))
+        .ok();
+        kubelet.secret.extend(
+            ["host.key", "token"].map(|it| (it.to_owned(), keys.read(it).unwrap().unwrap())),
+        );
+        wait_until(SOON, "the pod writes with the new key", || {
+            kubelet.publish(&claim, "pod", false).is_ok() && fs::write(pod.join(name), name).is_ok()
+        });
+    }
+    kubelet.release(&claim, &[&pod]);
+}

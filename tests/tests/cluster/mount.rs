@@ -1,5 +1,6 @@
 //! Tests of the client process: mounting, signals and request counts.
 
+mod automount;
 mod cpu_latency;
 mod error_replies;
 mod file_handles;
@@ -10,3 +11,4 @@ mod leased_requests;
 mod namespaces_and_networks;
 mod request_counts;
 mod signals;
+mod users;

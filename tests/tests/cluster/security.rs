@@ -3,6 +3,7 @@
 mod capture;
 mod clients;
 mod confinement;
+mod enrollment;
 mod fuzzing;
 mod recovery;
 mod revocations;

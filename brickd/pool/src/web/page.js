@@ -271,8 +271,9 @@ function traffic(key, { bytes_read, bytes_written }, now) {
 
 function operationsPart(title, key, parts, now) {
   const all = latencies(key, parts, now);
-  if (all.size === 0) return null;
-  const rows = [...all.keys()].sort().map((operation) => [operation, ...latencyCells(all.get(operation))]);
+  const active = [...all.keys()].filter((operation) => all.get(operation).done > 0);
+  if (active.length === 0) return null;
+  const rows = active.sort().map((operation) => [operation, ...latencyCells(all.get(operation))]);
   return make("div", {}, make("h3", {}, title), table(["Operation", "Per s", "Mean", "99 %"], rows));
 }
 
@@ -301,9 +302,9 @@ function latencies(key, parts, now) {
 
 function latencyCells({ done, us, perSecond, buckets }) {
   return [
-    done === null ? NOT_KNOWN : digits(perSecond),
-    done ? micros(us / done) : NOT_KNOWN,
-    done ? within(buckets, 0.99) : NOT_KNOWN,
+    digits(perSecond),
+    micros(us / done),
+    within(buckets, 0.99),
   ];
 }
 
@@ -315,5 +316,7 @@ function within(buckets, share) {
   return at < bounds.length ? `≤ ${micros(bounds[at])}` : `> ${micros(bounds.at(-1))}`;
 }
 
-document.querySelector("#filter").addEventListener("input", applyFilter);
+const filter = document.querySelector("#filter");
+filter.value = new URLSearchParams(location.search).get("filter") ?? "";
+filter.addEventListener("input", applyFilter);
 askForEver();

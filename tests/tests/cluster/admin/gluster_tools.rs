@@ -100,6 +100,7 @@ fn glustercli_reads_a_volume_also_with_a_dead_host() {
         "note": "<a&b>",
         "rebalance": "completed",
         "has_space": true,
+        "has_profile": true,
         "health": "up",
         "pool": {"localhost": "Connected", "gfs02": "Connected", "gfs03": "Connected"},
         "online": [[true, true], [true, true]],
@@ -115,4 +116,55 @@ fn glustercli_reads_a_volume_also_with_a_dead_host() {
     assert_eq!(degraded["health"], "partial");
     assert_eq!(degraded["online"], json!([[true, false], [true, false]]));
     assert_eq!(degraded["entries"][1], "-");
+}
+
+#[test]
+fn arbiters_and_the_calls_of_exporters_work() {
+    let cluster = Cluster::three_peers();
+    let (host, [a, b, c]) = (
+        cluster.host("gfs01"),
+        ["gfs01", "gfs02", "gfs03"].map(|it| cluster.host(it).brick_spec("glusterfs/new")),
+    );
+    assert!(
+        host.mortar(&format!(
+            "volume create n replica 3 arbiter 1 {a} {b} localhost:/x force"
+        ))
+        .refused()
+        .contains("localhost")
+    );
+    for (words, element) in [
+        (
+            format!("volume create n replica 3 arbiter 1 {a} {b} {c} force"),
+            "<volCreate>",
+        ),
+        ("volume start n".into(), "<output>"),
+        (
+            format!("volume add-brick n {a}2 {b}2 {c}2 force"),
+            "<output>",
+        ),
+        ("volume info n".into(), "<brickCount>4<"),
+        ("vol heal n info --nolog".into(), "<healInfo>"),
+        (
+            "volume profile n info cumulative".into(),
+            "<cumulativeStats>",
+        ),
+        ("volume status n tasks".into(), "<tasks/>"),
+        ("snapshot info".into(), "<snapInfo>"),
+        ("system:: uuid get".into(), "<uuid>"),
+        (
+            format!("volume remove-brick n {a}2 {b}2 start"),
+            "<task-id>",
+        ),
+        (
+            format!("volume remove-brick n {a}2 {b}2 status"),
+            "<aggregate>",
+        ),
+    ] {
+        let xml = host
+            .mortar(&format!("{words} --xml --glusterd-sock=/none"))
+            .ok();
+        assert!(xml.contains(element), "{words}: {xml}");
+    }
+    assert!(!cluster.host("gfs03").brick("glusterfs/new").exists());
+    assert!(host.mortar("doctor --xml").refused().contains("<opRet>-1"));
 }

@@ -53,6 +53,9 @@ fn status_page_shows_the_pool_and_escapes_html_in_names() {
         "this host",
         "<h3>Quotas</h3>",
         "4.00 KiB",
+        "The registry has a quorum",
+        "TLS is off",
+        "volume create v01",
         "123 MiB",
         "&lt;img src=x onerror=alert(1)&gt;",
     ] {
@@ -62,9 +65,19 @@ fn status_page_shows_the_pool_and_escapes_html_in_names() {
         !text.contains("<img"),
         "a name was interpreted as HTML\n{text}"
     );
+    let filtered = rendered_dom(client, &format!("{page}?filter=GFS02"), &profile);
+    assert!(
+        filtered.contains("1 of 2 shown") && filtered.contains("hidden"),
+        "{filtered}"
+    );
+    wait_until(WITHIN, "a chart has a line", || {
+        rendered_dom(client, page, &profile).contains("d=\"M0 ")
+    });
+
     gfs02.kill_brickd();
     wait_until(WITHIN, "the page reports the offline host", || {
-        rendered_dom(client, page, &profile).contains("gfs02 does not respond")
+        let text = rendered_dom(client, page, &profile);
+        text.contains("gfs02 does not respond") && text.contains("is no longer in sync")
     });
     gfs02.start_brickd();
 

@@ -115,6 +115,8 @@ fn no_operation_reaches_an_object_outside() {
             );
             if let Ok(op) = Op::decode(&encoded[..])
                 && !["statfs", "session_open", "session_close"].contains(&name)
+// It could have a link inside.
+&& (name, parent) != ("getattr", their_file)
             {
                 let result = send(op);
                 assert!(
@@ -187,4 +189,39 @@ fn right_names_the_directory_that_is_now_at_its_path() {
     fs::write(mine.join("file"), "restored").unwrap();
     crate::quota::quota(&cluster, "limit-usage /a/mine 1GB").ok();
     assert_eq!(read(), "restored");
+}
+
+#[test]
+fn confined_client_uses_inner_quotas_and_removes_shared_links() {
+    let cluster = Cluster::new(&["gfs01", "client"]);
+    cluster.bootstrap_sets(&["gfs01"], 1, 2);
+    cluster.secure();
+    let (whole, peer) = (
+        cluster.mount("gfs01", "gfs01:/v01", ""),
+        cluster.host("gfs01"),
+    );
+    peer.mortar("volume set v01 cluster.placement file").ok();
+    ["theirs", "mine/links", "mine/inner"]
+        .iter()
+        .for_each(|it| fs::create_dir_all(whole.join(it)).unwrap());
+    for number in 0..12 {
+        let file = whole.join(format!("theirs/{number}"));
+        fs::write(&file, "x").unwrap();
+        fs::hard_link(&file, whole.join(format!("mine/links/{number}"))).unwrap();
+    }
+    peer.mortar("volume quota v01 enable").ok();
+    for limit in ["/theirs 1GB", "/mine/inner 1GB", "/mine 1MB"] {
+        peer.mortar(&format!("volume quota v01 limit-usage {limit}"))
+            .ok();
+    }
+    (0..6).for_each(|it| fs::remove_file(whole.join(format!("theirs/{it}"))).unwrap());
+    peer.mortar("client set client v01:/mine=read-write").ok();
+    let mount = cluster.mount("client", "gfs01:/v01/mine", "");
+    fs::write(mount.join("inner/file"), "x").unwrap();
+    assert_eq!(
+        rustix::fs::statvfs(mount.join("inner")).map(|it| it.f_blocks * it.f_frsize),
+        Ok(1 << 20)
+    );
+    fs::read(mount.join("links/0")).unwrap_err();
+    fs::remove_dir_all(mount.join("links")).unwrap();
 }

@@ -34,8 +34,9 @@ enum Caller {
 }
 
 /// The first caller that may use each method. All others are only for peers.
-const METHODS: [(Caller, &str); 6] = [
-    (Caller::NoKey, "Pool/Identify"),
+const METHODS: [(Caller, &str); 7] = [
+    (Caller::NoKey, "Pool/Identify Security/GetAuthority"),
+    (Caller::UnknownKey, "Security/RedeemToken"),
     (
         Caller::OtherVolume,
         "Pool/Barrier Clients/KeepAlive Claims/List Security/Enroll",
@@ -44,14 +45,14 @@ const METHODS: [(Caller, &str); 6] = [
     (Caller::Writer, "Claims/"),
     (
         Caller::VolumeAdmin,
-        "Admin/GetView Admin/VolumeStart Admin/VolumeStop Admin/VolumeSet Admin/VolumeReset \
+        "Admin/GetView Admin/VolumeStart Admin/VolumeStop Admin/VolumeSet Admin/VolumeReset Admin/VolumeSessions \
          Admin/VolumeStatus Admin/VolumeHeal Admin/VolumeCheck Admin/VolumeRebalance Admin/VolumeQuota",
     ),
     (
         Caller::PoolAdmin,
         "Admin/ Security/Secure Security/GetSettings Security/RotateAuthority Security/AddClient \
          Security/SetRights Security/RemoveClient Security/NewWebToken Security/GetAuthorityKey \
-         Security/PutAuthorityKey",
+         Security/PutAuthorityKey Security/IssueToken Security/RevokeToken",
     ),
 ];
 const READS: &str = "lookup getattr readlink read readdir statfs getxattr listxattr seek getlock fsync get_quota \

@@ -53,3 +53,20 @@ fn curl_verifies_the_certificate_before_and_after_a_rotation() {
         peer.mortar("pool rotate-ca").ok();
     }
 }
+
+#[test(requires("curl", "openssl"))]
+fn certificate_for_browsers_vouches_only_for_the_peers() {
+    let cluster = secured(&[]);
+    let (peer, dir) = (cluster.host("gfs01"), cluster.scratch_dir("ca"));
+    std::fs::write(dir.join("web.pem"), peer.mortar("pool web-ca").ok()).unwrap();
+    let mut script = peer.script(&dir, r#"curl -sSf --noproxy '*' --cacert web.pem -u any:$TOKEN https://gfs02:24017/metrics >/dev/null
+        for name in DNS:gfs02 DNS:unrelated.example DNS:www.gfs02 IP:192.0.2.1; do
+            openssl req -config /dev/null -x509 -newkey ed25519 -nodes -keyout key -subj /O=site -addext subjectAltName=$name \
+                -CA $KEYS/ca.pem -CAkey $KEYS/ca-*.key -out site.pem
+            ! openssl verify -CAfile web.pem site.pem >&2 || echo $name
+        done"#);
+    script
+        .env("TOKEN", peer.mortar("pool web-token").ok())
+        .env("KEYS", peer.key_dir().path());
+    assert_eq!(tests::cluster::run(script, SOON).ok(), "DNS:gfs02\n");
+}

@@ -11,6 +11,7 @@ facts = {
     "note": {it["name"]: it["value"] for it in status["options"]}["user.note"],
     "rebalance": rebalance.status("v01")["aggregate"]["status"],
     "has_space": 0 < status["size_free"] < status["size_total"],
+    "has_profile": bool(volume.profile_info("v01", "cumulative")[0]["bricks"]),
     "health": status["health"],
     "pool": {it["hostname"]: it["connected"] for it in peer.pool()},
     "online": [[brick["online"] for brick in it["bricks"]] for it in status["subvols"]],

@@ -1,0 +1,84 @@
+//! Tokens: those that a host prints, and those that enroll many hosts.
+
+use std::fs;
+
+use tests::cluster::Cluster;
+
+use super::{SOURCE, assert_contains, mount_refusal};
+
+#[test]
+fn token_breaks_no_mount_and_voids_no_other() {
+    let cluster = Cluster::one_host();
+    let (peer, client) = (cluster.host("gfs01"), cluster.host("client"));
+    let [first, _] = [(); 2].map(|()| client.token());
+    client.mount("gfs01:/v01", "").unmount();
+    peer.mortar("pool secure").ok();
+    assert_contains(
+        client.try_mount("gfs01:/v01", "").err().unwrap().refused(),
+        "give the token",
+    );
+    peer.mortar(&format!("client add web {first} v01=read-write"))
+        .ok();
+    client.mount("gfs01:/v01", "").unmount();
+}
+
+#[test]
+fn one_token_enrolls_a_limited_number_of_hosts() {
+    let cluster = Cluster::three_peers_and(2, &["one", "two", "three"]);
+    let (peer, file) = (
+        cluster.host("gfs01"),
+        cluster.scratch_dir("token").join("file"),
+    );
+    let create = |words: &str| {
+        fs::write(
+            &file,
+            peer.mortar(&format!("client token create {words} v01=read-write"))
+                .ok(),
+        )
+        .unwrap()
+    };
+    let enroll =
+        |host, flags: &str| cluster.mortar(host, &format!("enroll {} {flags}", file.display()));
+    let named = "--host gfs02 --name web";
+    let mounted = cluster.mount("one", SOURCE, "");
+    peer.mortar("pool secure").refused();
+    create("fleet --uses 2");
+    for _ in 0..2 {
+        assert_contains(enroll("one", named).ok(), "client web\n");
+    }
+    peer.mortar("pool secure").ok();
+    mounted.unmount();
+    enroll("two", "").ok();
+    fs::write(cluster.mount("two", SOURCE, "").join("file"), "data").unwrap();
+    assert!(
+        cluster
+            .host("two")
+            .key_dir()
+            .enrollment_token()
+            .unwrap()
+            .is_none()
+    );
+    assert_contains(enroll("three", named).refused(), "used up");
+
+    create("brief --expires 1s");
+    tests::cluster::wait_until(super::SOON, "the token has expired", || {
+        peer.mortar("client token list").ok().contains("expired")
+    });
+    assert_contains(enroll("three", named).refused(), "has expired");
+    assert!(!peer.mortar("client token list").ok().contains("brief"));
+
+    create("more --uses 9");
+    assert_contains(enroll("three", named).ok(), "client web-");
+    assert_contains(peer.mortar("client remove web").stderr, "stay valid");
+    assert_contains(enroll("one", named).refused(), "was removed");
+    assert_contains(mount_refusal(&cluster, "one"), "not registered");
+    for (voiding, lost) in [
+        ("pool rotate-ca", &[][..]),
+        ("registry recover --force", &cluster.hosts()[1..3]),
+    ] {
+        create("last");
+        lost.iter().for_each(|it| it.kill_brickd());
+        assert_contains(peer.mortar(voiding).ok(), "tokens are void");
+        assert_contains(peer.mortar("client token list --json").ok(), "[]");
+    }
+}

@@ -82,3 +82,11 @@ groups:
         annotations:
           summary: "{{ $labels.path }} in volume {{ $labels.volume }} has reached its soft limit on {{ $labels.resource }}"
           description: "Writes fail at the hard limit. Remove files, or raise it with 'mortar volume quota {{ $labels.volume }}'."
+
+      - alert: MortarQuotaNotEnforced
+        expr: max by (volume) (mortar_quotas_unenforced) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A quota of volume {{ $labels.volume }} limits nothing, because its directory was removed"
+          description: "'mortar doctor' names it. Set its limit again, or remove it."

@@ -137,7 +137,7 @@ fn report(name: &str, reply: &VolumeCheckReply) -> Result<Report, Failure> {
         text: text(name, reply),
         json: to_json(reply),
         verdict,
-        xml: None,
+        xml: Vec::new(),
         next: Next::End,
     })
 }

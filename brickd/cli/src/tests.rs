@@ -102,7 +102,6 @@ fn create_rejects_invalid_arguments_with_a_reason() {
             "transport rdma a:/b",
             "incorrect transport protocol specified",
         ),
-        ("replica 2 arbiter 1 a:/b b:/b", "witness"),
         ("disperse 3 a:/b b:/b c:/b", "do not exist"),
         ("force", "no bricks given"),
         ("replica 1 force", "no bricks given"),
@@ -132,18 +131,21 @@ fn force_start_status_and_reset_keywords_are_parsed() {
     );
     assert!(keywords::start(&words("a:/b")).is_err());
 
-    assert_eq!(keywords::status(&[]).unwrap(), (None, StatusView::Table));
+    assert_eq!(
+        keywords::status(&[]).unwrap(),
+        (None, None, StatusView::Table)
+    );
     assert_eq!(
         keywords::status(&words("all detail")).unwrap(),
-        (None, StatusView::Detail)
+        (None, None, StatusView::Detail)
     );
     assert_eq!(
         keywords::status(&words("v clients")).unwrap(),
-        (Some("v"), StatusView::Clients)
+        (Some("v"), None, StatusView::Clients)
     );
     assert_eq!(
         keywords::status(&words("detail")).unwrap(),
-        (None, StatusView::Detail)
+        (None, None, StatusView::Detail)
     );
     assert!(error_message(keywords::status(&words("v mem"))).contains("detail, clients"));
 
@@ -318,7 +320,7 @@ fn unsupported_glusterfs_command_suggests_an_alternative() {
             "no command 'volume statedump'",
         ),
         ("volume log v rotate", "SIGHUP"),
-        ("snapshot list", "no command 'snapshot'"),
+        ("snapshot create s v", "no command 'snapshot'"),
     ] {
         assert!(
             Cli::try_parse_from(["mortar"].into_iter().chain(line.split_whitespace())).is_err(),

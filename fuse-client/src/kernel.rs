@@ -38,6 +38,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use crate::fs::Fs;
+use crate::fs::credentials::proc_shows_all_callers;
 use crate::fs::invalidations::KernelCache;
 use crate::options::{FuseLoop, Idmap, MountOptions};
 use fuser::FuserLoop;
@@ -85,9 +86,10 @@ pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Resul
     let idmap = match options.idmap {
         _ if ids.is_some() => Idmap::Refused,
         Some(given) => given,
-        None if fs.squashes_root() || !sees_all_processes() => Idmap::Refused,
+        None if fs.squashes_root() || !proc_shows_all_callers() => Idmap::Refused,
         None => Idmap::Allowed,
     };
+    tracing::debug!("idmapped mounts: {idmap:?}");
     let handler = Handler::new(fs.clone(), options).translating(ids);
     let started = device.try_clone().and_then(|duplicate| {
         let engine = match options.fuse_loop {
@@ -116,11 +118,6 @@ pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Resul
             )))
         }
     }
-}
-
-/// Returns whether this process is in the initial PID namespace, whose inode number is fixed.
-fn sees_all_processes() -> bool {
-    rustix::fs::stat("/proc/self/ns/pid").is_ok_and(|it| it.st_ino == 0xEFFF_FFFC)
 }
 
 impl Loop {

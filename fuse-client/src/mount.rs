@@ -298,6 +298,15 @@ fn unmount_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
 }
 
 fn canonicalize_mount_point(options: MountOptions) -> Result<MountOptions, String> {
+    // stat(2) of a live mount would block while its volume is down.
+    if let Some(mount_point) = mounts::canonical_mount_point(&options.mount_point)
+        && mounts::at(&mount_point).is_ok_and(|found| found.is_some_and(|it| it.is_mortar()))
+    {
+        return Ok(MountOptions {
+            mount_point,
+            ..options
+        });
+    }
     let at = options.mount_point.display();
     let real = std::fs::canonicalize(&options.mount_point).map_err(|error| {
         match error.raw_os_error() {

@@ -5,7 +5,6 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 
@@ -108,16 +107,11 @@ pub(crate) fn detach(point: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns whether `point` is a FUSE mount whose daemon is gone: stat fails with ENOTCONN, or with
+/// Returns whether `point` is a FUSE mount whose daemon is gone: requests fail with ENOTCONN, or with
 /// ECONNABORTED if the connection is aborted during the call.
 fn is_dead(point: &Path) -> bool {
-    // The kernel may still have cached attributes.
-    let outcome = statx(
-        CWD,
-        point,
-        AtFlags::STATX_FORCE_SYNC,
-        StatxFlags::BASIC_STATS,
-    );
+    // The kernel never caches this, and a live client answers it without its volume.
+    let outcome = rustix::fs::getxattr(point, "system.mortar-probe", &mut [0_u8; 0]);
     matches!(outcome, Err(Errno::NOTCONN | Errno::CONNABORTED))
 }
 

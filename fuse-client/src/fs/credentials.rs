@@ -14,6 +14,27 @@ fn numbers<'a>(status: &'a str, field: &str) -> impl Iterator<Item = u32> + use<
         .flat_map(str::parse)
 }
 
+/// Returns whether [`with_ids`] can identify the callers on this host. It cannot see out of a PID namespace,
+/// nor the users for whom the kernel's NFS and SMB servers act.
+pub fn proc_shows_all_callers() -> bool {
+    const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+    // At boot, a volume is mounted before the server that exports it starts.
+    let has_exports = std::fs::read_to_string("/etc/exports").is_ok_and(|text| {
+        text.lines()
+            .any(|it| it.trim_start().starts_with(['/', '"']))
+    });
+    let has_server = [
+        "/proc/fs/nfsd/threads",
+        "/sys/module/ksmbd",
+        "/etc/ksmbd/ksmbd.conf",
+    ]
+    .iter()
+    .any(|it| rustix::fs::stat(*it).is_ok());
+    !has_exports
+        && !has_server
+        && rustix::fs::stat("/proc/self/ns/pid").is_ok_and(|it| it.st_ino == INITIAL_PID_NAMESPACE)
+}
+
 /// Returns `caller` with its file system uid and gid. An invisible process is `nobody`. So is a kernel
 /// thread such as nfsd, which acts for other users than `/proc` shows.
 pub fn with_ids(caller: Caller) -> Caller {
@@ -22,13 +43,34 @@ pub fn with_ids(caller: Caller) -> Caller {
     }
     let status = mortar_sys::status_of_thread(caller.pid).unwrap_or_default();
     let is_process = numbers(&status, "Kthread:").next() != Some(1);
-    let [uid, gid] = ["Uid:", "Gid:"].map(|it| {
-        numbers(&status, it)
-            .nth(3)
-            .filter(|_| is_process)
-            .unwrap_or(NOBODY)
-    });
+    let ids = |column| {
+        ["Uid:", "Gid:"].map(|it| {
+            numbers(&status, it)
+                .nth(column)
+                .filter(|_| is_process)
+                .unwrap_or(NOBODY)
+        })
+    };
+    let (real, file_system) = (ids(0), ids(3));
+    let [uid, gid] = if real != file_system && is_in_access(caller.pid) {
+        real
+    } else {
+        file_system
+    };
     Caller { uid, gid, ..caller }
+}
+
+/// Returns whether `thread` waits in access(2), which acts with the real ids.
+fn is_in_access(thread: u32) -> bool {
+    blocked_call(thread).is_some_and(|(call, arguments)| match call {
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_access => true,
+        libc::SYS_faccessat => true,
+        libc::SYS_faccessat2 => arguments
+            .get(3)
+            .is_some_and(|it| it & libc::AT_EACCESS as u64 == 0),
+        _ => false,
+    })
 }
 
 /// Returns whether the caller is not root, as an approximation of lacking CAP_FSETID.
@@ -69,12 +111,25 @@ pub(super) fn may_list_trusted(caller: &Caller) -> bool {
 
 /// Returns the number of the system call in which `thread` waits for its FUSE request.
 pub(super) fn system_call_of(thread: u32) -> Option<libc::c_long> {
+    blocked_call(thread).map(|it| it.0)
+}
+
+/// Like [`system_call_of`], with the arguments.
+fn blocked_call(thread: u32) -> Option<(libc::c_long, Vec<u64>)> {
     const POLLS_MAX: usize = 100;
     const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_micros(100);
     for _ in 0..POLLS_MAX {
         let text = std::fs::read_to_string(format!("/proc/{thread}/syscall")).ok()?;
         match text.split(' ').next()?.parse() {
-            Ok(number) => return Some(number),
+            Ok(number) => {
+                return Some((
+                    number,
+                    text.split(" 0x")
+                        .skip(1)
+                        .flat_map(|it| u64::from_str_radix(it, 16))
+                        .collect(),
+                ));
+            }
             // The thread has not blocked yet.
             Err(_) => mortar_sys::sleep(POLL_INTERVAL),
         }

@@ -165,7 +165,7 @@ fn of_option(key: &str, text: &str) -> Option<String> {
 "auth.allow" if !["*", "all"].contains(&value.as_str()) => format!("Clients that do not match {value} are shut out."),
 "auth.reject" if !value.eq_ignore_ascii_case("none") => format!("Clients that match {value} are shut out."),
 "features.read-only" if is_on => "All changes fail with EROFS.".to_owned(),
-"server.root-squash" if is_on => "Root on the clients acts as nobody. Users behind a kernel NFS gateway lose their rights until it mounts again, and those behind an idmapped mount for good.".to_owned(),
+"server.root-squash" if is_on => "Root on the clients acts as nobody. Users behind an idmapped mount lose the rights to their own files.".to_owned(),
 _ => return None })
 }
 

@@ -193,12 +193,13 @@ impl Admin for AdminService {
             request.action(),
             QuotaAction::QuotaRefreshPaths | QuotaAction::QuotaGet
         );
-        let what = format!(
-            "volume quota {} {} {}",
-            request.volume,
-            word(request.action().as_str_name()),
-            request.path
-        );
+        let action = match (request.action(), &request.limit) {
+            (QuotaAction::QuotaLimitBytes, Some(_)) => "limit-usage".to_owned(),
+            (QuotaAction::QuotaLimitBytes, None) => "remove".to_owned(),
+            (QuotaAction::QuotaLimitObjects, None) => "remove-objects".to_owned(),
+            (action, _) => word(action.as_str_name()),
+        };
+        let what = format!("volume quota {} {action} {}", request.volume, request.path);
         let done = self.run_to_completion(|admin| async move {
             // The caller may have disconnected.
             let _ = send.send(admin.quota(request).await?);
@@ -407,7 +408,7 @@ impl AdminService {
     }
 }
 
-/// Turns the name of a protobuf constant, such as `QUOTA_LIMIT_BYTES`, into `limit-bytes`.
+/// Turns the name of a protobuf constant, such as `QUOTA_LIMIT_OBJECTS`, into `limit-objects`.
 fn word(constant: &str) -> String {
     Vec::from_iter(constant.split('_').skip(1))
         .join("-")

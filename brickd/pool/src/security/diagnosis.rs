@@ -10,7 +10,8 @@ use mortar_proto::registry::{Peer, Security};
 
 use super::SecurityService;
 
-const FETCH_GRACE: Duration = Duration::from_secs(3);
+const FETCH_POLLS_MAX: usize = 30;
+const FETCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl SecurityService {
@@ -57,10 +58,17 @@ impl SecurityService {
 
     /// A peer fetches the key just after a probe or a rotation.
     async fn keeps_lacking_authority_key(&self, peer: &Peer) -> bool {
-        tokio::time::sleep(FETCH_GRACE).await;
-        self.report_of(peer, None)
-            .await
-            .is_ok_and(|it| !it.has_authority_key)
+        for _ in 0..FETCH_POLLS_MAX {
+            tokio::time::sleep(FETCH_POLL_INTERVAL).await;
+            if !self
+                .report_of(peer, None)
+                .await
+                .is_ok_and(|it| !it.has_authority_key)
+            {
+                return false;
+            }
+        }
+        true
     }
 
     /// Asks in plaintext, so the answer is only a hint.

@@ -76,7 +76,7 @@ fn callers_keep_their_identity_with_idmap() {
     );
     let user = "setpriv --reuid 1000 --regid 1000 --clear-groups";
     let script = format!(
-        "touch a b c; chmod 4777 a b; chmod 600 c; chown 1000 c; fallocate -l 9 a; {user} fallocate -l 9 b; stat -c %a a b"
+        "touch a b c; chmod 4777 a b; chmod 600 c; mkdir -m 700 own; chown 1000 c own; fallocate -l 9 a; {user} fallocate -l 9 b; stat -c %a a b"
     );
     assert_eq!(
         run(host.script(mount.path(), &script), WITHIN).ok(),
@@ -89,6 +89,36 @@ fn callers_keep_their_identity_with_idmap() {
         fs::read(mount.join("c")).is_err()
     });
     run(host.script(mount.path(), &format!("{user} cat c")), WITHIN).ok();
+    // access(2) of a setuid program acts as the real user. The name is not cached.
+    let (path, [real, effective]) = (
+        mount.join("own/absent"),
+        [1000, 0].map(rustix::process::Uid::from_raw),
+    );
+    let asks = std::thread::spawn(move || {
+        rustix::thread::set_thread_res_uid(real, effective, effective).unwrap();
+        rustix::fs::access(path, rustix::fs::Access::EXISTS)
+    });
+    assert_eq!(asks.join().unwrap(), Err(rustix::io::Errno::NOENT));
+}
+
+/// Root squash may be turned on later, and then needs the ids of the gateway's users.
+#[test]
+fn a_kernel_gateway_gets_the_ids_of_all_callers() {
+    let cluster = Cluster::one_host();
+    let script = format!(
+        "unshare -m sh -ec 'mount -t tmpfs none /proc/fs; mkdir /proc/fs/nfsd m; touch /proc/fs/nfsd/threads; {} gfs01:/v01 m -o log-level=debug,log-file=$PWD/log; umount m'; grep -c 'idmapped mounts: Refused' log",
+        program("mount-mortar").display()
+    );
+    assert_eq!(
+        run(
+            cluster
+                .host("client")
+                .script(&cluster.scratch_dir("gateway"), &script),
+            WITHIN
+        )
+        .ok(),
+        "1\n"
+    );
 }
 
 #[test]
@@ -100,7 +130,9 @@ fn repeated_mount_changes_nothing() {
         cluster.host("client").command(program("mount-mortar")),
     );
     again.arg("gfs01:v01").arg(mount.path());
+    cluster.host("gfs01").kill_brickd();
     let output = run(again, WITHIN);
+    cluster.host("gfs01").start_brickd();
     assert!(
         output.status.success() && output.stderr.contains("already mounted"),
         "{output}"

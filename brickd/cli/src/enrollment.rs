@@ -126,7 +126,7 @@ pub async fn enroll(args: &Enroll, global: &Global) -> Result<Report, Failure> {
         dir.set_enrollment_token(Some(token))
             .map_err(|it| failed(&it))?;
         return Ok(Report::message(format!(
-            "enroll: success: the next mount registers this host. Programs that use {path} now refuse plaintext"
+            "enroll: success: the next mount registers this host. Programs that start with {path} from now on refuse plaintext"
         )));
     };
     let peer = mortar_admin::endpoint_of(host).map_err(|it| failed(&it))?;

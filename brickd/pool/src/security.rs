@@ -20,6 +20,7 @@ use mortar_proto::registry::{
     AddClient, Authority, ChangeSecurity, Client, Command, Policy, RotateAuthority, Security,
     SetRights, command,
 };
+use mortar_proto::wire::LEVEL_ENROLLMENT;
 use tonic::{Request, Response, Status};
 
 use crate::admin::Refusal;
@@ -71,20 +72,21 @@ impl SecurityService {
     }
 
     async fn commit(&self, what: What) -> Result<(), Refusal> {
-        let described = describe(&what);
-        let what = Some(command::What::ChangeSecurity(ChangeSecurity {
-            what: Some(what),
-        }));
+        let change = command::What::ChangeSecurity(ChangeSecurity {
+            what: Some(what.clone()),
+        });
         let outcome = self
             .registry
-            .propose(Command { what })
+            .propose(Command { what: Some(change) })
             .await
             .map_err(Refusal::new)?;
-        outcome
-            .refusal
-            .is_empty()
-            .then(|| events::record(Kind::Command, &described))
-            .ok_or(Refusal(outcome.refusal))
+        if !outcome.refusal.is_empty() {
+            return Err(Refusal(outcome.refusal));
+        }
+        if let Some(text) = describe(&what, self.registry.view().security.as_ref()) {
+            events::record(Kind::Command, &text);
+        }
+        Ok(())
     }
 
     /// Commits a change of a secured pool, and waits for the peers to enforce it. Returns a note if
@@ -233,10 +235,18 @@ impl Service for SecurityService {
     }
 
     async fn remove_client(&self, request: Request<ClientName>) -> RpcResult<Done> {
-        done(
-            self.change(What::RemoveClient(request.into_inner().name))
-                .await,
-        )
+        let name = request.into_inner().name;
+        // A removal must also work during an upgrade.
+        let level = self
+            .registry
+            .view()
+            .level
+            .max(self.registry.min_peer_level());
+        let what = match level >= LEVEL_ENROLLMENT {
+            true => What::RetireClient(name),
+            false => What::RemoveClient(name),
+        };
+        done(self.change(what).await)
     }
 
     async fn issue_token(&self, request: Request<IssueTokenRequest>) -> RpcResult<Done> {
@@ -326,9 +336,9 @@ impl Service for SecurityService {
     }
 }
 
-/// Describes a change for the status page.
-fn describe(what: &What) -> String {
-    match what {
+/// Describes a change for the status page, given the settings `after` it. An enrollment may have admitted nobody.
+fn describe(what: &What, after: Option<&Security>) -> Option<String> {
+    Some(match what {
         What::Begin(_) => "pool secure: TLS is optional".to_owned(),
         What::Require(_) => "pool secure: TLS is required".to_owned(),
         What::Rotate(_) => "pool rotate-ca".to_owned(),
@@ -338,12 +348,12 @@ fn describe(what: &What) -> String {
             it.client.as_ref().map_or("", |it| &it.name)
         ),
         What::SetRights(it) => format!("client set {}", it.name),
-        What::RemoveClient(name) => format!("client remove {name}"),
+        What::RemoveClient(name) | What::RetireClient(name) => format!("client remove {name}"),
         What::Revoke(_) => "repeat missed revocations".to_owned(),
         What::IssueToken(_) => "client token create".to_owned(),
         What::RevokeToken(name) => format!("client token revoke {name}"),
-        What::Enroll(it) => format!("enroll {}", it.name),
-    }
+        What::Enroll(it) => format!("enroll {}", after?.clients.get(&it.key)?.name),
+    })
 }
 
 fn done(outcome: Result<String, Refusal>) -> RpcResult<Done> {

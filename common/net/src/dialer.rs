@@ -27,7 +27,7 @@ pub struct Dialer {
 enum Mode {
     #[default]
     Plaintext,
-    /// The host has an enrollment token, and does not know the pool's CA yet.
+    /// The host must not use plaintext, and does not know the pool's CA yet.
     Enrolling,
     Secured(Arc<Credentials>),
 }

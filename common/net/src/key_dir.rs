@@ -6,6 +6,7 @@
 //! | `token` | the secret of the latest unused token |
 //! | `earlier-tokens` | those of the unused tokens before it |
 //! | `enrollment-token` | an enrollment token that the next connection redeems |
+//! | `require-tls` | empty; forbids plaintext before the CA is known |
 //! | `ca.pem` | the certificate of the pool's CA |
 //! | `ca-FINGERPRINT.key` | on a peer: the private key of a CA |
 
@@ -25,6 +26,7 @@ const EARLIER_TOKENS: &str = "earlier-tokens";
 const ENROLLMENT_TOKEN: &str = "enrollment-token";
 /// Maximum number of unused tokens. At the limit, the latest is repeated.
 const TOKENS_MAX: usize = 4096;
+const REQUIRE_TLS: &str = "require-tls";
 const AUTHORITY: &str = "ca.pem";
 
 /// A key directory, which several processes may share. The first write creates it.
@@ -121,6 +123,15 @@ impl KeyDir {
             || self.remove(ENROLLMENT_TOKEN),
             |it| self.write(ENROLLMENT_TOKEN, &it.to_string()),
         )
+    }
+
+    /// Forbids plaintext to the clients that start with this directory, even while it holds no CA.
+    pub fn require_tls(&self) -> Result<(), KeyError> {
+        self.write(REQUIRE_TLS, "")
+    }
+
+    pub(crate) fn requires_tls(&self) -> Result<bool, KeyError> {
+        Ok(self.read::<String>(REQUIRE_TLS)?.is_some())
     }
 
     /// Replaces the advice in a server's `denial` if this directory shows another cause.

@@ -117,6 +117,9 @@ fn killed_plugins_disturb_no_mount() {
             .unwrap()
             .is_abnormal
     );
+    kubelet.publish(&claim, "pod", false).unwrap();
+    let republished = kubelet.statistics(&claim, &pod).unwrap();
+    assert!(republished.condition.unwrap().is_abnormal);
     let replacement = kubelet.publish(&claim, "replacement", false).unwrap();
     assert_eq!(fs::read(replacement.join("log")).unwrap().len(), written);
     kubelet.release(&claim, &[&pod, &replacement]);
@@ -234,4 +237,16 @@ fn running_claim_follows_the_keys_in_its_secret() {
         });
     }
     kubelet.release(&claim, &[&pod]);
+}
+
+#[test]
+fn key_in_the_secret_forbids_plaintext() {
+    let cluster = Cluster::three_peers_and(2, &["node"]);
+    let mut kubelet = Kubelet::start(&cluster, "node");
+    let keys = mortar_net::KeyDir::new(&cluster.scratch_dir("keys"));
+    keys.new_token().unwrap();
+    kubelet
+        .secret
+        .extend(["host.key", "token"].map(|it| (it.to_owned(), keys.read(it).unwrap().unwrap())));
+    assert_eq!(kubelet.create("claim", 1 << 20), Err(Code::Unavailable));
 }

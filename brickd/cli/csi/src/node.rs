@@ -126,8 +126,15 @@ async fn call_mounter(state_dir: &Path, request: MountRequest) -> RpcResult<Empt
 
 fn publish(staging: &Path, target: &Path, protection: Protection) -> Result<(), Status> {
     let staged = mounted_at(staging)?.ok_or_else(not_staged)?;
-    match live_mount(target)? {
-        Some((mount, sizes))
+    let published = match mounted_at(target)? {
+        Some(mount) => Some((mount, mounts::sizes(target)?)),
+        None => None,
+    };
+    match published {
+        // kubelet publishes periodically. A new mount would not reach the running container, and would
+        // hide its failure from the statistics.
+        Some((_, None)) => Ok(()),
+        Some((mount, Some(sizes)))
             if mount.source == staged.source
                 && sizes.f_flag.contains(StatVfsMountFlags::RDONLY)
                     == (protection == Protection::ReadOnly) =>

@@ -132,6 +132,10 @@ impl Pool {
             "keys-{:032x}",
             xxh3_128(format!("{files:?}").as_bytes())
         )));
+        if !files.is_empty() {
+            dir.require_tls()
+                .map_err(|it| Status::internal(it.to_string()))?;
+        }
         if !matches!(dir.host_key(), Ok(Some(_))) {
             files
                 .iter()

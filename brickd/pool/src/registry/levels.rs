@@ -81,6 +81,7 @@ pub fn level_of(command: &Command) -> u32 {
                 Some(
                     change_security::What::IssueToken(_)
                     | change_security::What::RevokeToken(_)
+                    | change_security::What::RetireClient(_)
                     | change_security::What::Enroll(_),
                 ),
         })) => wire::LEVEL_ENROLLMENT,

@@ -15,7 +15,7 @@ use super::{Credentials, Dialer, Mode};
 use crate::{EnrollmentToken, Fingerprint, Key, KeyDir, KeyError, Secret, Trust};
 
 impl Dialer {
-    /// Creates a client's dialer. It uses plaintext if `dir` holds neither a CA nor an enrollment token,
+    /// Creates a client's dialer. It uses plaintext if `dir` holds no CA, enrollment token or `require-tls`,
     /// or if this user may not read it.
     pub fn for_client(dir: KeyDir) -> Result<Self, KeyError> {
         let dialer = Dialer {
@@ -29,6 +29,7 @@ impl Dialer {
         {
             Ok((_, Some(trust))) => dialer.secure(dir.ensure_host_key()?, trust)?,
             Ok((Some(_), None)) => *dialer.mode() = Mode::Enrolling,
+            Ok((None, None)) if dir.requires_tls()? => *dialer.mode() = Mode::Enrolling,
             Ok((None, None)) => {}
             Err(KeyError::File(_, error)) if error.kind() == ErrorKind::PermissionDenied => {}
             Err(error) => return Err(error),
@@ -146,25 +147,28 @@ impl Dialer {
     }
 
     async fn reload(&self, dir: &KeyDir, peer: &Endpoint) -> Result<(), tower::BoxError> {
+        let mut refusal = None;
         if let Some(token) = dir.enrollment_token()?
+            && !dir.pins_other_authority(&token)?
             && let Err(problem) = Dialer::enroll(dir, token, None, peer).await
             && dir.trust()?.is_none()
         {
-            return Err(problem);
+            // The host may have been added with a token of its own.
+            refusal = Some(problem);
         }
         let Some(key) = dir.host_key()? else {
-            return Ok(());
+            return refusal.map_or(Ok(()), Err);
         };
         let secrets = dir.secrets()?;
         if !secrets.is_empty() {
             match redeem(dir, &key, &secrets, peer).await {
                 Ok(trust) => return Ok(self.secure(key, trust)?),
-                Err(problem) if dir.trust()?.is_none() => return Err(problem),
+                Err(problem) if dir.trust()?.is_none() => return Err(refusal.unwrap_or(problem)),
                 Err(_) => {}
             }
         }
         let Some(trust) = dir.trust()? else {
-            return Ok(());
+            return refusal.map_or(Ok(()), Err);
         };
         let is_current = self.credentials().is_some_and(|it| {
             it.key.fingerprint() == key.fingerprint()
@@ -203,6 +207,7 @@ async fn redeem(
     if let Err(error) = dir
         .set_authority(Some(&vouched.certificate))
         .and_then(|()| dir.remove_token())
+        .and_then(|()| dir.set_enrollment_token(None))
     {
         tracing::info!("the pool's CA is not stored, so the next start fetches it again: {error}");
     }

@@ -113,10 +113,10 @@ fn no_operation_reaches_an_object_outside() {
                 },
                 &mut encoded,
             );
+            // A getattr of their file is allowed: it could have a link inside.
             if let Ok(op) = Op::decode(&encoded[..])
                 && !["statfs", "session_open", "session_close"].contains(&name)
-// It could have a link inside.
-&& (name, parent) != ("getattr", their_file)
+                && (name, parent) != ("getattr", their_file)
             {
                 let result = send(op);
                 assert!(

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use mortar_net::{Key, authority};
 use tests::cluster::Cluster;
 
 use super::{SOURCE, assert_contains, mount_refusal};
@@ -81,4 +82,33 @@ fn one_token_enrolls_a_limited_number_of_hosts() {
         assert_contains(peer.mortar(voiding).ok(), "tokens are void");
         assert_contains(peer.mortar("client token list --json").ok(), "[]");
     }
+}
+
+#[test]
+fn stored_token_overrides_no_pin_addition_or_removal() {
+    let cluster = Cluster::one_host();
+    let (peer, client) = (cluster.host("gfs01"), cluster.host("client"));
+    let keys = client.key_dir();
+    let store_token = || {
+        let token = peer.mortar("client token create t v01=read-write").ok();
+        keys.set_enrollment_token(Some(token.trim().parse().unwrap()))
+            .unwrap();
+    };
+    let refusal = || client.try_mount("gfs01:/v01", "").err().unwrap().refused();
+    peer.mortar("pool secure").ok();
+    store_token();
+    let other = authority::create(&Key::generate().unwrap(), None).unwrap();
+    keys.set_authority(Some(&other.certificate)).unwrap();
+    client.mortar("--host gfs01 volume list").refused();
+    assert_eq!(keys.read("ca.pem").unwrap(), Some(other.certificate));
+
+    keys.set_authority(None).unwrap();
+    peer.mortar("client token revoke t").ok();
+    cluster.add_client("client", "v01=read-write");
+    client.mount("gfs01:/v01", "").unmount();
+    assert!(keys.enrollment_token().unwrap().is_none());
+
+    peer.mortar("client remove client").ok();
+    store_token();
+    assert_contains(refusal(), "not registered");
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use mortar_proto::registry::{Client, Policy, Right, Security, Stamp, View};
 use mortar_proto::security::ALL_VOLUMES;
 
-use super::security::{remove_client, set_peer_key};
+use super::security::{remove_client, retire_key, set_peer_key};
 
 /// The name of the web token in `Security.stamps`. The other names are the keys of clients.
 pub(super) const WEB_TOKEN: &str = "web-token";
@@ -108,6 +108,9 @@ fn merge_clients(ours: &mut Security, copy: &OtherCopy<'_>) -> Vec<String> {
         match copy.security.clients.get(&key) {
             None if used.contains(&client.token) => {
                 remove_client(ours, &key);
+                if used.contains(&key) {
+                    retire_key(ours, &key);
+                }
                 done.push(format!("removed client {}", client.name));
             }
             Some(theirs) if copy.is_later(ours, &key) => {

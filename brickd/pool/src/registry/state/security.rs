@@ -62,6 +62,11 @@ pub(super) fn change(view: &mut View, command: &ChangeSecurity) -> Result<(), St
             let key = key_of(&security, name)?;
             remove_client(&mut security, &key);
         }
+        What::RetireClient(name) => {
+            let key = key_of(&security, name)?;
+            remove_client(&mut security, &key);
+            retire_key(&mut security, &key);
+        }
         What::IssueToken(command) => enrollment::issue(view, &mut security, command)?,
         What::RevokeToken(name) => enrollment::revoke(&mut security, name)?,
         What::Enroll(command) => enrollment::enroll(&mut security, command, view.generation)?,
@@ -209,11 +214,18 @@ fn key_of(security: &Security, name: &str) -> Result<String, String> {
 pub(super) fn remove_client(security: &mut Security, key: &str) {
     if let Some(client) = security.clients.remove(key) {
         security.stamps.remove(key);
+        // Release 0.3.0 retires no key. A token shows that no peer runs it.
         if !security.enrollment_tokens.is_empty() && client.token != key {
             retire_token(security, key.to_owned());
         }
         retire_token(security, client.token);
     }
+}
+
+/// Bars `key` from enrolling.
+pub(super) fn retire_key(security: &mut Security, key: &str) {
+    security.used_tokens.retain(|it| it != key);
+    retire_token(security, key.to_owned());
 }
 
 fn retire_token(security: &mut Security, token: String) {

@@ -123,3 +123,16 @@ fn replaced_web_token_and_peer_key_stay_invalid() {
     set_peer_key(&mut recovered, 1, Some("peer"));
     assert_eq!(learn(&mut recovered, &lost), [""; 0]);
 }
+
+#[test]
+fn key_is_retired_while_no_enrollment_token_exists() {
+    let (mut lost, mut recovered) = fork();
+    let mut mixed = lost.clone();
+    run(&mut mixed, What::RemoveClient("c".to_owned()));
+    assert_eq!(mixed.security.unwrap().used_tokens, ["first"]);
+    run(&mut lost, What::RetireClient("c".to_owned()));
+    learn(&mut recovered, &lost);
+    for view in [lost, recovered] {
+        assert_eq!(view.security.unwrap().used_tokens, ["first", "key"]);
+    }
+}

@@ -6,6 +6,8 @@ use super::{CLIENTS_MAX, MALFORMED, check_client_name, key_of, set_rights, stamp
 
 /// Maximum number of enrollment tokens.
 const TOKENS_MAX: usize = 256;
+const VOID: &str = "the enrollment token has expired or was revoked: get a new one with \
+    'mortar client token create' on a peer";
 
 pub(super) fn issue(
     view: &View,
@@ -62,8 +64,10 @@ pub(super) fn enroll(
         return Err("this host is a peer, which has every right already".to_owned());
     }
     let tokens = security.enrollment_tokens.values();
-    let (template, mut token) = tokens.filter_map(|it| Some((it.template.clone()?, it.clone()))).find(|it| it.0.token == command.token)
-.ok_or("the enrollment token has expired or was revoked: get a new one with 'mortar client token create' on a peer")?;
+    let (template, mut token) = tokens
+        .filter_map(|it| Some((it.template.clone()?, it.clone())))
+        .find(|it| it.0.token == command.token)
+        .ok_or(VOID)?;
     if token.expires_secs <= command.now_secs {
         return revoke(security, &template.name);
     }

@@ -19,8 +19,11 @@ pub(super) use self::admission::{Admission, Verdict};
 pub use self::admission::{Freshness, OtherUsage};
 use crate::Replica;
 
-/// Maximum number of removed files that one report looks up. The others count as stored.
-const PENDING_FREES_MAX: usize = 1_000;
+/// Maximum number of removed files that every report looks up again. The others are looked up once.
+const REPEATED_LOOKUPS_MAX: usize = 1_000;
+
+/// The tag and the usage of each object.
+type Charges = BTreeMap<Gfid, (ProjectId, Usage)>;
 
 /// The quotas of the volume, as one replica knows them.
 #[derive(Default)]
@@ -42,6 +45,8 @@ struct State {
     exchanged_version: u64,
     /// When a change has last waited for the release of open, unlinked files, and of which.
     still_open: (u64, BTreeSet<Gfid>),
+    /// The removed files at the last report.
+    removed: Arc<Charges>,
     last_serial: u64,
 }
 
@@ -86,6 +91,19 @@ fn sum<'a>(tables: impl IntoIterator<Item = &'a UsageTable>, tags: &[ProjectId])
     tables
         .into_iter()
         .fold(Usage::default(), |sum, it| sum.plus(it.sum(tags)))
+}
+
+/// Returns the charges of the `removed` files. An outdated one admits nothing, because it stays reserved.
+fn charges_of(
+    removed: &[Gfid],
+    known: &Charges,
+    look_up: impl Fn(Gfid) -> Option<(ProjectId, Usage)>,
+) -> Charges {
+    let charges = removed.iter().enumerate().filter_map(|(at, gfid)| {
+        let known = known.get(gfid).filter(|_| at >= REPEATED_LOOKUPS_MAX);
+        Some((*gfid, known.copied().or_else(|| look_up(*gfid))?))
+    });
+    charges.collect()
 }
 
 impl QuotaEnforcer {
@@ -158,6 +176,7 @@ impl Replica {
             .unannounced
             .projects
             .retain(|tag, _| quotas.of_tag(*tag).is_some());
+        state.removed = Arc::default();
         (state.quotas, state.tags) = (Arc::new(quotas), tags);
     }
 
@@ -193,27 +212,29 @@ impl Replica {
         if self.quota_enforcer.quotas().is_none() {
             return found;
         }
-        let mut objects = BTreeMap::from_iter(
-            others
-                .migrating()
-                .into_iter()
-                .map(|(gfid, phase)| (gfid, Some(phase))),
-        );
-        objects.extend(
-            self.lock_session_state()
-                .removed_objects(mortar_sys::now_ms())
-                .take(PENDING_FREES_MAX)
-                .map(|it| (it, None)),
-        );
-        objects.retain(|gfid, _| !gfid.is_in_every_set());
-        for (gfid, phase) in objects {
-            let Ok(object) = self.store.object(gfid) else {
-                continue;
-            };
-            let (tag, charge) = (
+        let look_up = |gfid: Gfid| {
+            if gfid.is_in_every_set() {
+                return None;
+            }
+            let object = self.store.object(gfid).ok()?;
+            Some((
                 ProjectId(object.project),
                 Usage::of_object(object.mode, object.size),
-            );
+            ))
+        };
+        let mut migrating = BTreeMap::from_iter(others.migrating());
+        let removed = Vec::from_iter(
+            self.lock_session_state()
+                .removed_objects(mortar_sys::now_ms()),
+        );
+        let known = Arc::clone(&self.quota_enforcer.0.lock().removed);
+        let removed = Arc::new(charges_of(&removed, &known, look_up));
+        self.quota_enforcer.0.lock().removed = Arc::clone(&removed);
+        migrating.retain(|gfid, _| !removed.contains_key(gfid));
+        let migrating = migrating
+            .into_iter()
+            .filter_map(|(gfid, phase)| Some((look_up(gfid)?, Some(phase))));
+        for ((tag, charge), phase) in migrating.chain(removed.values().map(|it| (*it, None))) {
             match phase {
                 Some(Phase::Copying | Phase::Active) => continue,
                 Some(Phase::Staging) => {}
@@ -260,5 +281,28 @@ impl Replica {
         self.quota_space(project)
             .and_then(|it| Some(it.bytes?.saturating_sub(it.used?.bytes)))
             .unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mortar_common::ids::GfidGenerator;
+    use mortar_common::placement::name_slot;
+
+    use super::*;
+
+    #[test]
+    fn every_removed_file_is_charged_with_bounded_repeated_lookups() {
+        let generator = GfidGenerator::default();
+        let removed = Vec::from_iter(
+            (0..3 * REPEATED_LOOKUPS_MAX).map(|_| generator.generate(name_slot(Gfid::ROOT, b""))),
+        );
+        let tagged = |tag| move |_| Some((ProjectId(tag), Usage::default()));
+        let first = charges_of(&removed, &Charges::new(), tagged(1));
+        assert_eq!(first.len(), removed.len());
+        let second = charges_of(&removed[1..], &first, tagged(2));
+        assert_eq!(second.len(), removed.len() - 1);
+        let repeated = second.values().filter(|it| it.0 == ProjectId(2));
+        assert_eq!(repeated.count(), REPEATED_LOOKUPS_MAX);
     }
 }

@@ -74,7 +74,8 @@ install -D -m 755 "$here/mortar-fstab-generator" "$generator"
 install -D -m 755 -t "$root/usr/share/mortar" "$here/prune-updatedb"
 "$here/prune-updatedb" "$root/etc/updatedb.conf"
 # The pages link to each other, so they keep the layout of the source tree.
-install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../ARCHITECTURE.md "$here"/../CHANGELOG.md
+install -D -m 644 -t "$doc_dir" "$here"/../README.md "$here"/../ARCHITECTURE.md "$here"/../CHANGELOG.md \
+    "$here"/../LICENSE
 install -D -m 644 -t "$doc_dir/docs" "$here"/../docs/*
 install -D -m 644 -t "$doc_dir/packaging" "$here/README.md" "$here/Dockerfile" "$here/compose.yml"
 for examples in kubernetes monitoring; do

@@ -5,10 +5,11 @@
 mod volume;
 
 use brickd_pool::admin::overview::clients;
+use brickd_pool::admin::resolve_brick_hosts;
 use mortar_proto::control::{ClientState, CopyRole, Empty, VolumeStatusReply};
-use mortar_proto::registry::Security;
+use mortar_proto::registry::{Security, VolumeStatus};
 
-use crate::format::{brick_name, escape_controls};
+use crate::format::escape_controls;
 use crate::grammar::{
     BrickCommand, ClientCommand, Command, PeerCommand, PoolCommand, RegistryCommand, TokenCommand,
 };
@@ -237,27 +238,52 @@ async fn of_client(command: &ClientCommand, session: &Session<'_>) -> Option<Con
 
 /// Describes the outage if `brick` is the last in-sync replica of its set.
 async fn of_stopping(brick: &str, session: &Session<'_>) -> Option<String> {
-    query_status(None, session).await.ok()?.0.iter().find_map(|status| {
-let volume = status.volume.as_ref()?;
-let mut in_sync = status.bricks.iter().filter(|it| matches!(it.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup));
-let id = in_sync.clone().find(|it| brick_name(&it.host, &it.path) == brick.trim_end_matches('/'))?.id;
-let is_last = in_sync.all(|it| it.id == id || volume.set_of(it.id) != volume.set_of(id));
-is_last.then(|| format!("{brick} is the last in-sync replica of its set, so requests for its files block. Mounts: {}.", list(mounts_in(status)))) })
+    let peers = Vec::from_iter(session.view().await.ok()?.peers.into_values());
+    let (peer, spec) = resolve_brick_hosts(&peers, vec![brick.parse().ok()?])
+        .await
+        .ok()?
+        .pop()?;
+    let (statuses, _) = query_status(None, session).await.ok()?;
+    let status = statuses.iter().find_map(|status| {
+        let volume = status.volume.as_ref()?;
+        let id = volume
+            .bricks
+            .iter()
+            .find(|it| it.peer == peer.id && it.path == spec.path)?
+            .id;
+        let in_sync = status.bricks.iter().filter(|it| {
+            matches!(it.role(), CopyRole::CopyPrimary | CopyRole::CopyBackup)
+                && volume.set_of(it.id) == volume.set_of(id)
+        });
+        in_sync.map(|it| it.id).eq([id]).then_some(status)
+    })?;
+    Some(format!(
+        "{brick} is the last in-sync replica of its set, so requests for its files block. \
+         Mounts: {}.",
+        list(mounts_in(status))
+    ))
 }
 
 async fn security(session: &Session<'_>) -> Option<Security> {
     session.view().await.ok()?.security
 }
 
-/// Names the mounts of `volume`, or of all volumes.
+/// Names the mounts of `volume`, or of all volumes. If the query fails, the only entry says so.
 async fn mounts(volume: Option<&str>, session: &Session<'_>) -> Vec<String> {
-    query_status(volume, session)
-        .await
-        .unwrap_or_default()
-        .0
-        .iter()
-        .flat_map(mounts_in)
-        .collect()
+    if let Ok((statuses, _)) = query_status(volume, session).await {
+        return statuses.iter().flat_map(mounts_in).collect();
+    }
+    // A volume that is not started has no status.
+    if let Some(name) = volume
+        && let Ok(view) = session.view().await
+        && view
+            .volumes
+            .get(name)
+            .is_none_or(|it| it.status() != VolumeStatus::VolumeStarted)
+    {
+        return Vec::new();
+    }
+    vec!["unknown, because 'mortar volume status' fails".to_owned()]
 }
 
 fn mounts_in(status: &VolumeStatusReply) -> impl Iterator<Item = String> {

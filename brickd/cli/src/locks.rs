@@ -98,6 +98,33 @@ pub async fn find_mount(
     session: &Session<'_>,
 ) -> Result<Vec<ClientState>, Failure> {
     let failed = |why: String| Failure(format!("volume evict: failed: {why}"));
+    let status = query_status(Some(volume), session)
+        .await?
+        .0
+        .pop()
+        .unwrap_or_default();
+    if let Some(why) = brickd_pool::admin::health::sets_without_primary(&status).first() {
+        return Err(failed(format!("{why}: bring it back first")));
+    }
+    let primaries = status
+        .bricks
+        .into_iter()
+        .filter(|it| it.role() == CopyRole::CopyPrimary);
+    select_sessions(
+        volume,
+        wanted,
+        &Vec::from_iter(primaries.map(|it| it.clients)),
+    )
+    .map_err(failed)
+}
+
+/// Selects all sessions of one mount from those of each primary. A session that is left out could still
+/// change files after the mount has lost its locks in another set.
+fn select_sessions(
+    volume: &str,
+    wanted: &str,
+    primaries: &[Vec<ClientState>],
+) -> Result<Vec<ClientState>, String> {
     let is_named = |it: &ClientState| {
         let rest = wanted
             .strip_prefix(&it.host)
@@ -108,36 +135,35 @@ pub async fn find_mount(
             .split(',')
             .any(|id| id == SessionId(it.session).to_string())
     };
-    let (status, mut found) = (
-        query_status(Some(volume), session)
-            .await?
-            .0
-            .pop()
-            .unwrap_or_default(),
-        Vec::new(),
+    let found = Vec::from_iter(
+        primaries
+            .iter()
+            .flatten()
+            .filter(|it| is_named(it))
+            .cloned(),
     );
-    if let Some(why) = brickd_pool::admin::health::sets_without_primary(&status).first() {
-        return Err(failed(format!("{why}: bring it back first")));
-    }
-    for brick in status
-        .bricks
-        .into_iter()
-        .filter(|it| it.role() == CopyRole::CopyPrimary)
-    {
-        let mut named = brick.clients.into_iter().filter(is_named);
-        found.extend(named.next());
-        if named.next().is_some() {
-            return Err(failed(format!(
-                "several mounts are named {wanted}: give the session ids of one, separated by commas, from 'mortar --json volume status {volume}'"
-            )));
-        }
-    }
-    match found.is_empty() {
-        true => Err(failed(format!(
+    let Some(first) = found.first() else {
+        return Err(format!(
             "{volume} has no mount {wanted}: give HOST:PID from 'mortar volume status {volume} clients'"
-        ))),
-        false => Ok(found),
+        ));
+    };
+    let is_same = |it: &ClientState| {
+        it.host == first.host && it.pid == first.pid && it.mount_point == first.mount_point
+    };
+    for clients in primaries {
+        let problem = match Vec::from_iter(clients.iter().filter(|it| is_named(it)))[..] {
+            [] if clients.iter().any(is_same) => {
+                format!("the mount has more sessions than {wanted}")
+            }
+            [] => continue,
+            [one] if is_same(one) => continue,
+            _ => format!("several mounts are named {wanted}"),
+        };
+        return Err(format!(
+            "{problem}: give all session ids of one mount, separated by commas, from 'mortar --json volume status {volume}'"
+        ));
     }
+    Ok(found)
 }
 
 /// Runs `volume evict`.
@@ -154,4 +180,31 @@ pub async fn evict(volume: &str, mount: &str, session: &Session<'_>) -> Result<R
             .done
             .unwrap_or_default(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn session_ids_must_cover_one_mount() {
+        let client = |session, pid| ClientState {
+            session,
+            pid,
+            ..ClientState::default()
+        };
+        let primaries = [
+            vec![client(1, 7), client(2, 7)],
+            vec![client(3, 7)],
+            vec![client(4, 8)],
+        ];
+        let select = |ids: &[u64]| {
+            let ids = Vec::from_iter(ids.iter().map(|it| SessionId(*it).to_string()));
+            select_sessions("v", &ids.join(","), &primaries)
+        };
+        assert_eq!(select(&[1, 3]).unwrap().len(), 2);
+        assert!(select(&[1]).unwrap_err().contains("more sessions"));
+        assert!(select(&[1, 2, 3]).unwrap_err().contains("several"));
+        assert!(select(&[1, 3, 4]).unwrap_err().contains("several"));
+    }
 }

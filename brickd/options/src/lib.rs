@@ -294,6 +294,9 @@ pub fn squashes_root(volume: &Volume) -> bool {
 /// The name of the option that `volume heal V enable|disable` sets.
 pub const SELF_HEAL_KEY: &str = SELF_HEAL.key;
 
+/// The option that marks a volume for which GlusterFS would expect sets of three bricks.
+pub const ARBITER_KEY: &str = "user.arbiter";
+
 /// Whether self-heal starts automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SelfHeal {

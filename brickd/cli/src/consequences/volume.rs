@@ -4,6 +4,7 @@ use mortar_common::values;
 use mortar_proto::registry::Volume;
 
 use super::{Consequence, ask, list, mounts, name_of, of_stopping, security};
+use crate::gluster::arbiter::Rewritten;
 use crate::grammar::VolumeCommand;
 use crate::keywords::strs;
 use crate::locks::find_mount;
@@ -101,7 +102,11 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             _ => None,
         },
         VolumeCommand::AddBrick { name, words } => {
-            let (request, volume) = (crate::keywords::add_brick(words).ok()?, volume(name).await?);
+            let volume = volume(name).await?;
+            let rewritten = Rewritten::for_volume(words, &volume)
+                .ok()
+                .filter(|it| !it.adds_no_replica())?;
+            let request = crate::keywords::add_brick(&rewritten.words).ok()?;
             let is_first_change = volume.former_layouts.is_empty()
                 && volume.rebalance.is_none()
                 && !volume.moves_directories;
@@ -162,11 +167,20 @@ fn of_option(key: &str, text: &str) -> Option<String> {
     let (key, value) = brickd_options::assign(key, text).ok()?.entry?;
     let is_on = values::switch(&value) == Some(true);
     Some(match key.as_str() {
-"auth.allow" if !["*", "all"].contains(&value.as_str()) => format!("Clients that do not match {value} are shut out."),
-"auth.reject" if !value.eq_ignore_ascii_case("none") => format!("Clients that match {value} are shut out."),
-"features.read-only" if is_on => "All changes fail with EROFS.".to_owned(),
-"server.root-squash" if is_on => "Root on the clients acts as nobody. Users behind an idmapped mount lose the rights to their own files.".to_owned(),
-_ => return None })
+        "auth.allow" if !["*", "all"].contains(&value.as_str()) => {
+            format!("Clients that do not match {value} are shut out.")
+        }
+        "auth.reject" if !value.eq_ignore_ascii_case("none") => {
+            format!("Clients that match {value} are shut out.")
+        }
+        "features.read-only" if is_on => "All changes fail with EROFS.".to_owned(),
+        "server.root-squash" if is_on => {
+            "Root on the clients acts as nobody. Users behind an idmapped mount lose the \
+             rights to their own files."
+                .to_owned()
+        }
+        _ => return None,
+    })
 }
 
 fn of_migration(what: &'static str, volume: &Volume) -> Option<Consequence> {

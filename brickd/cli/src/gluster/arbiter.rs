@@ -1,15 +1,13 @@
 //! GlusterFS's `arbiter` and `thin-arbiter`. An arbiter tells which replica is current. Mortar's registry knows
 //! that, so the arbiter's host only has to be a peer.
 
+use brickd_options::ARBITER_KEY;
 use brickd_pool::admin::{BrickSpec, resolve_brick_hosts};
 use mortar_proto::control::VolumeSetRequest;
 use mortar_proto::registry::Volume;
 
 use crate::session::Session;
 use crate::{Failure, print_status};
-
-/// The option that marks a volume for which GlusterFS would expect sets of three bricks.
-const MARK: &str = "user.arbiter";
 
 /// The arguments of `volume create` or `add-brick`, with `replica 2` in place of any arbiters.
 #[derive(Debug)]
@@ -45,13 +43,31 @@ impl Rewritten {
         };
         *replica = "2".to_owned();
         let bricks = Vec::from_iter((0..words.len()).filter(|at| words[*at].contains(":/")));
-        let positions = match (kind.as_str(), bricks.len()) {
-("arbiter", count) if count == sets && count % 3 != 0 => bricks,
-("arbiter", count @ 3..) if count == sets => return Err(Failure("these bricks can be arbiters of the existing sets, or new sets: leave out the arbiters, whose hosts only have to be peers".to_owned())),
-("arbiter", count @ 3..) if count % 3 == 0 => bricks.into_iter().skip(2).step_by(3).collect(),
-("arbiter", count) => return Err(Failure(format!("{count} bricks do not form sets with an arbiter: give two data bricks and the arbiter for each"))),
-(_, count @ 3..) if count % 2 == 1 => vec![bricks[count - 1]],
-(_, count) => return Err(Failure(format!("{count} bricks do not fit a thin arbiter: give pairs of data bricks, and the arbiter last"))), };
+        let positions =
+            match (kind.as_str(), bricks.len()) {
+                ("arbiter", count) if count == sets && count % 3 != 0 => bricks,
+                ("arbiter", count @ 3..) if count == sets => {
+                    return Err(Failure(
+                    "these bricks can be arbiters of the existing sets, or new sets: leave out \
+                     the arbiters, whose hosts only have to be peers".to_owned()));
+                }
+                ("arbiter", count @ 3..) if count % 3 == 0 => {
+                    bricks.into_iter().skip(2).step_by(3).collect()
+                }
+                ("arbiter", count) => {
+                    return Err(Failure(format!(
+                        "{count} bricks do not form sets with an arbiter: give two data bricks and \
+                     the arbiter for each"
+                    )));
+                }
+                (_, count @ 3..) if count % 2 == 1 => vec![bricks[count - 1]],
+                (_, count) => {
+                    return Err(Failure(format!(
+                        "{count} bricks do not fit a thin arbiter: give pairs of data bricks, and \
+                     the arbiter last"
+                    )));
+                }
+            };
         let arbiters = positions
             .iter()
             .map(|at| words[*at].parse())
@@ -71,7 +87,7 @@ impl Rewritten {
     pub fn for_volume(words: &[String], volume: &Volume) -> Result<Self, Failure> {
         let bricks = words.iter().filter(|it| it.contains(":/")).count();
         let has_triples = volume.replica == 2
-            && volume.options.contains_key(MARK)
+            && volume.options.contains_key(ARBITER_KEY)
             && bricks > 0
             && bricks % 3 == 0;
         match position(words) {
@@ -82,6 +98,9 @@ impl Rewritten {
                 &[&["replica", "3", "arbiter", "1"].map(str::to_owned), words].concat(),
                 0,
             ),
+            None if has_triples && words.windows(2).any(|it| it == ["replica", "3"]) => {
+                Self::new(&[&["arbiter", "1"].map(str::to_owned), words].concat(), 0)
+            }
             Some(_) | None => Self::new(words, if has_triples { 0 } else { volume.sets.len() }),
         }
     }
@@ -107,7 +126,7 @@ impl Rewritten {
     pub async fn conclude(&self, name: &str, session: &Session<'_>) {
         let request = VolumeSetRequest {
             volume: name.to_owned(),
-            options: [(MARK.to_owned(), "on".to_owned())].into(),
+            options: [(ARBITER_KEY.to_owned(), "on".to_owned())].into(),
         };
         let mark = async {
             session
@@ -136,6 +155,22 @@ fn position(words: &[String]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replica_3_adds_a_set_to_a_marked_volume() {
+        let mut volume = Volume {
+            replica: 2,
+            sets: vec![Default::default(); 3],
+            ..Volume::default()
+        };
+        let words = ["replica", "3", "a:/1", "b:/1", "c:/1"].map(str::to_owned);
+        let rewrite = |volume: &Volume| Rewritten::for_volume(&words, volume).unwrap().words;
+        assert_eq!(rewrite(&volume), words);
+        volume
+            .options
+            .insert(ARBITER_KEY.to_owned(), "on".to_owned());
+        assert_eq!(rewrite(&volume), ["replica", "2", "a:/1", "b:/1"]);
+    }
 
     #[test]
     fn arbiters_are_left_out() {

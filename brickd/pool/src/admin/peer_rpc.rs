@@ -187,13 +187,11 @@ impl AdminService {
         &self,
         peer: &Peer,
         request: SessionsRequest,
+        timeout: Duration,
     ) -> Result<SessionsReply, Refusal> {
-        // Finding the paths of locked files reads directories.
-        let timeout = if request.evict.is_empty() {
-            CHECK_PAGE_TIMEOUT
-        } else {
-            PEER_TIMEOUT
-        };
+        if timeout > PEER_TIMEOUT {
+            self.require_connected(peer).await?;
+        }
         if self.is_local(peer) {
             return self
                 .call_local_with_timeout(timeout, peer, move |local| local.sessions(&request))
@@ -371,6 +369,10 @@ async fn await_reply_with_timeout<T>(
             tonic::Code::Unavailable | tonic::Code::DeadlineExceeded | tonic::Code::Cancelled => {
                 Err(Refusal(unreachable_message(&peer.host)))
             }
+            tonic::Code::Unimplemented if status.message().is_empty() => Err(Refusal(format!(
+                "{} rejected the request: its release is too old",
+                peer.host
+            ))),
             // Only transport errors have a local source: the host died while it was replying.
             _ if std::error::Error::source(&status).is_some() => {
                 Err(Refusal(unreachable_message(&peer.host)))

@@ -14,6 +14,7 @@ use mortar_proto::control::{
 use mortar_proto::registry::{BrickStatus, View};
 use tonic::{Request, Response, Status};
 
+use super::sessions::SLOW_STEP_TIMEOUT;
 use super::{AdminService, REGISTRY_TIMEOUT, Refusal};
 use crate::auth::Principal;
 
@@ -176,7 +177,7 @@ impl Admin for AdminService {
     async fn volume_rebalance(&self, request: Request<VolumeRebalanceRequest>) -> RpcResult<Done> {
         let request = request.into_inner();
         let what = format!(
-            "volume rebalance {}: {}",
+            "volume rebalance {} {}",
             request.volume,
             word(request.status().as_str_name())
         );
@@ -240,7 +241,7 @@ impl Admin for AdminService {
             "volume heal {} {} {}",
             request.volume,
             word(request.action().as_str_name()),
-            request.argument
+            format!("{} {}", request.brick, request.argument).trim_start()
         );
         let reply = self.heal_volume(request).await;
         if !is_query && reply.done.as_ref().is_some_and(|it| !it.failed) {
@@ -262,7 +263,9 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let (reply, done) = match self.volume(&request.volume) {
             Ok(volume) if request.evict.is_empty() => {
-                let (reply, missing) = self.on_all_primaries(&volume, request).await;
+                let (reply, missing) = self
+                    .on_all_primaries(SLOW_STEP_TIMEOUT, &volume, request)
+                    .await;
                 (
                     reply,
                     Done {
@@ -408,10 +411,20 @@ impl AdminService {
     }
 }
 
-/// Turns the name of a protobuf constant, such as `QUOTA_LIMIT_OBJECTS`, into `limit-objects`.
+/// Returns the CLI's words for a protobuf constant, such as `limit-objects` for `QUOTA_LIMIT_OBJECTS`.
 fn word(constant: &str) -> String {
-    Vec::from_iter(constant.split('_').skip(1))
-        .join("-")
+    let words = match constant {
+        "RESET_BRICK_START" | "REBALANCE_RUNS" => "start",
+        "RESET_BRICK_COMMIT" => "commit",
+        "REMOVE_COPIES" => "force",
+        "REBALANCE_PAUSED" => "pause",
+        "REBALANCE_STOPPED" => "stop",
+        "HEAL_LAUNCH" => "",
+        _ => constant.split_once('_').map_or(constant, |it| it.1),
+    };
+    words
+        .replace("SPLIT_", "split-brain ")
+        .replace('_', "-")
         .to_lowercase()
 }
 
@@ -447,4 +460,23 @@ fn admitted(view: &View) -> String {
         list(peers.map(|it| it.host.clone()).collect()),
         list(clients.collect())
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_use_the_words_of_the_cli() {
+        for (constant, words) in [
+            ("RESET_BRICK_START", "start"),
+            ("REMOVE_COPIES", "force"),
+            ("REBALANCE_PAUSED", "pause"),
+            ("HEAL_LAUNCH", ""),
+            ("HEAL_SPLIT_BIGGER_FILE", "split-brain bigger-file"),
+            ("QUOTA_LIMIT_OBJECTS", "limit-objects"),
+        ] {
+            assert_eq!(word(constant), words);
+        }
+    }
 }

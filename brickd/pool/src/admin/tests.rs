@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use mortar_proto::control::admin_client::AdminClient;
 use mortar_proto::control::{
-    CopyRole, Empty, HealAction, PeerDetachRequest, VolumeCreateRequest, VolumeHealRequest,
-    VolumeResetRequest, VolumeSetRequest, VolumeStartRequest,
+    CopyRole, Empty, HealAction, PeerDetachRequest, SessionsRequest, VolumeCreateRequest,
+    VolumeHealRequest, VolumeResetRequest, VolumeSetRequest, VolumeStartRequest,
 };
 use mortar_proto::registry::command::What;
 use mortar_proto::registry::{BrickStatus, VolumeStatus};
@@ -495,4 +495,36 @@ async fn the_socket_is_private_and_replaced_only_when_stale() {
     stop.send(()).unwrap();
     serving.await.unwrap().unwrap();
     assert!(!path.exists());
+}
+
+#[tokio::test]
+async fn arbiter_mark_is_reset_only_by_name() {
+    let pool = Pool::new().await;
+    pool.add_volume("v", &[("gfs01", "/b")], VolumeStatus::VolumeCreated);
+    for key in ["user.arbiter", "user.note"] {
+        pool.admin.set_options(set("v", key, "on")).await.unwrap();
+    }
+    for (key, left) in [(None, 1), (Some("all"), 1), (Some("user.arbiter"), 0)] {
+        let request = VolumeResetRequest {
+            volume: "v".to_owned(),
+            keys: Vec::from_iter(key.map(str::to_owned)),
+        };
+        pool.admin.reset_options(request).await.unwrap();
+        assert_eq!(pool.volume("v").options.len(), left);
+    }
+}
+
+#[tokio::test]
+async fn refused_eviction_names_the_frozen_host() {
+    let pool = Pool::new().await;
+    pool.add_volume("v", &[("gfs03", "/b")], VolumeStatus::VolumeStarted);
+    let request = SessionsRequest {
+        volume: "v".to_owned(),
+        evict: vec![1],
+        ..Default::default()
+    };
+    let began = Instant::now();
+    let Refusal(why) = pool.admin.evict(request).await.unwrap_err();
+    assert!(why.contains("gfs03 does not respond"), "{why}");
+    assert!(began.elapsed() < FROZEN_DELAY_MAX);
 }

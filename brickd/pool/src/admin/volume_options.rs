@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use brickd_options::{self, InvalidOption, RootOwner};
+use brickd_options::{self, ARBITER_KEY, InvalidOption, RootOwner};
 use mortar_client::router::Router;
 use mortar_client::session::{Caching, Call, Idempotency, MountInfo};
 use mortar_client::view::{Host, ViewWatch};
@@ -69,14 +69,21 @@ impl AdminService {
         &self,
         request: VolumeResetRequest,
     ) -> Result<String, Refusal> {
-        self.volume(&request.volume)?;
+        let mut options = self.volume(&request.volume)?.options;
         let keys = request.keys.iter().filter(|key| *key != "all");
         let keys = keys.map(|key| brickd_options::stored_key(key));
-        let command = ResetOptions {
-            keys: keys.collect::<Result<Vec<String>, InvalidOption>>()?,
-            volume: request.volume,
-        };
-        self.propose(What::ResetOptions(command)).await?;
+        let mut keys = keys.collect::<Result<Vec<String>, InvalidOption>>()?;
+        // No key means all. The mark describes the volume's shape, so it is removed only by name.
+        let keeps_mark = keys.is_empty() && options.remove(ARBITER_KEY).is_some();
+        if keeps_mark {
+            keys.extend(options.into_keys());
+            keys.sort();
+        }
+        if !(keeps_mark && keys.is_empty()) {
+            let volume = request.volume;
+            self.propose(What::ResetOptions(ResetOptions { keys, volume }))
+                .await?;
+        }
         Ok("reset volume successful".to_owned())
     }
 

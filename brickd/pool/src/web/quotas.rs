@@ -42,11 +42,11 @@ impl QuotaMetrics {
             return;
         }
         let reports = volume.quota_reports(bricks).into_iter();
-        // A quota without a directory limits nothing.
         self.unenforced.push((
             volume.name.clone(),
             crate::admin::health::quota_problems(volume).count() as i64,
         ));
+        // A quota without a directory limits nothing.
         for report in reports.filter(|it| it.quota.state() != QuotaState::QuotaMissing) {
             let path = &report.quota.path;
             self.series

@@ -28,8 +28,14 @@ const PASSES_MAX: u32 = 10;
 const SOURCE_PATH_XATTR: &str = "user.mortar.migrated-from";
 /// Xattr on the destination that identifies the source's file system.
 const SOURCE_FS_XATTR: &str = "user.mortar.migrated-from-fs";
-/// rsync flags that preserve everything: links, ACLs, xattrs, holes and numeric owners.
-const RSYNC_FLAGS: [&str; 4] = ["-aHAXS", "--numeric-ids", "--delete", "--one-file-system"];
+/// rsync flags that preserve everything: links, ACLs, xattrs, holes, numeric owners and nanoseconds.
+const RSYNC_FLAGS: [&str; 5] = [
+    "--modify-window=-1",
+    "-aHAXS",
+    "--numeric-ids",
+    "--delete",
+    "--one-file-system",
+];
 /// Xattrs that are not copied: the migration markers, raw ACLs, and GlusterFS brick metadata.
 const EXCLUDED_XATTRS: [&str; 7] = [
     "user.mortar.*",
@@ -194,7 +200,7 @@ impl Migration {
             }
         };
         let text = format!(
-            "migrate: success: all files copied in {passes} passes ({why}: {} s). Now stop the \
+            "migrate: success: all files copied by pass {passes} ({why}: {} s). Now stop the \
              applications that write to the source, and repeat this command with --last",
             took.as_secs()
         );
@@ -207,11 +213,12 @@ impl Migration {
     /// success message.
     fn finish(&self) -> Result<String, Failure> {
         self.pass(ChangeDetection::BySizeAndTime)?;
-        if !self.differences()?.is_empty() {
+        let mut differ = self.differences()?;
+        if !differ.is_empty() {
             // Some files differ despite equal size and mtime, or were changed a moment ago.
             self.pass(ChangeDetection::ByContent)?;
+            differ = self.differences()?;
         }
-        let differ = self.differences()?;
         if let Some(first) = differ.first() {
             return Err(failed(format!(
                 "{} files or directories changed during the last pass (for example {first}): an \

@@ -70,6 +70,11 @@ pub fn find(key: &str) -> Result<&'static Spec, InvalidOption> {
             "{key} is not a settable option: use 'mortar volume quota NAME enable' or 'disable'"
         )));
     }
+    if key == "features.default-soft-limit" {
+        return Err(InvalidOption(format!(
+            "{key} is not a settable option: use 'mortar volume quota NAME default-soft-limit PERCENT'"
+        )));
+    }
     if key == "auth.ssl-allow" {
         return Err(InvalidOption(format!(
             "{key} is not a settable option: use 'mortar pool secure' and 'mortar client add'"

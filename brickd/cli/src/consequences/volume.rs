@@ -52,7 +52,7 @@ pub(super) async fn of(command: &VolumeCommand, session: &Session<'_>) -> Option
             ask(
                 "volume set",
                 format!(
-                    "{} All mounts of the volume: {}.",
+                    "{} Check the current mounts: {}.",
                     effects.join(" "),
                     list(mounts(Some(name), session).await)
                 ),
@@ -168,7 +168,7 @@ fn of_option(key: &str, text: &str) -> Option<String> {
     let is_on = values::switch(&value) == Some(true);
     Some(match key.as_str() {
         "auth.allow" if !["*", "all"].contains(&value.as_str()) => {
-            format!("Clients that do not match {value} are shut out.")
+            format!("Only clients that match {value} keep access.")
         }
         "auth.reject" if !value.eq_ignore_ascii_case("none") => {
             format!("Clients that match {value} are shut out.")

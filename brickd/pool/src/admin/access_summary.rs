@@ -57,7 +57,7 @@ pub fn describe_access<'a>(view: &View, volumes: impl Iterator<Item = &'a Volume
         );
     }
     if view.security.is_some() {
-        summary += " TLS is not required yet: run 'mortar pool secure' again.";
+        summary += " The pool still accepts plaintext: run 'mortar pool secure' again.";
     }
     summary.trim_start().to_owned()
 }

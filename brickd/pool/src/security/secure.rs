@@ -52,7 +52,7 @@ impl SecurityService {
             let keyless = self.wait_for_clients().await?.join(", ");
             if !keyless.is_empty() && !request.force {
                 return Err(Refusal(format!(
-                    "TLS is not required yet, because that would shut out {keyless}: run 'mortar token' on \
+                    "the pool still accepts plaintext, because requiring TLS would shut out {keyless}: run 'mortar token' on \
                      each host and 'mortar client add' here, or use 'mortar client token create'; then repeat \
                      this command, or add --force"
                 )));

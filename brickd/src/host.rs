@@ -473,6 +473,7 @@ impl BrickHost {
         replica.set_quotas(volume.quotas.as_ref());
         replica.set_write_behind(Options::of(volume).write_behind);
         let options = Options::of(volume);
+        replica.set_silence_timeout(options.silence_timeout_ms);
         replica.enable_heal(options.self_heal);
         self.scrub_if_due(replica, brickd_options::scrub_interval(volume));
         let open = self

@@ -13,6 +13,7 @@ mod file_io;
 mod locking;
 mod metadata;
 mod page_cache;
+mod restart;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -51,6 +52,8 @@ pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
 pub(crate) use page_cache::last_page::is_runnable;
+pub use restart::Succession;
+pub use restart::replay::{InFlight, Progress};
 
 /// Maximum number of times that one request is resent to follow a file that migrates between
 /// replica sets.
@@ -116,6 +119,8 @@ pub struct Fs {
     /// A queue of their own, because a lookup that holds a directory's lock may wait for `invalidations`.
     dentry_invalidations: Arc<InvalidationQueue>,
     can_map_direct_files: AtomicBool,
+    /// Whether another process has served this mount before.
+    has_predecessor: AtomicBool,
     recalls: OnceLock<coherence::recalls::Recalls>,
     retries: Arc<SyscallRetries>,
     dangling: distribution::dangling_pointers::Placeholders,
@@ -160,25 +165,37 @@ impl Fs {
             );
         };
         let root = found.as_ref().map_or(Gfid::ROOT, |(root, ..)| *root);
-        let inodes = Inodes::new(root, settings.attribute_timeout);
+        let fs = Fs::with_root(router, settings, root, root_names);
         if let Some((_, object, sent_at)) = &found
             && !object.elsewhere
         {
-            inodes.update_attrs(object, *sent_at);
+            fs.inodes.update_attrs(object, *sent_at);
         }
-        let fs = Arc::new(Fs {
+        fs.serve_sessions().map(|()| fs)
+    }
+
+    fn with_root(
+        router: Arc<Router>,
+        settings: Settings,
+        root: Gfid,
+        root_names: distribution::root_fallback::RootFallback,
+    ) -> Arc<Fs> {
+        let store = router.open_table().store();
+        let inodes = Inodes::new(root, settings.attribute_timeout, store);
+        Arc::new(Fs {
+            has_predecessor: AtomicBool::new(false),
             router,
-            names: mortar_sys::Mutex::new(KernelNames::new(settings.entry_timeout)),
+            names: mortar_sys::Mutex::new(KernelNames::new(settings.entry_timeout, store)),
             settings,
             inodes,
             xattrs: XattrCache::default(),
-            handles: Handles::default(),
-            unsynced: Default::default(),
+            handles: Handles::new(store),
+            unsynced: file_io::data_losses::UnsyncedChanges::new(store),
             write_behind: Default::default(),
             listings: ListingCache::default(),
             gfids: GfidGenerator::default(),
-            invalidations: Arc::default(),
-            dentry_invalidations: Arc::default(),
+            invalidations: InvalidationQueue::new(store),
+            dentry_invalidations: InvalidationQueue::new(store),
             can_map_direct_files: AtomicBool::new(false),
             recalls: OnceLock::new(),
             retries: Arc::default(),
@@ -189,9 +206,13 @@ impl Fs {
             set_space: distribution::placement::SetSpaceCache::default(),
             statfs_cache: metadata::statfs::StatfsCache::default(),
             root_fallback: root_names,
-        });
-        let (weak, releases) = (Arc::downgrade(&fs), fs.pending_releases.clone());
-        let started = fs.router.on_each_session(move |session| {
+        })
+    }
+
+    /// Starts the background work of each present and future session.
+    fn serve_sessions(self: &Arc<Self>) -> Result<(), String> {
+        let (weak, releases) = (Arc::downgrade(self), self.pending_releases.clone());
+        let started = self.router.on_each_session(move |session| {
             let of_locks = weak.clone();
             session.set_lost_locks_callback(move |files| {
                 if let Some(fs) = of_locks.upgrade() {
@@ -204,9 +225,7 @@ impl Fs {
             session.set_callback_handler(callbacks::MountCallbacks::new(releases, weak.clone()));
             file_io::deferred_release::spawn_release_thread(&weak, session)
         });
-        started
-            .map_err(|error| format!("cannot start a background thread of the mount: {error}"))?;
-        Ok(fs)
+        started.map_err(|error| format!("cannot start a background thread of the mount: {error}"))
     }
 
     /// Returns the queue of cache invalidations, which a dedicated thread sends to the kernel.
@@ -302,6 +321,11 @@ impl Fs {
         payload: &[u8],
         effect: Idempotency,
     ) -> FsResult<CallReply> {
+        let is_change = matches!(effect, Idempotency::Overwrites | Idempotency::NonIdempotent);
+        let request = is_change.then(InFlight::current).flatten();
+        if is_change && let Some(reply) = self.replayed_reply(caller) {
+            return reply;
+        }
         needs.check_handles()?;
         // A batch of buffered writes would wait for itself.
         ops.iter()
@@ -341,6 +365,7 @@ impl Fs {
             split_work: SplitWork::SplitNone,
             requester: Requester::Client,
             precondition: Some(&fence),
+            journal: request.as_ref().map(|it| &it.journal),
         };
         let session = self.session_of(home)?;
         let mut reply = self.root_fallback.call(&self.router, &session, call(ops))?;
@@ -351,14 +376,19 @@ impl Fs {
             let ops = std::mem::take(&mut reply.ops);
             reply = self.session_of(home)?.call(call(ops))?;
         }
-        match effect {
-            Idempotency::Read | Idempotency::Repeatable => {}
-            Idempotency::Overwrites | Idempotency::NonIdempotent => self.record_unsynced(&reply),
+        if is_change {
+            self.record_unsynced(&reply);
         }
         self.rewrite_placeholder_reply(home, is_stat, &mut reply);
         if allocates_space && reply.results.iter().any(|it| it.errno == libc::ENOSPC) {
             self.mark_set_full(home);
         }
+        self.record_objects(&reply);
+        Ok(reply)
+    }
+
+    /// Caches the attributes and locations in `reply`.
+    fn record_objects(&self, reply: &CallReply) {
         for object in reply.results.iter().flat_map(|result| &result.objects) {
             if self.is_root_stand_in(object) {
                 continue;
@@ -370,7 +400,6 @@ impl Fs {
                 self.inodes.update_attrs(object, reply.sent_at);
             }
         }
-        Ok(reply)
     }
 
     /// Returns whether `object` is a placeholder directory, which the client must ignore in a

@@ -14,6 +14,7 @@
 //! | `O_TMPFILE` | creates an orphan that can be linked later | unsupported |
 //! | locks are free on this mount after close(2) | at once (request order is known) | usually after 2 ms |
 //! | asynchronous direct I/O | concurrent (`ASYNC_DIO`) | serialized |
+//! | a crash of the client | is a pause | ends the mount |
 //!
 //! fuser does not expose the order in which the chunks of an asynchronous append arrived, which is
 //! why it must serialize asynchronous direct I/O.
@@ -46,8 +47,11 @@ use own::OwnLoop;
 use prune::Pruner;
 use user_namespace::IdMap;
 
+pub(crate) use handler::abort_on_other_panics;
 pub use handler::{Handler, RequestHandler};
+pub(crate) use mounting::is_unmounted;
 pub use mounting::{LoopError, Mounted, Unmounter, mount};
+pub(crate) use own::{Inbox, ReaderRole};
 pub use reply::{Reply, Responder};
 pub use request::{Operation, Request};
 
@@ -63,8 +67,10 @@ const MAX_BACKGROUND: u16 = 128;
 pub struct Loop {
     engine: Engine,
     /// Duplicate of the /dev/fuse descriptor, used to detect the unmount.
-    device: OwnedFd,
-    fs: Arc<Fs>,
+    pub(crate) device: OwnedFd,
+    pub(crate) fs: Arc<Fs>,
+    /// The capabilities that the built-in loop has negotiated.
+    pub(crate) init_flags: u64,
     unmounter: Unmounter,
 }
 
@@ -79,7 +85,12 @@ enum Engine {
 ///
 /// # Errors
 /// Fails if the loop cannot be initialized. The volume is then unmounted.
-pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Result<Loop, LoopError> {
+pub(crate) fn init_loop(
+    mounted: Mounted,
+    fs: Arc<Fs>,
+    options: &MountOptions,
+    memory: Option<&'static crate::keeper::memory::Memory>,
+) -> Result<Loop, LoopError> {
     let Mounted { device, unmounter } = mounted;
     let ids = IdMap::of_this_process(options.owners);
     // A user namespace and root squashing check every request by the ids of its caller.
@@ -90,37 +101,85 @@ pub fn init_loop(mounted: Mounted, fs: Arc<Fs>, options: &MountOptions) -> Resul
         None => Idmap::Allowed,
     };
     tracing::debug!("idmapped mounts: {idmap:?}");
-    let handler = Handler::new(fs.clone(), options).translating(ids);
-    let started = device.try_clone().and_then(|duplicate| {
-        let engine = match options.fuse_loop {
-            FuseLoop::Own => Engine::Own(OwnLoop::start(device, handler, options.listing, idmap)?),
-            FuseLoop::Fuser => Engine::Fuser(FuserLoop::start(device, handler, options.listing)?),
-        };
-        Ok((engine, duplicate))
-    });
-    match started {
-        Ok((engine, device)) => {
-            unmounter.raise_read_ahead();
-            if matches!(&engine, Engine::Own(own) if own.can_map_direct_files) {
-                fs.allow_direct_reads();
-            }
+    let start = || match options.fuse_loop {
+        FuseLoop::Own => {
+            let inbox = memory
+                .map(|it| Inbox::open(it, &device))
+                .transpose()?
+                .unwrap_or_default();
+            let flags = own::handshake(&device, options.listing, idmap)?;
+            Loop::own(
+                Mounted {
+                    device,
+                    unmounter: unmounter.clone(),
+                },
+                fs,
+                options,
+                flags,
+                inbox,
+            )
+        }
+        FuseLoop::Fuser => {
+            let handler = Handler::new(fs.clone(), options).translating(ids);
+            let engine = Engine::Fuser(FuserLoop::start(
+                device.try_clone()?,
+                handler,
+                options.listing,
+            )?);
             Ok(Loop {
                 engine,
                 device,
                 fs,
-                unmounter,
+                init_flags: 0,
+                unmounter: unmounter.clone(),
             })
         }
-        Err(error) => {
+    };
+    start()
+        .inspect(|_| unmounter.raise_read_ahead())
+        .map_err(|error| {
             unmounter.unmount();
-            Err(LoopError(format!(
-                "FUSE initialization (FUSE_INIT) failed: {error}"
-            )))
-        }
-    }
+            LoopError(format!("FUSE initialization (FUSE_INIT) failed: {error}"))
+        })
 }
 
 impl Loop {
+    /// Creates the built-in loop of a mount whose handshake has yielded `init_flags`.
+    pub(crate) fn own(
+        Mounted { device, unmounter }: Mounted,
+        fs: Arc<Fs>,
+        options: &MountOptions,
+        init_flags: u64,
+        inbox: Inbox,
+    ) -> io::Result<Loop> {
+        let handler =
+            Handler::new(fs.clone(), options).translating(IdMap::of_this_process(options.owners));
+        let engine = Engine::Own(OwnLoop::new(
+            device.try_clone()?,
+            handler,
+            inbox,
+            fs.store(),
+        )?);
+        if init_flags & own::DIRECT_IO_ALLOW_MMAP != 0 {
+            fs.allow_direct_reads();
+        }
+        Ok(Loop {
+            engine,
+            device,
+            fs,
+            init_flags,
+            unmounter,
+        })
+    }
+
+    /// Returns the means to pause the built-in loop.
+    pub(crate) fn reader_role(&self) -> Option<Arc<ReaderRole>> {
+        match &self.engine {
+            Engine::Own(own) => Some(own.reader_role()),
+            Engine::Fuser(_) => None,
+        }
+    }
+
     /// Returns a handle with which another thread can unmount the volume.
     pub fn unmounter(&self) -> Unmounter {
         self.unmounter.clone()
@@ -134,10 +193,7 @@ impl Loop {
     /// Fails if a thread cannot be spawned or a worker thread fails.
     pub fn run(self) -> io::Result<()> {
         let Loop {
-            engine,
-            device,
-            fs,
-            unmounter: _,
+            engine, device, fs, ..
         } = self;
         fs.start_recalls(own::recall_notifier(device.try_clone()?))?;
         let pruner = Pruner::new(device.try_clone()?);

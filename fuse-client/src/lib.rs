@@ -9,6 +9,7 @@
 pub mod cache;
 pub mod fs;
 mod fusermount;
+pub mod keeper;
 pub mod kernel;
 pub mod mount;
 pub mod mounts;

@@ -1,7 +1,12 @@
 //! The mount helper's lifecycle: parses the command line, mounts, serves and shuts down.
 
+mod connect;
 mod daemon;
 mod remount;
+mod restart;
+pub(crate) mod succession;
+
+pub use connect::{connect, inherit};
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -11,18 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use mortar_client::router::Router;
-use mortar_client::session::MountInfo;
-use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch, Volume, VolumeView};
 use mortar_common::{cpu_latency, nss};
-use mortar_net::{Dialer, KeyDir};
-use mortar_proto::registry::VolumeStatus;
 
-use crate::fs::{Fs, Settings};
+use crate::fs::Fs;
+use crate::keeper::{self, memory::Memory};
 use crate::kernel::{self, Unmounter};
 use crate::mounts;
 use crate::namespace::Namespace;
-use crate::options::{Action, CommandLine, FuseLoop, INODE_LIMIT, KernelFlag, MountOptions};
+use crate::options::{Action, CommandLine, FuseLoop, KernelFlag, MountOptions};
 
 /// Exit status for an invalid command line, as in mount(8).
 const EXIT_USAGE: u8 = 1;
@@ -32,7 +33,7 @@ const EXIT_FAILED: u8 = 32;
 const SIGNAL_GRACE: Duration = Duration::from_secs(3);
 /// Default log directory of a daemonized mount.
 const LOG_DIR: &str = "/var/log/mortar";
-/// The default OOM score adjustment. Killing the client would break every process that uses the
+/// The default OOM score adjustment. Killing the client stalls every process that uses the
 /// mount. At -1000, even a leaking client could not be killed.
 const OOM_SCORE: i16 = -999;
 
@@ -48,6 +49,9 @@ pub fn main() -> ExitCode {
 pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     nss::disable_modules_if_static();
     let arguments = Vec::from_iter(arguments);
+    if let Some(status) = keeper::run_role().or_else(|| restart::run_if_asked(&arguments)) {
+        return status;
+    }
     let is_gluster = arguments
         .first()
         .is_some_and(|it| Path::new(it).extension() == Some("glusterfs".as_ref()));
@@ -56,7 +60,7 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     } else {
         mounts::FS_TYPE
     };
-    let line = match CommandLine::try_parse_from(arguments) {
+    let line = match CommandLine::try_parse_from(&arguments) {
         Ok(line) => line,
         Err(error) => {
             // A failure to print the usage text cannot be reported.
@@ -97,9 +101,9 @@ pub fn main_from(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     } else if let Some(outcome) = repeat_of_live_mount(&options) {
         outcome
     } else if options.foreground {
-        run(&options, || Ok(()))
+        run(&options, &arguments, || Ok(()))
     } else {
-        daemon::start(|mounted| run(&options, mounted))
+        daemon::start(|mounted| run(&options, &arguments, mounted))
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -120,9 +124,17 @@ fn repeat_of_live_mount(options: &MountOptions) -> Option<Result<(), String>> {
         print_notice(&format!("the new mount on {at} hides that of {source}"));
         return None;
     }
-    if options.flags.contains(&KernelFlag::ReadOnly) && !live.options.iter().any(|it| it == "ro") {
+    let protections = [
+        (KernelFlag::ReadOnly, "ro"),
+        (KernelFlag::NoSuid, "nosuid"),
+        (KernelFlag::NoDev, "nodev"),
+        (KernelFlag::NoExec, "noexec"),
+    ];
+    if let Some((_, word)) = protections.iter().find(|(flag, word)| {
+        options.flags.contains(flag) && !live.options.iter().any(|it| it == word)
+    }) {
         return Some(Err(format!(
-            "{source} is mounted writable on {at}: use '-o remount,ro', or unmount it"
+            "{source} is mounted on {at} without '{word}': use '-o remount,{word}', or unmount it"
         )));
     }
     print_notice(&format!(
@@ -134,22 +146,48 @@ fn repeat_of_live_mount(options: &MountOptions) -> Option<Result<(), String>> {
 /// Starts logging, mounts the volume, and serves FUSE requests until it is unmounted. SIGTERM and
 /// SIGINT unmount it. Calls `mounted` just before serving begins; if that fails, unmounts again and
 /// returns the error.
-fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    start_log(options)?;
+fn run(
+    options: &MountOptions,
+    arguments: &[OsString],
+    mounted: impl FnOnce() -> Result<(), String>,
+) -> Result<(), String> {
+    let log_file = match &options.log_file {
+        Some(file) => Some(file.clone()),
+        None if options.foreground => None,
+        None => Some(default_log_file(&options.mount_point)?),
+    };
+    start_log(options, log_file.as_deref())?;
     cpu_latency::set_policy(options.cpu_latency);
     adjust_oom_score(options.oom_score);
-    let fs = connect(options)?;
+    let warn = |error: std::io::Error| {
+        let notice = format!("this mount will not survive a crash of its client: {error}");
+        tracing::info!("{notice}");
+        print_notice(&notice);
+    };
+    let memory = (options.fuse_loop == FuseLoop::Own)
+        .then(|| succession::prepare(options))
+        .and_then(|it| it.map_err(warn).ok());
+    let fs = connect(
+        options,
+        memory.and_then(|it| it.store().ok()).unwrap_or_default(),
+    )?;
     let router = fs.router().clone();
     if router.is_read_only() && !options.flags.contains(&KernelFlag::ReadOnly) {
         print_notice("the volume is read-only for this host: changes fail with EROFS");
     }
     let serving = kernel::mount(options)
-        .and_then(|mount| kernel::init_loop(mount, fs.clone(), options))
+        .and_then(|mount| kernel::init_loop(mount, fs.clone(), options, memory))
         .map_err(|error| error.to_string())
         .inspect_err(|_| router.close())?;
     let unmounter = serving.unmounter();
-    let started = unmount_on_signal(unmounter.clone(), fs).and_then(|()| mounted());
+    if let Some(memory) = memory {
+        succession::describe(options, arguments, log_file.as_deref())
+            .and_then(|it| keeper::worker::found(&serving, memory, it))
+            .unwrap_or_else(warn);
+    }
+    let started = unmount_on_signal(unmounter.clone(), fs, memory).and_then(|()| mounted());
     if let Err(message) = started {
+        memory.inspect(|it| it.end());
         unmounter.unmount();
         router.close();
         return Err(message);
@@ -166,31 +204,6 @@ fn run(options: &MountOptions, mounted: impl FnOnce() -> Result<(), String>) -> 
         .map_err(|error| format!("the FUSE loop failed: {error}"));
     tracing::info!("{} is unmounted", options.mount_point.display());
     outcome
-}
-
-/// Opens sessions with the volume, and returns the file system that the kernel's requests go to.
-pub fn connect(options: &MountOptions) -> Result<Arc<Fs>, String> {
-    let (router, volume) = open_volume(options)?;
-    let names_timeout = match options.fuse_loop {
-        FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
-        // fuser cannot return READDIRPLUS entries without attributes.
-        FuseLoop::Fuser => Duration::ZERO,
-    };
-    let settings = Settings {
-        attribute_timeout: options.attribute_timeout,
-        entry_timeout: options.entry_timeout,
-        listing_timeout: names_timeout,
-        negative_timeout: options.negative_timeout,
-        page_cache: options.page_cache,
-        listing: options.listing,
-        inode_limit: options
-            .inode_limit
-            .or(volume.inode_limit)
-            .unwrap_or(INODE_LIMIT),
-        root_squash: options.root_squash,
-        write_behind: options.write_behind,
-    };
-    Fs::new(router.clone(), settings, &options.subdir).inspect_err(|_| router.close())
 }
 
 /// Prints a line that does not end the mount.
@@ -211,70 +224,13 @@ fn adjust_oom_score(given: Option<i16>) {
     }
 }
 
-/// Waits for the first registry view. After a power failure, a client may boot before its servers.
-fn wait_for_pool(view: &ViewWatch, timeout: Duration) -> Result<Volume, String> {
-    // With a timeout of 0, a healthy pool could not be mounted.
-    let timeout = timeout.max(Duration::from_secs(1));
-    let left = timeout.saturating_sub(FIRST_VIEW_TIMEOUT);
-    view.wait_first(timeout - left).or_else(|problem| {
-        if !left.is_zero() && !view.is_denied() {
-            let seconds = timeout.as_secs();
-            let notice = format!("{problem}; retrying for up to {seconds} s (mount-timeout)");
-            tracing::info!("{notice}");
-            print_notice(&notice);
-        }
-        view.wait_first(left)
-    })
-}
-
-fn open_volume(options: &MountOptions) -> Result<(Arc<Router>, Arc<VolumeView>), String> {
-    let name = &options.volume;
-    let hosts = options
-        .hosts
-        .iter()
-        .map(|host| Host {
-            name: host.clone(),
-            port: options.port,
-        })
-        .collect();
-    let dialer = Dialer::for_client(KeyDir::new(&options.key_dir)).map_err(|it| it.to_string())?;
-    let view = ViewWatch::start(name, hosts, dialer).map_err(|error| {
-        format!("cannot spawn the thread that watches the cluster configuration: {error}")
-    })?;
-    let volume = match wait_for_pool(&view, options.mount_timeout)? {
-        Volume::Absent => {
-            return Err(format!(
-                "Volume {name} does not exist in the pool of {}; list the volumes with 'mortar \
-                 volume list'",
-                options.hosts[0]
-            ));
-        }
-        Volume::Present(volume) if volume.status != VolumeStatus::VolumeStarted => {
-            return Err(format!(
-                "the volume '{name}' is not started; start it with 'mortar volume start {name}'"
-            ));
-        }
-        Volume::Present(volume) => volume,
-    };
-    let mounted = MountInfo {
-        host: rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .into_owned(),
-        mount_point: options.mount_point.to_string_lossy().into_owned(),
-        io_timeout: options.io_timeout,
-        open_table: Arc::default(),
-        latencies: Arc::default(),
-        caching: options.caching,
-    };
-    let router = Router::open(Arc::new(view), mounted)
-        .map_err(|problem| format!("no brick of the volume '{name}' is available: {problem}"))?;
-    Ok((router, volume))
-}
-
 /// Spawns a thread that unmounts the volume on SIGTERM or SIGINT. Three seconds later it exits the
 /// process with status 0, even if files are still open.
-fn unmount_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
+fn unmount_on_signal(
+    unmounter: Unmounter,
+    fs: Arc<Fs>,
+    memory: Option<&'static Memory>,
+) -> Result<(), String> {
     use signal_hook::consts::{SIGINT, SIGTERM};
     let describe =
         |error: std::io::Error| format!("cannot install the SIGTERM and SIGINT handler: {error}");
@@ -283,6 +239,7 @@ fn unmount_on_signal(unmounter: Unmounter, fs: Arc<Fs>) -> Result<(), String> {
     let spawned = mortar_sys::spawn("signals", move || {
         if let Some(signal) = signals.forever().next() {
             tracing::info!("received signal {signal}; unmounting");
+            memory.inspect(|it| it.end());
             unmounter.unmount();
             mortar_sys::sleep(SIGNAL_GRACE);
             if let Some(fs) = fs.upgrade() {
@@ -323,15 +280,9 @@ fn canonicalize_mount_point(options: MountOptions) -> Result<MountOptions, Strin
     })
 }
 
-fn start_log(options: &MountOptions) -> Result<(), String> {
+fn start_log(options: &MountOptions, file: Option<&Path>) -> Result<(), String> {
     // Silence fuser, which logs errors that are irrelevant to an administrator.
-    let level = format!("{},fuser=off", options.log_level);
-    let file = match &options.log_file {
-        Some(file) => Some(file.clone()),
-        None if options.foreground => None,
-        None => Some(default_log_file(&options.mount_point)?),
-    };
-    mortar_common::logging::start(&level, file.as_deref())
+    mortar_common::logging::start(&format!("{},fuser=off", options.log_level), file)
 }
 
 /// Returns the default log path for `mount_point`, such as `/var/log/mortar/mnt-data.log` for

@@ -109,7 +109,7 @@ pub(crate) fn detach(point: &Path) -> io::Result<()> {
 
 /// Returns whether `point` is a FUSE mount whose daemon is gone: requests fail with ENOTCONN, or with
 /// ECONNABORTED if the connection is aborted during the call.
-fn is_dead(point: &Path) -> bool {
+pub(crate) fn is_dead(point: &Path) -> bool {
     // The kernel never caches this, and a live client answers it without its volume.
     let outcome = rustix::fs::getxattr(point, "system.mortar-probe", &mut [0_u8; 0]);
     matches!(outcome, Err(Errno::NOTCONN | Errno::CONNABORTED))

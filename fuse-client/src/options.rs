@@ -53,7 +53,9 @@ Mount options (-o), in addition to the generic ones (ro, noatime, nosuid, …):
   log-level=LEVEL               error, warn, info, debug, trace [info]
   log-file=FILE                 [/var/log/mortar/MOUNTPOINT.log]
   remount                       change ro, noatime, nosuid, nodev, noexec, sync, dirsync of a mount
-GlusterFS's other mount options are accepted and have no effect; a warning names those that matter.";
+GlusterFS's other mount options are accepted and have no effect; a warning names those that matter.
+
+'mount.mortar --restart DIR|--all' moves live mounts to this release. Their programs see a pause.";
 
 /// The command line that mount(8) passes to a helper: `mount.mortar SPEC DIR [-fnsv] [-o OPTIONS]`.
 #[derive(Parser, Debug)]
@@ -61,6 +63,7 @@ GlusterFS's other mount options are accepted and have no effect; a warning names
     name = "mount.mortar",
     version,
     about = "Mounts a Mortar volume",
+    override_usage = "mount.mortar [OPTIONS] <SPEC> <MOUNT_POINT>\n       mount.mortar --restart <DIR|--all>",
     after_help = OPTIONS_HELP
 )]
 pub struct CommandLine {

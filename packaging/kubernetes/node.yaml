@@ -12,11 +12,16 @@ spec:
       priorityClassName: system-node-critical
       nodeSelector: { kubernetes.io/os: linux }
       tolerations: [{ operator: Exists }]
+      # The FUSE clients move into this pod when the mounter's ends, so it has the same settings.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      hostPID: true
       containers:
         - name: mortar
           image: mortar
           command: [mortar, csi, node]
           env: [{ name: MORTAR_NODE_ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }]
+          resources: { requests: { cpu: 500m, memory: 256Mi } }
           securityContext: { privileged: true }
           volumeMounts: [{ name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }]
         - name: registrar
@@ -30,8 +35,8 @@ spec:
         - { name: state, hostPath: { path: /var/lib/kubelet/plugins/csi.mortar, type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: /var/lib/kubelet/plugins_registry, type: Directory } }
 ---
-# The FUSE clients of a node run in this pod, and end with it. So it has no liveness probe and no
-# memory limit, and an upgrade does not replace it.
+# The FUSE clients of a node start in this pod. An upgrade does not replace it, because the mounts
+# end if both pods are gone at once.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: { name: mortar-mounter }

@@ -57,6 +57,12 @@ pub mod control {
     tonic::include_proto!("mortar.control");
 }
 
+/// The state that outlives the client process of a mount.
+#[allow(missing_docs)] // Documented in proto/control.proto.
+pub mod mount {
+    tonic::include_proto!("mortar.mount");
+}
+
 /// The interface to Kubernetes.
 #[allow(missing_docs)] // Documented in proto/csi.proto.
 pub mod csi {

@@ -62,6 +62,7 @@ fn run_client() {
         ViewWatch::start(VOLUME, hosts.to_vec(), Default::default()).expect("watch the registry");
     view.wait_first(TIMEOUT).expect("read the registry");
     let info = MountInfo {
+        lineage: Default::default(),
         host: "clients".to_owned(),
         mount_point: String::new(),
         io_timeout: Some(TIMEOUT),

@@ -3,6 +3,7 @@
 
 pub mod acl;
 pub mod aio;
+pub mod client_processes;
 pub mod cluster;
 pub mod compare;
 pub mod counted;

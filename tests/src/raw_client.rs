@@ -56,6 +56,7 @@ impl RawClient {
         greeting.program.as_mut().expect("a program").level = level;
         let mut client = RawClient::connect(host, dialer, &greeting);
         let open = SessionOpen {
+            mount: 0,
             host: host.name.clone(),
             pid: 1,
             mount_point: "/raw".to_owned(),

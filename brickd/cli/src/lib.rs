@@ -185,6 +185,9 @@ impl Report {
 /// helper instead.
 pub fn main() -> ExitCode {
     nss::disable_modules_if_static();
+    if let Some(status) = fuse_client::keeper::run_role() {
+        return status;
+    }
     if local_commands::is_mount_helper() {
         return fuse_client::mount::main();
     }

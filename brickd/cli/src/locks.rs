@@ -113,7 +113,7 @@ pub async fn find_mount(
     select_sessions(
         volume,
         wanted,
-        &Vec::from_iter(primaries.map(|it| it.clients)),
+        &Vec::from_iter(primaries.map(|it| [it.clients, it.silent_clients].concat())),
     )
     .map_err(failed)
 }
@@ -160,7 +160,7 @@ fn select_sessions(
             _ => format!("several mounts are named {wanted}"),
         };
         return Err(format!(
-            "{problem}: give all session ids of one mount, separated by commas, from 'mortar --json volume status {volume}'"
+            "{problem}: give HOST:PID, or all session ids of one mount, separated by commas, from 'mortar --json volume status {volume}'"
         ));
     }
     Ok(found)

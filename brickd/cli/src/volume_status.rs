@@ -247,6 +247,13 @@ fn clients(reply: &VolumeStatusReply) -> String {
                 client.level
             );
         }
+        for client in &brick.silent_clients {
+            let (host, pid, secs) = (&client.host, client.pid, client.silent_secs());
+            let _ = writeln!(
+                text,
+                "Silent for {secs} s, with its locks kept: {host}:{pid}"
+            );
+        }
     }
     let _ = writeln!(text, "{CLIENT_DASHES}");
     text
@@ -256,7 +263,7 @@ fn clients(reply: &VolumeStatusReply) -> String {
 /// port, online, pid, role, detail, epoch, incarnation, file_system, device, mount_options,
 /// inode_bytes, bytes_free, bytes_total, inodes, inodes_free, bytes_read, bytes_written,
 /// operations, clients: [{host, pid, mount_point, bytes_read, bytes_written, session, release,
-/// operations}]}]}`. The command wraps these in `{"note", "volumes": [...]}`.
+/// operations, planned_restarts, crashes, silent_secs}], silent_clients}]}`. The command wraps these in `{"note", "volumes": [...]}`.
 fn to_json(reply: &VolumeStatusReply) -> Value {
     let volume = reply.volume.as_ref();
     let set = |brick: &BrickState| volume.map_or(0, |volume| volume.set_of(brick.id));
@@ -270,7 +277,7 @@ fn to_json(reply: &VolumeStatusReply) -> Value {
 }
 
 fn brick_json(brick: &BrickState, set: u32) -> Value {
-    let clients = brick.clients.iter().map(|client| {
+    let client_json = |client: &mortar_proto::control::ClientState| {
         json!({
             "host": client.host,
             "pid": client.pid,
@@ -280,8 +287,11 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
             "session": SessionId(client.session).to_string(),
             "release": client.release,
             "operations": operations_json(&client.operations),
+            "planned_restarts": client.restarts.unwrap_or_default().planned,
+            "crashes": client.restarts.unwrap_or_default().crashes,
+            "silent_secs": client.silent_secs,
         })
-    });
+    };
     json!({
         "id": BrickId(brick.id).to_string(),
         "name": brick_name(&brick.host, &brick.path),
@@ -306,7 +316,8 @@ fn brick_json(brick: &BrickState, set: u32) -> Value {
         "bytes_read": brick.bytes_read,
         "bytes_written": brick.bytes_written,
         "operations": operations_json(&brick.operations),
-        "clients": clients.collect::<Vec<Value>>(),
+        "clients": Vec::from_iter(brick.clients.iter().map(client_json)),
+        "silent_clients": Vec::from_iter(brick.silent_clients.iter().map(client_json)),
     })
 }
 

@@ -136,7 +136,16 @@ impl Distributor {
         file: Gfid,
         to: SetIndex,
     ) -> Option<SessionId> {
-        self.replica.notify_client_of_migration(session, file, to)
+        if !self.replica.lock_session_state().is_silent(session) {
+            return self.replica.notify_client_of_migration(session, file, to);
+        }
+        if self.migrations.is_draining() {
+            // The next attempt migrates the file.
+            let _ = self
+                .replica
+                .end_silent_session(session, brickd_namespace::session_state::Need::Drain);
+        }
+        None
     }
 
     /// Has the registry record that set `to` stores the root directory instead of this one. Returns

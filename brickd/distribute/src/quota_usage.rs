@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use brickd_replica::{Freshness, OtherUsage};
 use mortar_common::Gfid;
+use mortar_common::ProjectId;
 use mortar_common::migration::Phase;
 use mortar_common::placement::SetIndex;
 use mortar_proto::data::op::Op;
@@ -47,7 +48,11 @@ impl OtherUsage for Distributor {
         sets.retain(|it| !enforcer.is_silent(*it));
         let request = &ListUsage {
             own: Some(own.into()),
-            after_frees: freshness == Freshness::AfterFrees,
+            after_frees: freshness != Freshness::Current,
+            full_quota: match freshness {
+                Freshness::AfterFrees(quota) => quota.0,
+                Freshness::Current => 0,
+            },
             ..ListUsage::default()
         };
         for batch in sets.chunks(EXCHANGE_THREADS_MAX) {
@@ -95,7 +100,7 @@ impl Distributor {
                 .record_usage(UsageReport::clone(theirs));
         }
         if request.after_frees {
-            self.replica.wait_for_frees();
+            self.replica.wait_for_frees(ProjectId(request.full_quota));
         }
         let report = self.replica.usage_report(self);
         match request.wants_report {

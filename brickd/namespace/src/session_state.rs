@@ -12,6 +12,7 @@ mod owners;
 mod pointers;
 mod reply_cache;
 mod sessions;
+mod silence;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -33,6 +34,7 @@ pub use locks::{Deadlock, LOCKS_PER_OBJECT_MAX, LockOwner, LockScope};
 pub use opens::OPENS_PER_SESSION_MAX;
 pub use reply_cache::{CacheLookup, OPS_PER_REQUEST_MAX, RequestDisposition, cache_entry_of};
 pub use sessions::{FENCES_MAX, SESSIONS_MAX, SessionStatus};
+pub use silence::Need;
 
 /// State of the grace period in which sessions reclaim their opens on a new primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -81,14 +83,8 @@ impl SessionTable {
     pub fn apply(&mut self, change: &Change) {
         let session = SessionId(change.session);
         match &change.step {
-            Some(Step::SessionOpen(step)) => {
-                self.sessions.open(
-                    SessionId(step.session),
-                    &step.host,
-                    step.pid,
-                    &step.mount_point,
-                );
-            }
+            Some(Step::SessionOpen(step)) => self.sessions.open(step),
+            Some(Step::Silence(step)) => self.set_silence(step),
             Some(Step::SessionEnd(step)) => self.end(SessionId(step.session)),
             Some(Step::Open(step)) => self.open(SessionId(step.session), step.gfid),
             Some(Step::Release(step)) => {
@@ -247,7 +243,7 @@ impl SessionTable {
     /// either acts for a client that is already counted, or changes directories more slowly than a
     /// client lists them.
     pub fn has_single_client(&self) -> bool {
-        let clients = self.sessions.iter();
+        let clients = self.sessions.active();
         let clients = clients.filter(|(_, session)| session.mount_point != INTER_SET_MOUNT_POINT);
         clients.take(2).count() == 1
     }

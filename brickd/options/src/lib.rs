@@ -44,6 +44,15 @@ const STALL_TIMEOUT: Spec = Spec {
     description: "Disk timeout: a brick whose disk takes this long to apply one change is evicted from \
          its replica set. Takes effect when a brick starts.",
 };
+const SILENCE_TIMEOUT: Spec = Spec {
+    key: "client.silence-timeout",
+    kind: Kind::Seconds,
+    min: 0,
+    max: 7 * 86_400,
+    default: "3600",
+    description: "How long an unreachable mount keeps the locks and open files that nobody else \
+                  needs. With 0, it is evicted as soon as its session times out.",
+};
 const RESERVE: Spec = Spec {
     key: "storage.reserve",
     kind: Kind::Percent,
@@ -232,6 +241,7 @@ const OWNER_GID: Spec = Spec {
 pub const TABLE: &[Spec] = &[
     PING_TIMEOUT,
     STALL_TIMEOUT,
+    SILENCE_TIMEOUT,
     RESERVE,
     SELF_HEAL,
     FAVORITE_CHILD,
@@ -332,6 +342,8 @@ pub struct Options {
     pub ping_timeout_ms: u64,
     /// `storage.stall-timeout`.
     pub stall_timeout_ms: u64,
+    /// `client.silence-timeout`.
+    pub silence_timeout_ms: u64,
     /// `storage.reserve`, 0 to 50.
     pub reserve_percent: u64,
     /// `cluster.self-heal-daemon`.
@@ -366,6 +378,7 @@ impl Options {
         Options {
             ping_timeout_ms: value(&PING_TIMEOUT) * 1000,
             stall_timeout_ms: value(&STALL_TIMEOUT) * 1000,
+            silence_timeout_ms: value(&SILENCE_TIMEOUT) * 1000,
             reserve_percent: value(&RESERVE),
             self_heal: if value(&SELF_HEAL) == 1 {
                 SelfHeal::On

@@ -108,6 +108,8 @@ pub struct Replica {
     slot_locks: KeyedMutex<(u64, u32)>,
     invalidated_dentries: InvalidatedDentries,
     callbacks: CallbackChannels,
+    /// `client.silence-timeout`.
+    silence_timeout_ms: std::sync::atomic::AtomicU64,
     leases: primary::leases::LeaseDriver,
     apply_pool: ApplyPool,
     tail: Tail,
@@ -176,6 +178,7 @@ impl Replica {
             slot_locks: KeyedMutex::default(),
             invalidated_dentries: InvalidatedDentries::default(),
             callbacks: CallbackChannels::default(),
+            silence_timeout_ms: u64::MAX.into(),
             leases: Default::default(),
             connections: Connections::default(),
             apply_pool: ApplyPool::default(),

@@ -33,6 +33,7 @@ pub(crate) mod replication;
 pub mod scrub;
 pub(crate) mod serve;
 mod sessions;
+mod silent_sessions;
 pub mod space;
 pub(crate) mod streams;
 pub(crate) mod tenure;

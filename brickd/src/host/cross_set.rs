@@ -97,6 +97,7 @@ impl BrickHost {
             split_work: SplitWork::SplitNone,
             requester: Requester::ReplicaSet,
             precondition: None,
+            journal: None,
         };
         Some(session.call_with_policy(call, &waiting).ok()?.results)
     }
@@ -119,6 +120,7 @@ impl BrickHost {
             ViewWatch::start(name, vec![own], self.dialer()).map_err(|error| error.to_string())?;
         view.wait_first(FIRST_VIEW_TIMEOUT)?;
         let mounted = MountInfo {
+            lineage: Default::default(),
             caching: mortar_client::session::Caching::Timeouts,
             host: local.host,
             mount_point: mortar_proto::INTER_SET_MOUNT_POINT.to_owned(),

@@ -153,7 +153,10 @@ fn describe_replica(state: &mut BrickState, distributor: &Distributor) {
     };
     state.set_role(shown);
     state.detail = detail;
-    state.clients = replica.clients();
+    (state.clients, state.silent_clients) = replica
+        .clients()
+        .into_iter()
+        .partition(|it| it.silent_secs.is_none());
     state.uptime_secs = replica.uptime().as_secs();
     (state.bytes_read, state.bytes_written) = replica.traffic();
     state.operations = replica.operation_times();

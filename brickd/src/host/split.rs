@@ -266,6 +266,7 @@ impl BrickHost {
             .map_err(|error| error.to_string())?;
         view.wait_first(FIRST_VIEW_TIMEOUT)?;
         let mounted = MountInfo {
+            lineage: Default::default(),
             caching: mortar_client::session::Caching::Timeouts,
             host: local.host,
             mount_point: "split-brain".to_owned(),

@@ -208,6 +208,9 @@ fn describe<'a, 'b>(step: &'a Step, info: &'b mut StepInfo<'a>) -> &'b mut StepI
             .called("open session")
             .with_outcome(None)
             .and(Effect::Session(SessionId(step.session))),
+        Step::Silence(step) => info
+            .called("silence or resume session")
+            .and(Effect::Session(SessionId(step.session))),
         Step::SessionEnd(step) => info
             .called("end session")
             .and(Effect::Session(SessionId(step.session))),
@@ -500,9 +503,11 @@ pub fn kind_of(step: &Step) -> StepKind {
         Step::Fsync(_) => StepKind::Fsync,
         Step::Free(_) => StepKind::Free,
         Step::Open(_) | Step::Release(_) => StepKind::Open,
-        Step::SessionOpen(_) | Step::SessionEnd(_) | Step::Lock(_) | Step::Settled(_) => {
-            StepKind::Memory
-        }
+        Step::SessionOpen(_)
+        | Step::SessionEnd(_)
+        | Step::Silence(_)
+        | Step::Lock(_)
+        | Step::Settled(_) => StepKind::Memory,
         Step::HealObject(_) | Step::HealData(_) | Step::HealName(_) | Step::HealFile(_) => {
             StepKind::Heal
         }

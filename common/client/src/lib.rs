@@ -9,6 +9,7 @@
 
 pub mod connection;
 pub mod lease;
+pub mod records;
 pub mod router;
 pub mod session;
 pub mod view;

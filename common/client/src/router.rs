@@ -52,13 +52,13 @@ impl fmt::Debug for OnSession {
 }
 
 impl Router {
-    /// Creates a router, which directs a mount's operations to the volume's replica sets. It has no
-    /// sessions yet; the session with each set is opened on first use.
+    /// Creates a router, which directs a mount's operations to the volume's replica sets. It has only
+    /// the sessions of a predecessor. The others are opened on first use.
     pub fn new(view: Arc<ViewWatch>, mount: MountInfo) -> Router {
         Router {
+            sessions: RwLock::new(Session::inherit(&view, &mount)),
             view,
             mount,
-            sessions: RwLock::default(),
             on_session: OnceLock::new(),
             closed: AtomicBool::new(false),
             migrated: RwLock::default(),
@@ -114,6 +114,11 @@ impl Router {
     /// Returns whether the volume option `features.read-only` is on.
     pub fn is_read_only(&self) -> bool {
         matches!(self.view.current().0, Volume::Present(volume) if volume.is_read_only)
+    }
+
+    /// Returns whether new connections use TLS.
+    pub fn uses_tls(&self) -> bool {
+        !self.view.dialer().is_plaintext()
     }
 
     /// Returns whether quotas are enabled.
@@ -287,7 +292,8 @@ impl Router {
         });
     }
 
-    fn existing_session(&self, set: SetIndex) -> Option<Arc<Session>> {
+    /// Returns the session with `set`, if there is one.
+    pub fn existing_session(&self, set: SetIndex) -> Option<Arc<Session>> {
         let sessions = self.sessions.read();
         sessions.get(&set).cloned()
     }

@@ -7,11 +7,14 @@ mod connections;
 mod establish;
 mod heartbeats;
 mod incarnation;
+mod journal;
 mod keepalive;
 mod leases;
 mod liveness;
 pub mod open_state;
 mod page_caches;
+mod request;
+mod restart;
 mod route;
 mod wait_policy;
 
@@ -28,18 +31,22 @@ use mortar_sys::{Mutex, MutexGuard};
 
 use crate::connection::Connection;
 use crate::lease::LeaseCache;
+use crate::records::Store;
 use crate::view::{BrickAddress, SetView, ViewWatch};
 use incarnation::SessionIncarnation;
+use mortar_proto::mount;
 use open_state::{OpenState, OpenTable};
 use page_caches::PageCaches;
 use route::Route;
 
-pub use call::{Call, CallReply, Idempotency, Precondition};
 pub use callbacks::CallbackHandler;
 pub(crate) use heartbeats::Heartbeats;
 pub use incarnation::IncarnationNumber;
+pub use journal::Journal;
 pub use leases::{Caching, LocalOpen};
 pub use mortar_proto::Requester;
+pub use request::{Call, CallReply, Idempotency, Precondition};
+pub use restart::Lineage;
 pub use wait_policy::{WaitPolicy, caller_is_dying, has_pending_signal, is_unmounting};
 
 /// How long a new mount waits for a serving brick.
@@ -69,6 +76,8 @@ pub struct MountInfo {
     pub latencies: Arc<Latencies>,
     /// Whether the sessions take leases.
     pub caching: Caching,
+    /// What the mount keeps across its client processes.
+    pub lineage: Lineage,
 }
 
 /// The session of one client with one replica set.
@@ -91,6 +100,8 @@ pub struct Session {
     /// The number of the last epoch whose primary is known to have all opens.
     opens_confirmed_in: AtomicU64,
     caches: PageCaches,
+    /// When the session was last resumed after a silence.
+    resumed_ms: AtomicU64,
     lease_cache: Mutex<LeaseCache>,
     /// Set before the close is sent. From then on, a lost session is not reopened.
     close_started: AtomicBool,
@@ -208,11 +219,19 @@ impl Session {
     }
 
     fn unopened(view: Arc<ViewWatch>, set: SetIndex, mount: MountInfo) -> Arc<Session> {
+        let store = mount.open_table.store();
+        Arc::new(Session::new(view, set, mount, store))
+    }
+
+    fn new(view: Arc<ViewWatch>, set: SetIndex, mount: MountInfo, store: Store) -> Session {
         let open_state = Arc::new(OpenState::of(set, mount.open_table.clone()));
-        Arc::new(Session {
+        Session {
             view,
             set,
-            route: Route::default(),
+            route: Route::default().with_served_epoch(store.keep(mount::ServedEpoch {
+                set: set.0,
+                epoch: None,
+            })),
             liveness: Mutex::default(),
             keepalives: Default::default(),
             callbacks: Default::default(),
@@ -225,7 +244,11 @@ impl Session {
             idle: Mutex::default(),
             open_state,
             opens_confirmed_in: AtomicU64::new(0),
-            caches: PageCaches::default(),
+            caches: PageCaches::new(store.keep(mount::PageCaches {
+                set: set.0,
+                ..Default::default()
+            })),
+            resumed_ms: AtomicU64::new(0),
             lease_cache: Mutex::default(),
             close_started: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -236,7 +259,7 @@ impl Session {
             is_denied: AtomicBool::new(false),
             is_turned_away: AtomicBool::new(false),
             was_down_at_removal: OnceLock::new(),
-        })
+        }
     }
 
     fn open_in_background(self: &Arc<Self>) -> Result<(), String> {
@@ -273,6 +296,11 @@ impl Session {
         let _ = self.on_lost_locks.set(OnLostLocks(Box::new(callback)));
     }
 
+    /// Returns whether the session has been resumed after a silence since the time `since_ms`.
+    pub fn has_resumed_since(&self, since_ms: u64) -> bool {
+        self.resumed_ms.load(Ordering::Acquire) >= since_ms
+    }
+
     /// Returns the open files and locks that this session holds at the primary.
     pub fn open_state(&self) -> &Arc<OpenState> {
         &self.open_state
@@ -298,7 +326,9 @@ impl Session {
     /// Records that the replica set has been removed. It cannot report that it had evicted this mount.
     fn record_removal(&self) {
         self.was_down_at_removal.get_or_init(|| self.is_down());
-        self.open_state.suspect_lock_holders();
+        self.mount
+            .open_table
+            .suspect_lock_holders(|it| it == self.set);
     }
 
     /// Returns whether the primary's last reply reported that no other client has a session with
@@ -357,7 +387,9 @@ impl Session {
     }
 
     fn set_incarnation(&self, incarnation: Arc<SessionIncarnation>) {
-        *self.incarnation.lock() = incarnation;
+        let mut current = self.incarnation.lock();
+        incarnation.succeed(&current, self.set, self.mount.open_table.store());
+        *current = incarnation;
     }
 
     fn liveness(&self) -> MutexGuard<'_, liveness::Liveness> {

@@ -8,10 +8,13 @@ mod credentials;
 mod lagging_peer;
 mod path_info;
 mod peer_addresses;
+mod restart;
 mod rollback;
 mod root_entries;
 mod root_squash;
 mod watch;
+
+pub use restart::KEYS_MISSING;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -147,6 +150,8 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The view for a successor of this process.
+    record: Option<std::mem::ManuallyDrop<crate::records::Record>>,
     volume: Option<Volume>,
     hosts: Vec<Host>,
     /// The latest registry view.
@@ -189,6 +194,16 @@ impl ViewWatch {
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
     pub fn start(name: &str, bootstrap: Vec<Host>, dialer: Dialer) -> std::io::Result<ViewWatch> {
+        ViewWatch::start_with(name, bootstrap, dialer, |_| ())
+    }
+
+    /// Calls `prepare` before any host is contacted.
+    fn start_with(
+        name: &str,
+        bootstrap: Vec<Host>,
+        dialer: Dialer,
+        prepare: impl FnOnce(&Shared),
+    ) -> std::io::Result<ViewWatch> {
         let state = State {
             hosts: bootstrap.clone(),
             ..Default::default()
@@ -201,6 +216,7 @@ impl ViewWatch {
             root_squash: AtomicBool::new(false),
             channels: Arc::new(Channels::new(dialer)),
         });
+        prepare(&shared);
         let runtime = mortar_sys::runtime("cli", 0)?;
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let (for_thread, handle) = (shared.clone(), runtime.handle().clone());
@@ -356,6 +372,7 @@ impl Shared {
         }
         state.hosts = hosts.into_values().collect();
         state.view = Some(view);
+        state.save(self);
         drop(state);
         self.changed.notify_all();
     }

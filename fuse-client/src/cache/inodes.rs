@@ -10,6 +10,7 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use mortar_client::records::{Slot, Store};
 use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Object, Presence};
 use mortar_sys::{HashMap, Mutex, MutexGuard};
@@ -18,6 +19,7 @@ pub use self::pages::AttrPurpose;
 use super::{Attrs, NodeId};
 
 mod pages;
+mod record;
 #[cfg(test)]
 mod tests;
 
@@ -69,6 +71,7 @@ pub enum WriteOrigin {
 pub struct Inodes {
     shards: Vec<Mutex<HashMap<NodeId, Inode>>>,
     root: Gfid,
+    store: Store,
     attribute_timeout: Duration,
     started: Instant,
     count: AtomicUsize,
@@ -85,7 +88,11 @@ const UNKNOWN: u64 = u64::MAX;
 struct Inode {
     gfid_hi: u64,
     gfid_lo: u64,
-    lookups: u64,
+    /// It stays at the maximum once it gets there.
+    lookups: u32,
+    slot: Slot,
+    /// Only a predecessor of this process has had its attributes.
+    is_inherited: bool,
     /// The newest attributes received.
     cached: Option<Box<CachedAttrs>>,
     /// The attribute counter of the newest attributes; kept after they are freed.
@@ -118,9 +125,10 @@ struct CachedAttrs {
 }
 
 impl Inodes {
-    /// Creates an inode table that contains only the mount's root directory.
-    pub fn new(root: Gfid, attribute_timeout: Duration) -> Self {
+    /// Creates an inode table that contains the mount's root directory, and the inodes in `store`.
+    pub fn new(root: Gfid, attribute_timeout: Duration, store: Store) -> Self {
         let inodes = Inodes {
+            store,
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             root,
             attribute_timeout,
@@ -133,6 +141,7 @@ impl Inodes {
         inodes
             .shard(NodeId::ROOT)
             .insert(NodeId::ROOT, Inode::new(root, 1));
+        inodes.inherit();
         inodes
     }
 
@@ -196,7 +205,8 @@ impl Inodes {
             if inode.lookups == 0 {
                 inode.acl_counter = acl_counter_of(&attrs);
             }
-            inode.lookups += 1;
+            inode.lookups = inode.lookups.saturating_add(1);
+            self.save(inode);
             self.merge_attrs(inode, attrs, sent_at)
         };
         self.sweep_if_due();
@@ -231,9 +241,12 @@ impl Inodes {
             return ForgetOutcome::Referenced;
         }
         let mut shard = self.shard(node);
-        if let Some(inode) = shard.get_mut(&node) {
-            inode.lookups = inode.lookups.saturating_sub(lookups);
+        if let Some(inode) = shard.get_mut(&node).filter(|it| it.lookups < u32::MAX) {
+            inode.lookups = inode
+                .lookups
+                .saturating_sub(lookups.try_into().unwrap_or(u32::MAX));
             if inode.lookups == 0 {
+                self.store.erase(inode.slot);
                 if inode.cached.is_some() {
                     self.boxed.fetch_sub(1, Ordering::Relaxed);
                 }
@@ -241,6 +254,7 @@ impl Inodes {
                 self.count.fetch_sub(1, Ordering::Relaxed);
                 return ForgetOutcome::Removed;
             }
+            self.save(inode);
         }
         ForgetOutcome::Referenced
     }
@@ -314,11 +328,14 @@ impl Inodes {
     /// if the inode has no cached attributes.
     pub fn record_reported(&self, node: NodeId, attrs: &Attrs) {
         let mut shard = self.shard(node);
-        if let Some(known) = shard.get_mut(&node).and_then(|it| it.cached.as_mut()) {
+        if let Some(inode) = shard.get_mut(&node)
+            && let Some(known) = &mut inode.cached
+        {
             known.reported_counter = Some(attrs.data_counter);
             // Another thread may have received newer attributes, which would make these look shrunk.
             if *attrs == known.attrs {
                 known.reported = Some(pages::Reported::after(known.reported, attrs));
+                self.save(inode);
             }
         }
     }
@@ -368,6 +385,7 @@ impl Inodes {
         let node = self.node(gfid);
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.unlinked_locally = true;
+            self.save(inode);
         }
     }
 
@@ -376,6 +394,7 @@ impl Inodes {
     pub fn record_link(&self, node: NodeId) {
         if let Some(inode) = self.shard(node).get_mut(&node) {
             inode.unlinked_locally = false;
+            self.save(inode);
         }
     }
 
@@ -392,7 +411,7 @@ impl Inodes {
     /// working directory.
     pub fn removed_dir_attrs(&self, node: NodeId) -> Option<Attrs> {
         let attrs = self
-            .last_attrs(node)
+            .last_dir_attrs(node)
             .filter(|_| self.is_unlinked_locally(node))?;
         (attrs.file_type() == libc::S_IFDIR).then_some(Attrs { nlink: 0, ..attrs })
     }
@@ -404,6 +423,7 @@ impl Inodes {
             }
             inode.home = attrs.home;
             inode.reset_counters();
+            self.save(inode);
         }
         if let Some(known) = &inode.cached
             // During a write, a brick reports the new size with the old counter.
@@ -418,7 +438,7 @@ impl Inodes {
             .cached
             .as_ref()
             .and_then(|known| known.reported_counter);
-        let known = CachedAttrs {
+        let mut known = CachedAttrs {
             reported_counter: reported,
             reported: inode.cached.as_ref().and_then(|known| known.reported),
             attrs,
@@ -426,6 +446,10 @@ impl Inodes {
             received_at: mortar_sys::now(),
             expired: false,
         };
+        if std::mem::take(&mut inode.is_inherited) {
+            (known.reported_counter, known.reported) =
+                (Some(UNKNOWN), Some(self.inherited_report(inode, &attrs)));
+        }
         match &mut inode.cached {
             // Of two replies with equal attributes, the one requested later expires later.
             Some(old) if old.attrs == attrs && old.sent_at > sent_at && !old.expired => {}
@@ -494,8 +518,10 @@ impl Inode {
         }
     }
 
-    fn new(gfid: Gfid, lookups: u64) -> Self {
+    fn new(gfid: Gfid, lookups: u32) -> Self {
         Inode {
+            slot: Slot::default(),
+            is_inherited: false,
             gfid_hi: gfid.hi,
             gfid_lo: gfid.lo,
             lookups,

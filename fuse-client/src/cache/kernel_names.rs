@@ -11,8 +11,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use mortar_client::records::{Kept, Record, Store};
 use mortar_common::Gfid;
 use mortar_common::placement::name_hash;
+use mortar_proto::mount::{Dentry, DentryKind};
 use mortar_sys::HashMap;
 
 use super::NodeId;
@@ -58,14 +60,15 @@ pub type Renamed<'a> = (Place<'a>, Option<(Gfid, NodeId)>);
 /// The names of one mount. The records of an inode end when the kernel forgets it.
 #[derive(Debug, Default)]
 pub struct KernelNames {
+    store: Store,
     entry_timeout: Duration,
     gfids: HashMap<u64, Gfid>,
     gfid_order: VecDeque<u64>,
-    files: HashMap<Name, NodeId>,
+    files: HashMap<Name, (NodeId, Record)>,
     names_of_files: HashMap<NodeId, HashMap<Name, Times>>,
-    directories: HashMap<NodeId, DirLocation>,
+    directories: HashMap<NodeId, Kept<Dentry>>,
     /// Directories that another mount has moved, with the old location that the kernel may still have.
-    displaced: HashMap<NodeId, DirLocation>,
+    displaced: HashMap<NodeId, Kept<Dentry>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,10 +79,33 @@ struct Times {
 
 impl KernelNames {
     /// Creates the table for a mount whose kernel keeps a dentry for `entry_timeout`.
-    pub fn new(entry_timeout: Duration) -> Self {
+    pub fn new(entry_timeout: Duration, store: Store) -> Self {
         KernelNames {
             entry_timeout,
+            store,
             ..Default::default()
+        }
+    }
+
+    /// Restores a predecessor's records of the inodes that `gfid_of` knows.
+    pub fn inherit(&mut self, gfid_of: impl Fn(NodeId) -> Option<Gfid>, now: Instant) {
+        for dentry in self.store.inherit::<Dentry>() {
+            let (node, at) = (NodeId(dentry.node), NodeId(dentry.parent));
+            let Some(gfid) = gfid_of(node) else { continue };
+            let place = Place {
+                node: at,
+                parent: gfid_of(at).unwrap_or_default(),
+                name: &dentry.name,
+            };
+            match dentry.kind() {
+                DentryKind::Directory => drop(self.directories.insert(node, dentry)),
+                DentryKind::DisplacedDirectory => drop(self.displaced.insert(node, dentry)),
+                DentryKind::File => {
+                    self.add_file(place, gfid, node, now);
+                    let long_ago = now.checked_sub(BRICK_DETECTION_WINDOW).unwrap_or(now);
+                    self.mark_verified(node, &(place.parent, place.name.into()), long_ago);
+                }
+            }
         }
     }
 
@@ -123,8 +149,13 @@ impl KernelNames {
     ) -> Option<DirLocation> {
         self.set_gfid(place.parent, place.name, Some(gfid));
         self.take_file(place);
-        let known = self.directories.insert(node, place.into());
-        known.filter(|it| it.parent != place.node)
+        let known = self.directories.entry(node).or_insert_with(|| {
+            self.store
+                .keep(dentry(node, place.into(), DentryKind::Directory))
+        });
+        let old = (known.parent != place.node.0).then(|| location_of(known));
+        relocate(known, place);
+        old
     }
 
     /// Records that a name does not exist.
@@ -144,7 +175,7 @@ impl KernelNames {
             self.take_file(to);
             file.into_iter().for_each(|it| self.put_file(to, it, now));
             if let Some(location) = object.and_then(|it| self.directories.get_mut(&it.1)) {
-                *location = to.into();
+                relocate(location, to);
             }
         }
     }
@@ -160,17 +191,21 @@ impl KernelNames {
 
     /// Returns where the kernel has `directory`. The mount's root has no location.
     pub fn location(&self, directory: NodeId) -> Option<DirLocation> {
-        self.directories.get(&directory).cloned()
+        self.directories.get(&directory).map(location_of)
     }
 
     /// Records that the kernel may still have the moved `directory` at its `old` location.
     pub fn mark_displaced(&mut self, directory: NodeId, old: DirLocation) {
-        self.displaced.insert(directory, old);
+        self.displaced.insert(
+            directory,
+            self.store
+                .keep(dentry(directory, old, DentryKind::DisplacedDirectory)),
+        );
     }
 
     /// Removes and returns the record of [`KernelNames::mark_displaced`].
     pub fn take_displaced(&mut self, directory: NodeId) -> Option<DirLocation> {
-        self.displaced.remove(&directory)
+        self.displaced.remove(&directory).as_ref().map(location_of)
     }
 
     /// Returns the names of `file` that the kernel may still use, but whose removal by another mount
@@ -205,15 +240,44 @@ impl KernelNames {
                 .entry(node)
                 .or_default()
                 .insert(name.clone(), times);
-            self.files.insert(name, node);
+            self.files.insert(
+                name,
+                (
+                    node,
+                    self.store
+                        .insert(&dentry(node, place.into(), DentryKind::File)),
+                ),
+            );
         }
     }
 
     fn take_file(&mut self, place: Place<'_>) -> Option<NodeId> {
         let name = (!self.files.is_empty()).then(|| (place.parent, place.name.into()))?;
-        let node = self.files.remove(&name)?;
+        let (node, _) = self.files.remove(&name)?;
         self.names_of_files.get_mut(&node)?.remove(&name);
         Some(node)
+    }
+}
+
+fn dentry(node: NodeId, at: DirLocation, kind: DentryKind) -> Dentry {
+    Dentry {
+        node: node.0,
+        parent: at.parent.0,
+        name: at.name.into(),
+        kind: kind.into(),
+    }
+}
+
+fn location_of(dentry: &Kept<Dentry>) -> DirLocation {
+    DirLocation {
+        parent: NodeId(dentry.parent),
+        name: dentry.name[..].into(),
+    }
+}
+
+fn relocate(dentry: &mut Kept<Dentry>, to: Place<'_>) {
+    if (dentry.parent, &dentry.name[..]) != (to.node.0, to.name) {
+        dentry.update(|it| (it.parent, it.name) = (to.node.0, to.name.into()));
     }
 }
 
@@ -263,7 +327,10 @@ mod tests {
 
     #[test]
     fn an_exchange_swaps_every_record() {
-        let (mut names, now) = (KernelNames::new(Duration::from_secs(60)), Instant::now());
+        let (mut names, now) = (
+            KernelNames::new(Duration::from_secs(60), Store::default()),
+            Instant::now(),
+        );
         let (a, b, file, directory) = (place(1, b"a"), place(2, b"b"), object(7), object(8));
         names.add_file(a, file.0, file.1, now);
         names.add_directory(b, directory.0, directory.1);

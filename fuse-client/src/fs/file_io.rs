@@ -3,6 +3,7 @@
 pub(super) mod data_losses;
 pub(super) mod deferred_release;
 mod fsync;
+pub(super) mod handle_record;
 pub(super) mod handles;
 pub(super) mod open;
 pub(super) mod range_ops;

@@ -3,6 +3,7 @@
 //! The thread that read a request serves it to completion. Only a lock request that must block is
 //! handed off, together with its responder.
 
+mod admission;
 mod ranges;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,14 +14,13 @@ use mortar_common::{FsError, cpu_latency};
 use mortar_proto::data::Caller;
 
 use super::convert::rename_mode;
-use super::permissions::check_permissions;
 use super::reply::{Reply, Responder};
 use super::reply_filter::ReplyFilter;
 use super::request::{Operation, Request};
 use super::stale::StaleFilter;
 use super::user_namespace::{IdMap, is_acl};
-use super::write_protection::check_write;
 use crate::cache::{AttrPurpose, NodeId};
+use crate::fs::InFlight;
 use crate::fs::invalidations::{Invalidation, PageRange};
 use crate::fs::{
     AddOutcome, DirSink, Entry, Fs, FsResult, InvalidateOnOpen, ListedEntry, LockRequest, LockWait,
@@ -53,10 +53,29 @@ pub fn serve_guarded(dest: &impl RequestHandler, request: Request<'_>, response:
     catch_panic(name, node, pid, || dest.serve(request, response));
 }
 
+thread_local! {
+    static IS_CATCHING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Makes a panic outside a request handler abort the process, before unwinding can erase its records.
+pub fn abort_on_other_panics() {
+    let log = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        log(panic);
+        if !IS_CATCHING.get() {
+            crate::keeper::log_relay::flush();
+            std::process::abort();
+        }
+    }));
+}
+
 /// Runs `work`, catching and logging any panic. `name` (the FUSE operation), `node` and `pid`
 /// identify the request in the log.
 pub fn catch_panic(name: &str, node: NodeId, pid: u32, work: impl FnOnce()) {
-    let Err(panic) = catch_unwind(AssertUnwindSafe(work)) else {
+    IS_CATCHING.set(true);
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    IS_CATCHING.set(false);
+    let Err(panic) = outcome else {
         return;
     };
     let message = panic
@@ -281,6 +300,7 @@ impl Handler {
 impl RequestHandler for Handler {
     fn serve(&self, request: Request<'_>, response: impl Responder) {
         let (kind, began) = (request.op.kind(), mortar_sys::now());
+        let in_flight = response.in_flight();
         let response = ReplyFilter {
             ids: self.ids,
             inner: response,
@@ -288,18 +308,11 @@ impl RequestHandler for Handler {
         };
         let response = StaleFilter::new(response, self.fs.retries(), &request);
         let (mut acl, mut request) = (Vec::new(), request);
-        let permitted = self
+        let translated = self
             .ids
-            .map_or(Ok(()), |it| it.translate(&mut request, &mut acl))
-            .and_then(|()| check_permissions(&self.fs, self.ids, &mut request));
-        let prepared = permitted
-            .and_then(|()| check_write(&self.fs, self.write_policy, &mut request.op))
-            .and_then(|()| match request.modified_file() {
-                Some(file) => self.fs.clear_foreign_setgid(request.caller, file),
-                None => Ok(()),
-            });
-        match prepared {
-            Ok(()) => self.dispatch(request, response),
+            .map_or(Ok(()), |it| it.translate(&mut request, &mut acl));
+        match translated.and_then(|()| self.admit(&mut request, in_flight.as_deref())) {
+            Ok(()) => InFlight::serve(in_flight, || self.dispatch(request, response)),
             Err(error) => response.complete(Reply::Error(error)),
         }
         if let Some(kind) = kind {

@@ -37,8 +37,8 @@ pub struct LoopError(pub(super) String);
 /// A FUSE mount whose request loop has not been started yet.
 #[derive(Debug)]
 pub struct Mounted {
-    pub(super) device: OwnedFd,
-    pub(super) unmounter: Unmounter,
+    pub(crate) device: OwnedFd,
+    pub(crate) unmounter: Unmounter,
 }
 
 /// A handle for unmounting the volume.
@@ -46,6 +46,8 @@ pub struct Mounted {
 pub struct Unmounter {
     mount_point: PathBuf,
     namespace: Namespace,
+    /// `MAJOR:MINOR`; empty without `/proc`.
+    pub(crate) number: String,
 }
 
 /// Opens /dev/fuse and mounts it on `options.mount_point`, in the mount namespace that `options`
@@ -70,6 +72,9 @@ pub fn mount(options: &MountOptions) -> Result<Mounted, LoopError> {
         mount_as_user(options)?
     };
     let unmounter = Unmounter {
+        number: namespace
+            .within(|| number_at(&options.mount_point))
+            .unwrap_or_default(),
         mount_point: options.mount_point.clone(),
         namespace,
     };
@@ -167,30 +172,34 @@ fn has_selinux() -> bool {
     read("/proc/filesystems").contains("selinuxfs") && read("/proc/self/attr/current").contains(':')
 }
 
-/// Blocks until the volume is unmounted or the FUSE connection is aborted. A poll error is logged
-/// and treated as an unmount.
-///
-/// Checks `device` every 200 ms instead of blocking in poll(2): a poller is woken by every request,
+/// Blocks until [`is_unmounted`]. It does not block in poll(2): a poller is woken by every request,
 /// which would add a context switch to each.
 pub(super) fn wait_for_unmount(device: &OwnedFd) {
-    loop {
+    while !is_unmounted(device) {
         mortar_sys::sleep(UNMOUNT_POLL_INTERVAL);
-        let mut fds = [PollFd::new(device, PollFlags::empty())];
-        match rustix::event::poll(&mut fds, Some(&ZERO_TIMEOUT)) {
-            Err(rustix::io::Errno::INTR) => {}
-            Ok(_) if fds[0].revents().is_empty() => {}
-            Ok(_) => return,
-            Err(error) => {
-                return tracing::error!(
-                    "cannot poll /dev/fuse to detect an unmount; treating the volume as \
-                     unmounted: {error}"
-                );
-            }
-        }
     }
 }
 
+/// Returns whether the volume is unmounted, or the FUSE connection is aborted.
+pub fn is_unmounted(device: &OwnedFd) -> bool {
+    rustix::event::poll(
+        &mut [PollFd::new(device, PollFlags::empty())],
+        Some(&ZERO_TIMEOUT),
+    ) == Ok(1)
+}
+
 impl Unmounter {
+    /// Describes the mount of a predecessor, which has the device number `number`.
+    pub(crate) fn inherit(number: &str, options: &MountOptions) -> Self {
+        // The process that has named the namespace may be gone.
+        let namespace = Namespace::open(options.namespace.as_deref()).unwrap_or_default();
+        Unmounter {
+            mount_point: options.mount_point.clone(),
+            namespace,
+            number: number.to_owned(),
+        }
+    }
+
     /// Unmounts the volume. If that fails, as when it is busy, falls back to a lazy unmount
     /// (MNT_DETACH), which completes when the last user is gone. Failures are only logged.
     pub fn unmount(&self) {
@@ -205,18 +214,17 @@ impl Unmounter {
     /// Raises the mount's kernel read-ahead from the default 128 KiB to `READ_AHEAD_KB`. Does
     /// nothing if `/sys` is not writable.
     pub(super) fn raise_read_ahead(&self) {
-        let device = self.namespace.within(|| mounts::at(&self.mount_point));
-        if let Ok(Ok(Some(mounts::Mount { device, .. }))) = device {
-            let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
-            if let Err(error) = std::fs::write(&file, READ_AHEAD_KB) {
-                tracing::debug!("cannot raise the read-ahead in {file}: {error}");
-            }
+        let file = format!("/sys/class/bdi/{}/read_ahead_kb", self.number);
+        if let Err(error) = std::fs::write(&file, READ_AHEAD_KB) {
+            tracing::debug!("cannot raise the read-ahead in {file}: {error}");
         }
     }
 
     fn unmount_in_current_namespace(&self) {
         let at = &self.mount_point;
-        if rustix::mount::unmount(at, UnmountFlags::NOFOLLOW).is_ok() {
+        if number_at(at) != self.number
+            || rustix::mount::unmount(at, UnmountFlags::NOFOLLOW).is_ok()
+        {
             return;
         }
 
@@ -227,6 +235,14 @@ impl Unmounter {
             );
         }
     }
+}
+
+fn number_at(point: &std::path::Path) -> String {
+    mounts::at(point)
+        .ok()
+        .flatten()
+        .map(|it| it.device)
+        .unwrap_or_default()
 }
 
 /// Opens /dev/fuse, first creating the device node if it is missing, as in a minimal container.

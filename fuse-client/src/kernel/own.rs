@@ -8,6 +8,7 @@
 //! in the handler is logged at ERROR level, and the request gets EIO from its dropped responder.
 
 mod append_order;
+mod cells;
 mod decode;
 mod device;
 mod encode;
@@ -15,6 +16,7 @@ mod init;
 mod interrupts;
 mod notifier;
 mod reader_role;
+mod replay;
 mod responder;
 #[cfg(test)]
 mod tests;
@@ -32,23 +34,27 @@ use super::handler::{RequestHandler, catch_panic, serve_guarded};
 use super::reply::{Reply, Responder};
 use super::request::{Operation, Request};
 use crate::cache::NodeId;
+use crate::fs::InFlight;
 use crate::fs::invalidations::KernelCache;
 use crate::options::{Idmap, ListingAttributes};
 use append_order::{AppendChunk, AppendOrder};
 use decode::{Body, DecodeError, Message};
 use device::{Channel, Received};
+pub use init::DIRECT_IO_ALLOW_MMAP;
 use interrupts::Interrupts;
+use mortar_client::records::Store;
 use notifier::Notifier;
-use reader_role::ReaderRole;
+pub use reader_role::ReaderRole;
+pub use replay::Inbox;
 use responder::PendingReply;
+use responder::Ticket;
 
 pub use notifier::recall_notifier;
 
 /// The built-in FUSE loop, initialized and ready to run.
 pub struct OwnLoop<S> {
-    /// Whether the kernel has `DIRECT_IO_ALLOW_MMAP`.
-    pub can_map_direct_files: bool,
-    first: Arc<Channel>,
+    inbox: Inbox,
+    channel: Arc<Channel>,
     shared: Arc<Shared<S>>,
 }
 
@@ -59,44 +65,44 @@ struct Shared<S> {
     appends: Arc<AppendOrder>,
     reader_role: Arc<ReaderRole>,
     page_writes: BufferedWrites,
+    cells: Arc<cells::Cells>,
+    store: Store,
 }
 
 impl<S: RequestHandler> OwnLoop<S> {
-    /// Completes the FUSE_INIT handshake on `device` and returns a loop that will dispatch requests
-    /// to `handler`. `listing` selects whether READDIRPLUS is enabled. Also installs a callback
-    /// with which `handler` can wait for RELEASE requests that are still queued in the kernel.
-    ///
-    /// # Errors
-    /// Fails if the kernel's FUSE protocol is too old or the handshake fails.
-    pub fn start(
-        device: OwnedFd,
-        handler: S,
-        listing: ListingAttributes,
-        idmap: Idmap,
-    ) -> io::Result<OwnLoop<S>> {
+    /// Returns a loop that will dispatch the requests of the initialized `device` to `handler`. Also installs a
+    /// callback with which `handler` can wait for RELEASE requests that are still queued in the kernel.
+    pub fn new(device: OwnedFd, handler: S, inbox: Inbox, store: Store) -> io::Result<OwnLoop<S>> {
         let reader_role = Arc::new(ReaderRole::new(device.try_clone()?)?);
-        let first = Arc::new(Channel::new(device));
-        let can_map_direct_files =
-            handshake(&first, listing, idmap)? & init::DIRECT_IO_ALLOW_MMAP != 0;
+        let channel = Arc::new(Channel::new(device));
+        channel.set_nonblocking()?;
         let shared = Arc::new(Shared {
             handler,
             interrupts: Arc::default(),
             appends: Arc::default(),
             reader_role: reader_role.clone(),
             page_writes: BufferedWrites::default(),
+            cells: inbox.cells.clone(),
+            store,
         });
-        let releases = shared.handler.pending_releases();
-        releases.set_queue_barrier(move || reader_role.wait_for_queued());
+        shared
+            .handler
+            .pending_releases()
+            .set_queue_barrier(move || reader_role.wait_for_queued());
         Ok(OwnLoop {
-            can_map_direct_files,
-            first,
+            inbox,
+            channel,
             shared,
         })
     }
 
+    pub fn reader_role(&self) -> Arc<ReaderRole> {
+        self.shared.reader_role.clone()
+    }
+
     /// Returns a handle for sending cache invalidations to the kernel.
     pub fn notifier(&self) -> impl KernelCache + Send + use<S> {
-        Notifier(self.first.clone())
+        Notifier(self.channel.clone())
     }
 
     /// Spawns the worker threads and serves FUSE requests until the volume is unmounted.
@@ -104,26 +110,20 @@ impl<S: RequestHandler> OwnLoop<S> {
     /// # Errors
     /// Fails at once if a thread cannot be spawned. If a worker fails, the others keep serving, and
     /// the error is returned after the unmount.
-    pub fn run(self) -> io::Result<()> {
+    pub fn run(mut self) -> io::Result<()> {
+        let tickets = std::mem::take(&mut *self.inbox.tickets);
+        std::thread::scope(|scope| {
+            let replays = self.shared.replay(scope, tickets, &self.channel);
+            self.run_threads(|| {
+                replays.into_iter().for_each(replay::Running::acquit);
+            })
+        })
+    }
+
+    fn run_threads(&self, meanwhile: impl FnOnce()) -> io::Result<()> {
         let mut threads = Vec::with_capacity(THREADS);
         for number in 0..THREADS {
-            let channel = match number {
-                0 => self.first.clone(),
-                _ => self
-                    .first
-                    .clone_device()
-                    .map(Arc::new)
-                    .unwrap_or_else(|error| {
-                        // A shared descriptor works too, with one kernel queue for all its threads.
-                        tracing::debug!(
-                            "cannot clone the /dev/fuse descriptor; worker threads will share one: \
-                         {error}"
-                        );
-                        self.first.clone()
-                    }),
-            };
-            channel.set_nonblocking()?;
-            let shared = self.shared.clone();
+            let (shared, channel) = (self.shared.clone(), self.channel.clone());
             threads.push(mortar_sys::spawn(&format!("fuse-{number}"), move || {
                 shared.read_and_serve(&channel).inspect_err(|error| {
                     tracing::error!(
@@ -132,6 +132,7 @@ impl<S: RequestHandler> OwnLoop<S> {
                 })
             })?);
         }
+        meanwhile();
         let mut outcome = Ok(());
         for thread in threads {
             let ended = thread
@@ -145,9 +146,19 @@ impl<S: RequestHandler> OwnLoop<S> {
 
 impl<S: RequestHandler> Shared<S> {
     fn read_and_serve(&self, channel: &Arc<Channel>) -> io::Result<()> {
-        let (mut buffer, mut busy_poll) = (device::receive_buffer(), BusyPoll::default());
+        let (mut cell, mut busy_poll) = (Arc::new(self.cells.take()), BusyPoll::default());
         let mut reader = self.reader_role.acquire()?;
-        while let Some(len) = reader.receive(channel, &mut buffer, &mut busy_poll)? {
+        loop {
+            let Some(own) = Arc::get_mut(&mut cell) else {
+                // The last reply was deferred.
+                cell = Arc::new(self.cells.take());
+                continue;
+            };
+            let Some(len) = reader.receive(channel, own.buffer(), &mut busy_poll)? else {
+                return Ok(());
+            };
+            cell.record_use(len);
+            let buffer = cell.bytes();
             let message = match decode::decode(&buffer[..len]) {
                 Ok(message) => message,
                 Err(error) => {
@@ -155,25 +166,29 @@ impl<S: RequestHandler> Shared<S> {
                     continue;
                 }
             };
-            // Later requests may wait on these guards.
-            let in_flight = (
-                is_release(&message).then(|| self.handler.pending_releases().begin()),
-                request_of(&message).and_then(|request| self.page_writes.begin(request)),
-            );
-            if let Some(chunk) = append_chunk_of(&message) {
-                self.appends.register(message.unique, chunk);
-            }
+            let guards = self.register(&message);
             reader.mark_registered();
+            let ticket = (cell.clone(), InFlight::new(message.unique, self.store));
             if self.may_block(&message) {
                 let serving = reader.resign();
-                self.handle_message(message, channel, Some(&self.reader_role));
-                drop((in_flight, serving));
+                self.handle_message(message, ticket, channel, Some(&self.reader_role));
+                drop((guards, serving));
                 reader = self.reader_role.acquire()?;
             } else {
-                self.handle_message(message, channel, None);
+                self.handle_message(message, ticket, channel, None);
             }
         }
-        Ok(())
+    }
+
+    /// Returns the guards on which later requests may wait.
+    fn register<'a>(&'a self, message: &Message<'_>) -> impl Send + use<'a, S> {
+        if let Some(chunk) = append_chunk_of(message) {
+            self.appends.register(message.unique, chunk);
+        }
+        (
+            is_release(message).then(|| self.handler.pending_releases().begin()),
+            request_of(message).and_then(|request| self.page_writes.begin(request)),
+        )
     }
 
     /// A FORGET or RELEASE arrives together with the application's next request. If the reader resigned
@@ -189,6 +204,7 @@ impl<S: RequestHandler> Shared<S> {
     fn handle_message(
         &self,
         message: Message<'_>,
+        ticket: Ticket,
         channel: &Arc<Channel>,
         resigned: Option<&Arc<ReaderRole>>,
     ) {
@@ -206,8 +222,11 @@ impl<S: RequestHandler> Shared<S> {
                 }
             }
         }
-        let response =
-            || PendingReply::new(message.unique, channel, &self.interrupts).with_append_guard(turn);
+        let response = || {
+            PendingReply::new(message.unique, channel, &self.interrupts)
+                .with_append_guard(turn)
+                .with_ticket(ticket)
+        };
         match message.body {
             Body::Request(request) => serve_guarded(
                 &self.handler,
@@ -251,9 +270,7 @@ impl<S: RequestHandler> Shared<S> {
         let opcode = decode::opcode_of(bytes);
         let shown = opcode.map_or("unknown".to_owned(), |opcode| opcode.to_string());
         tracing::error!("rejected a malformed FUSE request (opcode {shown}): {error}");
-        if let (Some(unique), Some(opcode)) = (decode::unique_of(bytes), opcode)
-            && decode::expects_reply(opcode)
-        {
+        if let Some(unique) = decode::awaited_unique(bytes) {
             let response = PendingReply::new(unique, channel, &self.interrupts);
             response.complete(Reply::Error(FsError::Io));
         }
@@ -287,8 +304,9 @@ fn append_chunk_of(message: &Message<'_>) -> Option<AppendChunk> {
     }
 }
 
-/// Returns the negotiated capabilities.
-fn handshake(channel: &Arc<Channel>, listing: ListingAttributes, idmap: Idmap) -> io::Result<u64> {
+/// Completes FUSE_INIT, and returns the negotiated capabilities. Fails if the kernel is too old.
+pub fn handshake(device: &OwnedFd, listing: ListingAttributes, idmap: Idmap) -> io::Result<u64> {
+    let channel = Channel::new(device.try_clone()?);
     let mut buffer = device::receive_buffer();
     loop {
         let len = match channel.receive(&mut buffer)? {

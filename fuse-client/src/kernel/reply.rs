@@ -73,6 +73,11 @@ pub trait Responder: Send + 'static {
     /// Sends `reply` to the kernel, completing the request.
     fn complete(self, reply: Reply);
 
+    /// Returns the request's state for a successor, if this loop can have one.
+    fn in_flight(&self) -> Option<Arc<crate::fs::InFlight>> {
+        None
+    }
+
     /// Tells the loop that the worker thread is about to return to it.
     fn announce_return(&self) {}
 

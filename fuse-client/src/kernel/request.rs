@@ -9,7 +9,7 @@ use crate::fs::{
 };
 
 /// A decoded FUSE request.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// The calling process. Its umask is set only for requests that create an inode.
     pub caller: Caller,
@@ -35,7 +35,7 @@ impl Request<'_> {
 }
 
 /// A FUSE operation and its arguments.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the fields are those of FUSE")]
 pub enum Operation<'a> {
     Lookup {

@@ -20,6 +20,10 @@ pub enum Excuse {
     Degraded,
     /// The client may lose its sessions or its buffered writes. Its calls may fail, and may have an effect.
     Eviction(Host),
+    /// The same, but only if a session has ended because somebody needed it.
+    Outage(Host),
+    /// The client was killed while the kernel retried a call after ESTALE. That call may fail.
+    BrokenRetry(Host),
     /// The client may see old names and attributes.
     Stall(Host),
     /// Changes that were not synced may be lost.
@@ -35,8 +39,12 @@ impl Excuse {
     fn aftermath(self) -> Duration {
         Duration::from_secs(match self {
             Excuse::Degraded | Excuse::UnsyncedLoss => 0,
-            Excuse::Stall(_) => 1,
-            Excuse::Eviction(_) | Excuse::Replacement | Excuse::NoSpace | Excuse::WrongTimes => 5,
+            Excuse::BrokenRetry(_) | Excuse::Stall(_) => 1,
+            Excuse::Eviction(_)
+            | Excuse::Outage(_)
+            | Excuse::Replacement
+            | Excuse::NoSpace
+            | Excuse::WrongTimes => 5,
         })
     }
 }
@@ -67,6 +75,8 @@ pub(crate) use ensure;
 
 #[derive(Default)]
 pub struct Checker {
+    /// When each [`Excuse::Outage`] began.
+    outages: Mutex<Vec<(Host, Duration)>>,
     /// For each excuse, the number of its active faults and the time at which it last ran out.
     excuses: Mutex<BTreeMap<Excuse, (usize, Duration)>>,
 }
@@ -84,6 +94,9 @@ impl Drop for ExcuseGuard<'_> {
 
 impl Checker {
     pub fn excuse(&self, excuse: Excuse) -> ExcuseGuard<'_> {
+        if let Excuse::Outage(host) = excuse {
+            self.outages.lock().unwrap().push((host, now()));
+        }
         self.excuses.lock().unwrap().entry(excuse).or_default().0 += 1;
         ExcuseGuard(self, excuse)
     }
@@ -104,8 +117,27 @@ impl Checker {
     pub fn judge_durable(&self, anomaly: &Anomaly) {
         let is_allowed = match anomaly {
             Anomaly::Failed(Failed {
-                error, host, since, ..
+                error,
+                host,
+                since,
+                call,
             }) => match error {
+                // A file that was opened under a lease just before an outage may have been freed.
+                FsError::Io
+                    if call.starts_with("read ")
+                        && self.outages.lock().unwrap().iter().any(|(of, at)| {
+                            of == host && at.abs_diff(*since) < Duration::from_secs(2)
+                        }) =>
+                {
+                    true
+                }
+                FsError::Stale if self.applied_since(Excuse::BrokenRetry(*host), *since) => true,
+                FsError::Io | FsError::Stale
+                    if self.applied_since(Excuse::Outage(*host), *since)
+                        && crate::os::log::has_session_ended_since(*since) =>
+                {
+                    true
+                }
                 FsError::Io | FsError::Stale => self.applied_since(Excuse::Eviction(*host), *since),
                 FsError::NoSpace => self.applied_since(Excuse::NoSpace, *since),
                 _ => false,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::checker::Excuse;
 use crate::os::disk::{Backup, Disk};
 use crate::os::network::{Cut, while_congested};
-use crate::os::scheduler::{set_clock_error, sleep};
+use crate::os::scheduler::{now, set_clock_error, sleep};
 use crate::os::{Host, bad_blocks};
 use crate::plan::{CLIENTS, PEERS};
 use crate::random::Random;
@@ -25,6 +25,8 @@ pub enum Fault {
     /// A client cannot reach one peer.
     CutClientFrom(Host, Host),
     FreezeClient(Host),
+    /// A client is killed and restarted again and again. The seed selects the moments.
+    KillClient(Host, u64),
     /// Some packets of a client are late.
     Congestion(Host),
     /// The time of day on a host is wrong by this many seconds.
@@ -60,7 +62,7 @@ pub fn isolate(host: Host) -> Cut {
 }
 
 impl Fault {
-    pub const KINDS: usize = 16;
+    pub const KINDS: usize = 18;
 
     pub fn draw(kind: usize, random: &mut Random) -> Fault {
         let (peer, client) = (random.pick(&PEERS), random.pick(&CLIENTS));
@@ -79,6 +81,7 @@ impl Fault {
             11 => return Fault::FreezeClient(client),
             12 => return Fault::Restore(peer),
             13 => return Fault::Congestion(client),
+            16 | 17 => return Fault::KillClient(client, random.next()),
             14 => return Fault::BadBlocks(peer, random.next()),
             _ => {
                 return Fault::WrongClock(
@@ -95,7 +98,10 @@ impl Fault {
     pub fn run(self, world: &World, lasts: Duration) {
         let checker = &world.checker;
         let hosts = match self {
-            Fault::Server(host, _) | Fault::FreezeClient(host) | Fault::WrongClock(host, _) => {
+            Fault::Server(host, _)
+            | Fault::FreezeClient(host)
+            | Fault::KillClient(host, _)
+            | Fault::WrongClock(host, _) => {
                 vec![host]
             }
             Fault::Blackout | Fault::Restore(_) | Fault::BadBlocks(..) => PEERS.to_vec(),
@@ -144,7 +150,10 @@ impl Fault {
             }
             Fault::BadBlocks(host, seed) => wear_out(world, host, lasts, Random::new(seed)),
             Fault::CutClient(client) => {
-                excuses.push(checker.excuse(Excuse::Eviction(client)));
+                excuses.push(checker.excuse(match world.has_write_behind() {
+                    true => Excuse::Eviction(client),
+                    false => Excuse::Outage(client),
+                }));
                 hold(isolate(client), lasts);
             }
             Fault::CutClientFrom(client, peer) => {
@@ -159,10 +168,12 @@ impl Fault {
                 excuses.extend(
                     [Excuse::Eviction(client), Excuse::Stall(client)].map(|it| checker.excuse(it)),
                 );
-                let process = world.mount_on(client).process;
-                process.stop();
+                world.mount_on(client).freeze();
                 sleep(lasts);
-                process.resume();
+                world.mount_on(client).thaw();
+            }
+            Fault::KillClient(client, seed) => {
+                kill_repeatedly(world, client, lasts, Random::new(seed))
             }
             Fault::WrongClock(host, error_secs) => {
                 excuses.push(checker.excuse(Excuse::WrongTimes));
@@ -200,6 +211,27 @@ fn wear_out(world: &World, host: Host, lasts: Duration, mut random: Random) {
     bad_blocks::clear();
     world.pool.scrub();
     world.pool.wait_healed();
+}
+
+fn kill_repeatedly(world: &World, client: Host, lasts: Duration, mut random: Random) {
+    let (mount, until) = (world.mount_on(client), now() + lasts);
+    mount.set_trap(Some(random.within(0..120)));
+    loop {
+        let deadline = now() + random.millis(0..1_000);
+        mount.wait_for_trap(|| now() > deadline);
+        let _buffers = world
+            .has_write_behind()
+            .then(|| world.checker.excuse(Excuse::Eviction(client)));
+        let _retry = mount
+            .kill_client()
+            .then(|| world.checker.excuse(Excuse::BrokenRetry(client)));
+        let is_last = now() > until;
+        mount.set_trap((!is_last).then(|| random.within(0..120)));
+        mount.restart_client();
+        if is_last {
+            return;
+        }
+    }
 }
 
 fn hold(_cut: Cut, lasts: Duration) {

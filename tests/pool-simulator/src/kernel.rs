@@ -3,6 +3,7 @@
 //! It caches dentries, attributes and pages by the kernel's rules, and takes the same locks, so that the
 //! client's invalidations matter and can block. It checks no permissions.
 
+mod client;
 mod files;
 mod inode;
 mod mappings;
@@ -16,9 +17,10 @@ use std::time::Duration;
 
 use clap::Parser;
 use fuse_client::cache::{Attrs, NodeId};
+use fuse_client::fs::InFlight;
 use fuse_client::fs::invalidations::{KernelCache, PageRange};
 use fuse_client::fs::{AddOutcome, DirSink, Entry, Interrupt, ListedEntry, RecallNotifier};
-use fuse_client::kernel::{Handler, Operation, Reply, Request, RequestHandler, Responder};
+use fuse_client::kernel::{Operation, Reply, Request, Responder};
 use fuse_client::options::{CommandLine, MountOptions};
 use mortar_common::FsError;
 use mortar_proto::data::Caller;
@@ -35,14 +37,16 @@ const ENTRIES_PER_REPLY: usize = 7;
 
 /// One mount, and its client process.
 pub struct Mount {
-    pub process: Process,
+    /// Runs the applications and the kernel.
+    process: Process,
     root: Arc<Inode>,
     connection: Arc<Connection>,
 }
 
 /// The kernel's side of `/dev/fuse`.
 struct Connection {
-    handler: Handler,
+    client: client::Client,
+    kernel: Process,
     inodes: Mutex<BTreeMap<NodeId, Weak<Inode>>>,
     attr_version: AtomicU64,
     /// How long the notification that raises a size takes.
@@ -84,22 +88,15 @@ impl Mount {
         let options = MountOptions::from_command_line(&line).map_err(|it| it.to_string())?;
         let process = Process::new(host);
         process.run(|| {
-            let fs = fuse_client::mount::connect(&options)?;
             let connection = Arc::new(Connection {
-                handler: Handler::new(fs.clone(), &options),
+                client: client::Client::new(options, Process::new(host)),
+                kernel: process,
                 inodes: Mutex::default(),
                 attr_version: AtomicU64::new(1),
                 store_time: Mutex::default(),
                 is_extension_blocked: AtomicBool::new(false),
             });
-            // A RELEASE is registered before close(2) returns.
-            fs.pending_releases().set_queue_barrier(|| {});
-            fs.allow_direct_reads();
-            fs.start_recalls(connection.clone()).unwrap();
-            for queue in [fs.invalidations(), fs.dentry_invalidations()] {
-                let (queue, kernel) = (queue.clone(), connection.clone());
-                std::thread::spawn(move || queue.serve(&*kernel, drop));
-            }
+            connection.start_client()?;
             let root = Inode::root(&connection);
             Ok(Arc::new(Mount {
                 process,
@@ -147,7 +144,7 @@ impl App {
         self.mount.process.host()
     }
 
-    /// Runs the system call `call` in the client's process, so that it stalls when the client does.
+    /// Runs the system call `call` so that it stalls when the mount is frozen.
     fn syscall<T>(
         &self,
         call: String,
@@ -171,7 +168,7 @@ impl App {
         self.request_with_listing(node, op).map(|it| it.0)
     }
 
-    /// Sends a request, which the calling thread serves, and waits for the reply.
+    /// Sends a request, and waits for the reply.
     fn request_with_listing(
         &self,
         node: NodeId,
@@ -186,14 +183,9 @@ impl App {
             pid: self.pid,
             ..Caller::default()
         };
-        let response = Response {
-            sender,
-            listing: Vec::new(),
-        };
         self.mount
             .connection
-            .handler
-            .serve(Request { caller, node, op }, response);
+            .send(Request { caller, node, op }, sender);
         let reply = receiver.recv().expect("a request got no reply");
         scheduler::preempt();
         if !self.resume_delay.is_zero() {
@@ -285,8 +277,13 @@ struct Listed {
     entry: Option<Entry>,
 }
 
+type ReplySender = Sender<(Reply, Vec<Listed>)>;
+
 struct Response {
-    sender: Sender<(Reply, Vec<Listed>)>,
+    id: u64,
+    in_flight: Arc<InFlight>,
+    connection: Arc<Connection>,
+    sender: ReplySender,
     listing: Vec<Listed>,
 }
 
@@ -318,7 +315,13 @@ impl Responder for Response {
         Some(Arc::default())
     }
 
+    fn in_flight(&self) -> Option<Arc<InFlight>> {
+        Some(self.in_flight.clone())
+    }
+
     fn complete(self, reply: Reply) {
+        scheduler::preempt();
+        self.connection.client.record_answer(self.id);
         self.sender.send((reply, self.listing)).unwrap();
     }
 }
@@ -346,32 +349,38 @@ impl KernelCache for Connection {
 
     fn invalidate_pages(&self, node: NodeId, range: PageRange) {
         tracing::debug!("notify: {node:x?} {range:?}");
-        if let Some(inode) = self.inode(node) {
-            inode.invalidate_attributes();
-            let end = if range.len == 0 {
-                u64::MAX
-            } else {
-                range.offset.saturating_add(range.len)
-            };
-            inode.drop_pages(range.offset..end);
-        }
+        self.in_kernel(|| {
+            if let Some(inode) = self.inode(node) {
+                inode.invalidate_attributes();
+                let end = if range.len == 0 {
+                    u64::MAX
+                } else {
+                    range.offset.saturating_add(range.len)
+                };
+                inode.drop_pages(range.offset..end);
+            }
+        });
     }
 
     fn invalidate_dentry(&self, parent: NodeId, name: &[u8]) {
         tracing::debug!("notify: {parent:x?} {}", name.escape_ascii());
-        if let Some(parent) = self.inode(parent) {
-            let _locked = parent.rwsem.lock();
-            parent.remove_child(&String::from_utf8_lossy(name));
-        }
+        self.in_kernel(|| {
+            if let Some(parent) = self.inode(parent) {
+                let _locked = parent.rwsem.lock();
+                parent.remove_child(&String::from_utf8_lossy(name));
+            }
+        });
     }
 }
 
 impl RecallNotifier for Connection {
     fn recall_attributes(&self, node: NodeId) -> bool {
         tracing::debug!("notify: {node:x?} attributes");
-        self.inode(node)
-            .inspect(|it| it.invalidate_attributes())
-            .is_some()
+        self.in_kernel(|| {
+            self.inode(node)
+                .inspect(|it| it.invalidate_attributes())
+                .is_some()
+        })
     }
 
     fn recall_dentry(&self, parent: NodeId, name: &[u8]) {
@@ -384,12 +393,14 @@ impl RecallNotifier for Connection {
         if !time.is_zero() {
             scheduler::sleep(time);
         }
-        if let Some(inode) = self.inode(node) {
-            inode.record_write(offset + 1);
-            self.is_extension_blocked.store(true, Ordering::Relaxed);
-            drop(inode.lock_pages(inode::pages_of(&(offset..offset + 1))));
-            self.is_extension_blocked.store(false, Ordering::Relaxed);
-        }
+        self.in_kernel(|| {
+            if let Some(inode) = self.inode(node) {
+                inode.record_write(offset + 1);
+                self.is_extension_blocked.store(true, Ordering::Relaxed);
+                drop(inode.lock_pages(inode::pages_of(&(offset..offset + 1))));
+                self.is_extension_blocked.store(false, Ordering::Relaxed);
+            }
+        });
     }
 
     fn is_extension_blocked(&self) -> bool {

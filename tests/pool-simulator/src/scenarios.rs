@@ -5,6 +5,7 @@ mod administration;
 mod appends;
 mod bricks;
 mod caches;
+mod client_restarts;
 mod crashes;
 mod disasters;
 mod failovers;
@@ -24,6 +25,7 @@ mod restored_bricks;
 mod restored_sets;
 mod restores;
 mod sessions;
+mod silent_sessions;
 mod two_hosts;
 mod write_behind;
 
@@ -48,6 +50,7 @@ const UNREACHABLE: [Site; 1] = [Site::ForwardedCopy];
 /// Spreads the files of a directory over all replica sets.
 const SPREAD: Part = Part::VolumeOption("cluster.placement file");
 const QUICK_EVICTION: Part = Part::VolumeOption("network.ping-timeout 2");
+const NO_SILENCE: Part = Part::VolumeOption("client.silence-timeout 0");
 const BUFFERING: &[Part] = &[Part::VolumeOption(WRITE_BEHIND)];
 const NO_LEASES: &str = "attribute-timeout=0,entry-timeout=0";
 
@@ -107,6 +110,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         appends::ALL,
         bricks::ALL,
         caches::ALL,
+        client_restarts::ALL,
         crashes::ALL,
         disasters::ALL,
         failovers::ALL,
@@ -126,6 +130,7 @@ pub fn all() -> impl Iterator<Item = &'static Scenario> {
         restored_sets::ALL,
         restores::ALL,
         sessions::ALL,
+        silent_sessions::ALL,
         two_hosts::ALL,
         write_behind::ALL,
     ]

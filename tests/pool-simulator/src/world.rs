@@ -85,6 +85,15 @@ impl World {
             Mount::new(CLIENTS[at], &format!("{}:/v", peers.join(",")), options).unwrap()
         };
         let mounts = Vec::from_iter(plan.mount_options.iter().enumerate().map(mount));
+        for (_, part, _) in &plan.parts {
+            if let Part::Fault {
+                fault: crate::faults::Fault::KillClient(client, _),
+                ..
+            } = part
+            {
+                mounts[client.0 - CLIENTS[0].0].allow_kills();
+            }
+        }
         App::new(&mounts[0]).mkdir(TOP).unwrap();
         App::new(&mounts[0]).fsync_dir("").unwrap();
         if plan.has(&Part::Quota) {
@@ -249,6 +258,11 @@ impl World {
         while self.checker.applies(Excuse::Stall(app.host())) {
             sleep(Duration::from_millis(100));
         }
+    }
+
+    pub fn has_write_behind(&self) -> bool {
+        self.plan
+            .has(&Part::VolumeOption(crate::plan::WRITE_BEHIND))
     }
 
     pub fn is_past_faults(&self) -> bool {

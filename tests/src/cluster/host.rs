@@ -126,6 +126,7 @@ impl Host {
         unsafe { command.pre_exec(enter) }
             .env("MORTAR_DATA_DIR", self.data_dir())
             .env("MORTAR_KEY_DIR", self.key_dir().path())
+            .env("MORTAR_MOUNTS_DIR", self.dir.join("mounts"))
             .env("MORTAR_SOCKET", self.socket());
         command
     }

@@ -8,11 +8,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::mount::{UnmountFlags, unmount};
-use rustix::process::Signal;
 
 use super::host::Host;
 use super::net::processes_in;
-use super::process::{CommandOutput, run, signal_process, wait_until};
+use super::process::{CommandOutput, run, wait_until};
+use crate::client_processes::kill_for_good;
 use crate::runner::Variant;
 
 const CLIENT: &str = "mount-mortar";
@@ -126,17 +126,17 @@ impl Mount {
         });
     }
 
-    /// Kills the FUSE client with SIGKILL and lazily unmounts the dead mount.
+    /// Kills the FUSE client and its keeper, and lazily unmounts the dead mount.
     pub fn kill(mut self) {
         if let Some(pid) = self.find_pid() {
-            signal_process(pid, Signal::KILL);
+            kill_for_good(pid);
         }
         self.detach();
     }
 
-    /// Kills the FUSE client with SIGKILL and waits for it to exit. The dead mount stays in place.
+    /// Kills the FUSE client and its keeper, and waits for it to exit. The dead mount stays in place.
     pub fn kill_client(&self) {
-        signal_process(self.pid(), Signal::KILL);
+        kill_for_good(self.pid());
         wait_until(UNMOUNT_TIMEOUT, "the client exits after SIGKILL", || {
             self.find_pid().is_none()
         });

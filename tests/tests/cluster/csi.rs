@@ -10,7 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::cluster::{Cluster, VOLUME, signal_process, wait_until};
+use tests::client_processes::{keepers_of, kill_for_good};
+use tests::cluster::{Cluster, VOLUME, wait_until};
 use tests::scale;
 use tonic::Code;
 
@@ -91,8 +92,29 @@ fn killed_plugins_disturb_no_mount() {
     let (mut log, mut written) = (File::create(pod.join("log")).unwrap(), 0);
     std::thread::scope(|scope| {
         let killer = scope.spawn(|| {
-            for _ in 0..5 {
-                kubelet.restart("node");
+            let turns = ["mounter", "node"]
+                .into_iter()
+                .cycle()
+                .take(tests::scale::pick(4, 20));
+            let ends = turns
+                .map(|it| (it, Signal::KILL))
+                .chain([("mounter", Signal::TERM), ("node", Signal::TERM)]);
+            for (role, signal) in ends {
+                if signal == Signal::TERM {
+                    cluster
+                        .mortar("gfs01", "volume set v01 performance.write-behind on")
+                        .ok();
+                }
+                wait_until(SOON, "each pod has a keeper", || {
+                    kubelet
+                        .clients()
+                        .iter()
+                        .any(|it| keepers_of(*it).len() == 2)
+                });
+                kubelet.stop(role, signal);
+                fs::write(pod.join("without"), role).unwrap();
+                std::thread::sleep(Duration::from_secs(tests::scale::pick(0, 30)));
+                kubelet.restart(role);
                 kubelet.restart("controller");
                 kubelet.stage(&claim);
                 kubelet.publish(&claim, "pod", false).unwrap();
@@ -108,7 +130,7 @@ fn killed_plugins_disturb_no_mount() {
     let [client] = kubelet.clients()[..] else {
         panic!("one client should serve the claim")
     };
-    signal_process(client, Signal::KILL);
+    kill_for_good(client);
     assert!(
         kubelet
             .statistics(&claim, &pod)
@@ -196,6 +218,9 @@ fn deleted_claims_leave_nothing_behind() {
     });
     wait_until(SOON, "no client is left", || kubelet.clients().is_empty());
     assert_eq!(names(&kubelet.dir), before);
+    wait_until(SOON, "no keeper is left", || {
+        names(&kubelet.dir.join("mounts")).is_empty()
+    });
     assert!(
         !fs::read_to_string("/proc/self/mounts")
             .unwrap()

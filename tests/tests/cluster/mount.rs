@@ -10,5 +10,6 @@ mod inode_limit;
 mod leased_requests;
 mod namespaces_and_networks;
 mod request_counts;
+mod restarts;
 mod signals;
 mod users;

@@ -5,6 +5,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod controller;
+mod keepers;
 mod mounter;
 mod mounts;
 mod node;
@@ -56,9 +57,9 @@ enum Role {
     /// Creates, expands and deletes claims; listens on DIR/controller.sock
     Controller,
     /// Stages and publishes claims; listens on DIR/node.sock
-    Node,
+    Node = 1,
     /// Starts the FUSE clients, so that they outlive the node plugin's container
-    Mounter,
+    Mounter = 2,
 }
 
 impl Role {
@@ -85,6 +86,8 @@ async fn serve(args: CsiArgs) -> Result<(), tower::BoxError> {
     mortar_common::private::directory(&state_dir)?;
     let listener = listen(&args.role.socket(&state_dir))?;
     let server = Server::builder().add_service(IdentityServer::new(Plugin));
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut keepers = None;
     let server = match args.role {
         Role::Controller => {
             server.add_service(ControllerServer::new(controller::Provisioner { state_dir }))
@@ -97,17 +100,34 @@ async fn serve(args: CsiArgs) -> Result<(), tower::BoxError> {
                     .to_string_lossy()
                     .into_owned()
             });
-            server.add_service(NodeServer::new(node::NodePlugin::new(id, state_dir)))
+            let keepers = keepers.insert(keepers::Keepers::start(
+                &state_dir,
+                Role::Node,
+                Role::Mounter,
+            )?);
+            server.add_service(NodeServer::new(node::NodePlugin::new(
+                id,
+                state_dir,
+                keepers.clone(),
+            )))
         }
         Role::Mounter => {
-            server.add_service(MounterServer::new(mounter::ClientLauncher::new(state_dir)))
+            let keepers = keepers.insert(keepers::Keepers::start(
+                &state_dir,
+                Role::Mounter,
+                Role::Node,
+            )?);
+            server.add_service(MounterServer::new(mounter::ClientLauncher::new(
+                state_dir,
+                keepers.own.clone(),
+            )))
         }
     };
-    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         served = server.serve_with_incoming(UnixListenerStream::new(listener)) => Ok(served?),
-        _ = terminate.recv() => Ok(()),
-    }
+        _ = terminate.recv() => Ok::<_, tower::BoxError>(()),
+    }?;
+    Ok(tokio::task::spawn_blocking(move || keepers.iter().for_each(|it| it.leave())).await?)
 }
 
 /// Replaces the socket of a process that has exited.

@@ -1,11 +1,12 @@
-//! Starts FUSE clients for the node plugin. A client dies with the container in which it was started,
-//! so this service has one of its own, which an upgrade leaves running.
+//! Starts FUSE clients for the node plugin. This service has a pod of its own, which an upgrade leaves
+//! running. So one of the two always holds the mounts.
 
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use fuse_client::keeper::control::Group;
 use mortar_proto::csi::mounter_server::Mounter;
 use mortar_proto::csi::{Empty, MountRequest};
 use tonic::{Request, Response, Status};
@@ -34,12 +35,14 @@ pub fn offer_client(state_dir: &Path) {
 
 pub struct ClientLauncher {
     offered: PathBuf,
+    group: Group,
     busy: BusyPaths,
 }
 
 impl ClientLauncher {
-    pub fn new(state_dir: PathBuf) -> Self {
+    pub fn new(state_dir: PathBuf, group: Group) -> Self {
         ClientLauncher {
+            group,
             offered: state_dir.join(OFFERED_CLIENT),
             busy: BusyPaths::default(),
         }
@@ -50,15 +53,21 @@ impl ClientLauncher {
 impl Mounter for ClientLauncher {
     async fn mount(&self, request: Request<MountRequest>) -> RpcResult<Empty> {
         let (request, offered) = (request.into_inner(), self.offered.clone());
+        let group = self.group.clone();
         let target = self.busy.claim(&request.target)?;
         target
-            .run(move |target| launch(&offered, &request, target))
+            .run(move |target| launch(&offered, &group, &request, target))
             .await
             .map(|()| Response::new(Empty {}))
     }
 }
 
-fn launch(offered: &Path, request: &MountRequest, target: &Path) -> Result<(), Status> {
+fn launch(
+    offered: &Path,
+    group: &Group,
+    request: &MountRequest,
+    target: &Path,
+) -> Result<(), Status> {
     if mounted_at(target)?.is_some() {
         return Ok(());
     }
@@ -72,7 +81,8 @@ fn launch(offered: &Path, request: &MountRequest, target: &Path) -> Result<(), S
     } else {
         Path::new(OWN_PROGRAM)
     });
-    command
+    group
+        .admit(&mut command)
         .args([
             "mount",
             "-o",

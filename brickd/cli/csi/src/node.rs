@@ -3,8 +3,10 @@
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::keepers::Keepers;
 use mortar_admin::connect_unix;
 use mortar_proto::csi::mounter_client::MounterClient;
 use mortar_proto::csi::node_server::Node;
@@ -31,11 +33,13 @@ pub struct NodePlugin {
     state_dir: PathBuf,
     changing: BusyPaths,
     querying: BusyPaths,
+    keepers: Arc<Keepers>,
 }
 
 impl NodePlugin {
-    pub fn new(id: String, state_dir: PathBuf) -> Self {
+    pub fn new(id: String, state_dir: PathBuf, keepers: Arc<Keepers>) -> Self {
         NodePlugin {
+            keepers,
             id,
             state_dir,
             changing: BusyPaths::default(),
@@ -59,7 +63,7 @@ impl NodePlugin {
             attribute(VOLUME)?,
             attribute(PATH)?.trim_matches('/')
         );
-        let state_dir = self.state_dir.clone();
+        let (state_dir, keepers) = (self.state_dir.clone(), self.keepers.clone());
         // The live mount may need the new keys to answer below.
         let (pool, keys) = (
             Pool::from_secret(&request.secrets, &state_dir),
@@ -83,7 +87,9 @@ impl NodePlugin {
                 None => {
                     let mount = mount_request(request, &directory, &pool?, &log_file);
                     tokio::runtime::Handle::current().block_on(call_mounter(&state_dir, mount))?;
-                    mounted_at(staging)?.map(drop).ok_or_else(not_propagated)
+                    mounted_at(staging)?
+                        .map(|it| keepers.cover(&it.device))
+                        .ok_or_else(not_propagated)
                 }
             })
             .await

@@ -31,6 +31,7 @@ pub(super) fn begin(op: &SessionOpen, context: &Context<'_>) -> Result<Planned, 
         host: op.host.clone(),
         pid: op.pid,
         mount_point: op.mount_point.clone(),
+        mount: op.mount,
     };
     Ok(Planned::memory(Step::SessionOpen(step), Vec::new()))
 }

@@ -258,7 +258,7 @@ fn overlap(one: &Lock, other: &Lock) -> bool {
     one.start <= other.end && other.start <= one.end
 }
 
-fn conflict(held: &Lock, wanted: &Lock) -> bool {
+pub(super) fn conflict(held: &Lock, wanted: &Lock) -> bool {
     (held.kind == wanted.kind || held.may_be_flock || wanted.may_be_flock)
         && LockOwner::of(held) != LockOwner::of(wanted)
         && overlap(held, wanted)

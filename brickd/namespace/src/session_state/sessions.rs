@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mortar_common::SessionId;
-use mortar_proto::data::SessionOpen;
+use mortar_proto::data::{SessionOpen, SessionOpenStep};
 use mortar_sys::HashSet;
 
 use super::owners::Owner;
@@ -32,6 +32,10 @@ pub(super) struct Session {
     pub(super) host: String,
     pub(super) pid: u32,
     pub(super) mount_point: String,
+    /// See `SessionOpen.mount`.
+    pub(super) mount: u64,
+    /// How often it has gone silent.
+    pub(super) silences: u64,
     /// Time of the last activity on this replica's clock; `None` if none has been recorded here.
     pub(super) last_activity_ms: Option<u64>,
     pub(super) reply_cache: ReplyCache,
@@ -48,21 +52,27 @@ pub(super) struct Sessions {
     ended_order: VecDeque<SessionId>,
     /// Idle time before this instant does not count towards expiry.
     idle_from_ms: u64,
+    /// For how many milliseconds each silent session has been silent.
+    pub(super) silent: BTreeMap<SessionId, u64>,
+    /// When those times were last advanced.
+    pub(super) aged_ms: Option<u64>,
 }
 
 impl Sessions {
-    pub(super) fn open(&mut self, id: SessionId, host: &str, pid: u32, mount_point: &str) {
+    pub(super) fn open(&mut self, step: &SessionOpenStep) {
+        let id = SessionId(step.session);
         if self.ended.contains(&id) {
             return;
         }
         let session = self.known.entry(id).or_default();
-        session.host = host.to_owned();
-        session.pid = pid;
-        session.mount_point = mount_point.to_owned();
+        session.host.clone_from(&step.host);
+        session.mount_point.clone_from(&step.mount_point);
+        (session.pid, session.mount) = (step.pid, step.mount);
     }
 
     pub(super) fn end(&mut self, id: SessionId) {
         self.known.remove(&id);
+        self.silent.remove(&id);
         if self.ended.insert(id) {
             self.ended_order.push_back(id);
         }
@@ -94,6 +104,7 @@ impl Sessions {
             host: session.host.clone(),
             pid: session.pid,
             mount_point: session.mount_point.clone(),
+            mount: session.mount,
         })
     }
 
@@ -103,7 +114,7 @@ impl Sessions {
             (session.pid, &session.host, &session.mount_point)
                 == (mount.pid, &mount.host, &mount.mount_point)
         };
-        let mut known = self.iter();
+        let mut known = self.active();
         known.find(|(_, session)| is_of(session)).map(|(id, _)| id)
     }
 
@@ -121,6 +132,11 @@ impl Sessions {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.known.iter().map(|(id, session)| (*id, session))
+    }
+
+    /// Returns the sessions that are not silent.
+    pub(super) fn active(&self) -> impl Iterator<Item = (SessionId, &Session)> {
+        self.iter().filter(|it| !self.silent.contains_key(&it.0))
     }
 
     pub(super) fn ended(&self) -> impl Iterator<Item = SessionId> + '_ {
@@ -145,13 +161,13 @@ impl Sessions {
     }
 
     pub(super) fn idle(&self, now_ms: u64, limit_ms: u64) -> Vec<SessionId> {
-        let is_silent = |session: &Session| {
+        let is_idle = |session: &Session| {
             session.last_activity_ms.is_some_and(|heard_ms| {
                 now_ms.saturating_sub(heard_ms.max(self.idle_from_ms)) > limit_ms
             })
         };
-        self.iter()
-            .filter(|(_, session)| is_silent(session))
+        self.active()
+            .filter(|(_, session)| is_idle(session))
             .map(|(id, _)| id)
             .collect()
     }

@@ -515,6 +515,7 @@ fn session_is_found_by_its_mount() {
     ];
     for (id, (host, pid, mount_point)) in (1..).zip(mounts) {
         let step = SessionOpenStep {
+            mount: 0,
             session: id,
             host: host.into(),
             pid,

@@ -1,7 +1,7 @@
 //! Exports the session state for a joining replica, and imports it there.
 
 use mortar_common::SessionId;
-use mortar_proto::data::{HeldLock, Ordered, Recorded, SessionState};
+use mortar_proto::data::{HeldLock, Ordered, Recorded, SessionOpenStep, SessionState};
 
 use super::{LockScope, SessionTable, sessions};
 
@@ -50,8 +50,14 @@ impl SessionTable {
                 self.end(session);
                 continue;
             }
-            self.sessions
-                .open(session, &state.host, state.pid, &state.mount_point);
+            self.sessions.open(&SessionOpenStep {
+                session: state.session,
+                host: state.host.clone(),
+                pid: state.pid,
+                mount_point: state.mount_point.clone(),
+                mount: state.mount,
+            });
+            state.silence.iter().for_each(|it| self.set_silence(it));
             for gfid in &state.opens {
                 self.opens.insert(session, *gfid);
             }
@@ -109,6 +115,8 @@ impl SessionTable {
                 })
                 .collect(),
             ended: false,
+            mount: session.mount,
+            silence: self.silence_of(id).filter(|it| it.silences > 0),
             slots: session.reply_cache.without_results().collect(),
         }
     }

@@ -1,5 +1,6 @@
 //! `mortar doctor`: diagnoses common problems and suggests a fix for each.
 
+mod mounts;
 mod network;
 
 use std::time::Duration;
@@ -61,6 +62,7 @@ impl AdminService {
         let unreachable: Vec<&str> = unreachable_hosts(&overview);
         for volume in &overview.volumes {
             findings.extend(volume_findings(volume, &unreachable, has_network_fault));
+            findings.extend(mounts::findings(&volume.status));
         }
 
         findings.extend(mixed_releases_hint(&hosts));

@@ -121,6 +121,7 @@ fn chown_root(
     let view = ViewWatch::start(volume, hosts, dialer).map_err(|error| error.to_string())?;
     view.wait_first(CHOWN_TIMEOUT)?;
     let client = MountInfo {
+        lineage: Default::default(),
         caching: Caching::Timeouts,
         host: "brickd".to_owned(),
         mount_point: "storage.owner-uid".to_owned(),

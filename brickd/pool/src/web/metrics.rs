@@ -80,7 +80,7 @@ fn serves(brick: &BrickMetrics) -> bool {
 }
 
 /// The per-brick gauges.
-const GAUGES: [MetricSpec; 15] = [
+const GAUGES: [MetricSpec; 18] = [
     MetricSpec {
         name: "brick_started",
         help: "Whether the brick's volume is started, 0 or 1",
@@ -141,6 +141,42 @@ const GAUGES: [MetricSpec; 15] = [
         help: "Client mounts known to the brick",
         unit: None,
         of: |copy| Some(copy.state.clients.len() as u64),
+    },
+    MetricSpec {
+        name: "brick_silent_clients",
+        help: "Unreachable mounts that keep their locks and open files",
+        unit: None,
+        of: |copy| Some(copy.state.silent_clients.len() as u64),
+    },
+    MetricSpec {
+        name: "brick_client_crashes",
+        help: "Crashes of client processes that the present mounts have survived",
+        unit: None,
+        of: |copy| {
+            Some(
+                copy.state
+                    .clients
+                    .iter()
+                    .flat_map(|it| it.restarts)
+                    .map(|it| u64::from(it.crashes))
+                    .sum(),
+            )
+        },
+    },
+    MetricSpec {
+        name: "brick_client_planned_restarts",
+        help: "Planned restarts of the client processes of the present mounts",
+        unit: None,
+        of: |copy| {
+            Some(
+                copy.state
+                    .clients
+                    .iter()
+                    .flat_map(|it| it.restarts)
+                    .map(|it| u64::from(it.planned))
+                    .sum(),
+            )
+        },
     },
     MetricSpec {
         name: "brick_heal_entries",

@@ -53,6 +53,7 @@ impl Survivor for RemoteSurvivor {
             split_work: work,
             requester: Requester::Client,
             precondition: None,
+            journal: None,
         })?;
         Ok(OpReply {
             result: reply.take(0)?,

@@ -82,6 +82,7 @@ every_kind! {
     // These steps affect only in-memory state.
     SessionOpen => [],
     SessionEnd => [],
+    Silence => [],
     Open => [],
     Release => [],
     Lock => [],

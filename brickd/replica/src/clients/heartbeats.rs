@@ -104,7 +104,7 @@ impl CoveredSession {
             self.announced = is_complete.then_some(epoch);
         }
         if let Some(alive) = &beat.alive {
-            replica.usage.store_client_latencies(session, &alive.times);
+            replica.usage.store_report(session, alive);
         }
         Some((report, votes))
     }
@@ -126,7 +126,7 @@ impl Replica {
 
     fn renew_session(&self, beat: &SessionHeartbeat, context: &HeartbeatContext<'_>) -> Standing {
         let (session, mut state) = (SessionId(beat.session), self.lock_session_state());
-        if state.session_status(session) != SessionStatus::Known {
+        if state.session_status(session) != SessionStatus::Known || state.is_silent(session) {
             return Standing::Lost;
         }
         // An idle client survives as long an outage as a busy one.

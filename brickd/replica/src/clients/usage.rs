@@ -10,7 +10,7 @@ use mortar_common::SessionId;
 use mortar_common::latency::{Latencies, OperationKind};
 use mortar_proto::control::ClientState;
 use mortar_proto::data::op::Op as OpKind;
-use mortar_proto::data::{Op, OperationTimes};
+use mortar_proto::data::{KeepAlive, Op, OperationTimes, Restarts};
 use mortar_proto::wire::VersionSupport;
 use mortar_sys::{HashMap, Mutex, MutexGuard, now_ms};
 
@@ -44,6 +44,7 @@ pub struct ClientStats {
     bytes_written: AtomicU64,
     /// The operation latencies that applications saw on the mount, as reported by the client.
     times: Mutex<Vec<OperationTimes>>,
+    restarts: Mutex<Option<Restarts>>,
 }
 
 impl Usage {
@@ -55,12 +56,17 @@ impl Usage {
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&session) {
             clients.clear();
         }
+        // The mount has been upgraded.
+        if clients.get(&session).is_some_and(|it| it.speaks != speaks) {
+            clients.remove(&session);
+        }
         let new = || {
             Arc::new(ClientStats {
                 speaks,
                 bytes_read: AtomicU64::new(0),
                 bytes_written: AtomicU64::new(0),
                 times: Mutex::default(),
+                restarts: Mutex::default(),
             })
         };
         Arc::clone(clients.entry(session).or_insert_with(new))
@@ -113,15 +119,21 @@ impl Usage {
         client.bytes_written.fetch_add(written, Ordering::Relaxed);
     }
 
-    /// Stores the operation latencies that the client of `session` reported for its applications,
-    /// replacing its previous report. Keeps at most `REPORTED_KINDS_MAX` entries. Ignores an empty
-    /// report or an unknown session.
-    pub fn store_client_latencies(&self, session: SessionId, times: &[OperationTimes]) {
-        if times.is_empty() {
+    /// Stores what the client of `session` reports about itself. It sends its latencies only when they change.
+    pub fn store_report(&self, session: SessionId, alive: &KeepAlive) {
+        if alive.times.is_empty() && alive.restarts.is_none() {
             return;
         }
         if let Some(client) = self.clients().get(&session) {
-            *client.times() = times[..times.len().min(REPORTED_KINDS_MAX)].to_vec();
+            *client.restarts.lock() = alive.restarts;
+            if !alive.times.is_empty() {
+                *client.times() = alive
+                    .times
+                    .iter()
+                    .take(REPORTED_KINDS_MAX)
+                    .cloned()
+                    .collect();
+            }
         }
     }
 
@@ -181,6 +193,7 @@ impl Replica {
                 pid: state.pid,
                 mount_point: state.mount_point,
                 session: session.0,
+                silent_secs: state.silence.and_then(|it| Some(it.silent_ms? / 1000)),
                 ..ClientState::default()
             })
         });
@@ -196,6 +209,7 @@ impl Replica {
             };
             state.bytes_read = client.bytes_read.load(Ordering::Relaxed);
             state.bytes_written = client.bytes_written.load(Ordering::Relaxed);
+            state.restarts = *client.restarts.lock();
             state.level = client.speaks.level;
             state.release.clone_from(&client.speaks.release);
             state.operations.clone_from(&client.times());

@@ -87,7 +87,7 @@ impl Replica {
             Predecessor::Unknown => (now_ms, now_ms, now_ms + WRITER_GRACE_MS),
         };
         let mut sessions = state.sessions();
-        sessions.retain(|it| !state.is_inter_set_session(*it));
+        sessions.retain(|it| !state.is_inter_set_session(*it) && !state.is_silent(*it));
         let writers = self.leases.writes.may_exist().then(|| state.last_writers());
         state.leases.take_over(&Takeover {
             writers: writers.unwrap_or_default(),
@@ -160,8 +160,9 @@ impl Replica {
             }
             is_writable.then_some(file)
         });
-        let Some(session) = session.filter(|it| state.session_status(*it) == SessionStatus::Known)
-        else {
+        let Some(session) = session.filter(|it| {
+            state.session_status(*it) == SessionStatus::Known && !state.is_silent(*it)
+        }) else {
             return Some(LeaseReply::default());
         };
         let served = Served {

@@ -157,7 +157,7 @@ impl Replica {
     }
 
     /// Adopts the registry's settings.
-    pub fn set_quotas(&self, quotas: Option<&Quotas>) {
+    pub fn set_quotas(self: &Arc<Self>, quotas: Option<&Quotas>) {
         let old = Arc::clone(&self.quota_enforcer.0.lock().quotas);
         if *quotas.unwrap_or(&Quotas::default()) == *old {
             return;
@@ -166,6 +166,19 @@ impl Replica {
             quotas.cloned().unwrap_or_default(),
             BTreeMap::<_, Vec<_>>::new(),
         );
+        let deleted = Vec::from_iter(
+            old.projects
+                .values()
+                .filter(|it| it.is_provisioned && !quotas.projects.contains_key(&it.id))
+                .map(|it| it.id),
+        );
+        if !deleted.is_empty() && self.tenure().is_some() {
+            self.in_background(move |replica| {
+                deleted
+                    .into_iter()
+                    .for_each(|claim| replica.end_holders_in_quota(&old, claim))
+            });
+        }
         for tag in quotas.projects.keys().chain(quotas.heirs.keys()) {
             for quota in quotas.chain(*tag) {
                 tags.entry(quota.id).or_default().push(ProjectId(*tag));

@@ -217,6 +217,9 @@ impl Replica {
                 Err(not_served) => {
                     output.clear();
                     reply.set_status(not_served.status);
+                    reply.silences = self
+                        .lock_session_state()
+                        .silences(SessionId(request.session));
                     reply.reason = not_served.reason;
                     reply.untouched = not_served.effect != RequestEffect::MaybePartial;
                     reply.merging = not_served.effect == RequestEffect::AwaitingMerge;
@@ -310,7 +313,7 @@ impl Replica {
             // reached the primary.
             self.record_primary_contact(alive);
             self.check_lease_and_session(request, session)?;
-            self.usage.store_client_latencies(session, &alive.times);
+            self.usage.store_report(session, alive);
             return Ok(vec![self.serve_keepalive(session, alive)]);
         }
         if self.waits_for_merge(request) {
@@ -387,7 +390,10 @@ impl Replica {
                     payload: take_payload(op, &mut input)?,
                     ..Operation::of_request(op, request, index)
                 };
-                let executed = execute(&operation).map_err(|it| progress.ended_by(it))?;
+                let executed = self
+                    .end_silent_rivals(&operation)
+                    .and_then(|()| execute(&operation))
+                    .map_err(|it| progress.ended_by(it))?;
                 progress.record(executed.lease);
                 has_unconfirmed_release |= matches!(op.op, Some(OpKind::Release(_)));
                 has_unconfirmed_release &= executed.lease == Lease::Unconfirmed;
@@ -439,8 +445,20 @@ impl Replica {
         self.wait_until_readable()?;
         let locked_in = keep_alive_of(request).map_or(request.locked_in, |it| it.locked_in);
         self.check_lock_origin(session, locked_in)?;
+        if keep_alive_of(request).is_some_and(|it| it.resume) {
+            self.resume_session(request)?;
+        }
         let mut sessions = self.lock_session_state();
         match sessions.session_status(session) {
+            SessionStatus::Known
+                if sessions.is_silent(session)
+                    || sessions.silences(session) != request.silences =>
+            {
+                return Err(NotServed::new(
+                    ReplyStatus::ReplySilent,
+                    "the session has timed out",
+                ));
+            }
             SessionStatus::Known => {
                 let now_ms = now_ms();
                 sessions.record_activity(session, now_ms);

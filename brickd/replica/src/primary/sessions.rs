@@ -7,7 +7,7 @@ use std::time::Duration;
 use brickd_namespace::Origin;
 use brickd_namespace::keys::keys_of;
 use brickd_namespace::lease_table::LEASE_WAIT_MS;
-use brickd_namespace::session_state::SessionStatus;
+use brickd_namespace::session_state::{SessionStatus, SessionTable};
 use brickd_store::brick::BrickError;
 use bytes::Bytes;
 use mortar_common::destruction::Site;
@@ -44,6 +44,7 @@ impl Replica {
     /// - Expires idle client sessions. Their timeouts restart if this primary was unable to serve.
     /// - Once the failover grace period is over, frees unlinked files that are no longer open.
     pub(crate) fn maintain_sessions(self: &Arc<Self>) {
+        self.lock_session_state().age_silences(now_ms());
         let Some(tenure) = self.tenure() else {
             return;
         };
@@ -58,15 +59,13 @@ impl Replica {
         let timed_out = self
             .lock_session_state()
             .idle_sessions(now, self.setting.timing.session_timeout_ms);
-        for session in timed_out {
-            info!(%session, "expiring a client session: no keepalive within the session timeout");
-            self.end_session(session);
-        }
+        timed_out.into_iter().for_each(|it| self.time_out(it));
+        self.expire_silent_sessions();
         self.end_grace_period_if_due();
         let freeable = self.lock_session_state().freeable();
         for gfid in freeable {
             let step = Step::Free(FreeStep { gfid: Some(gfid) });
-            if let Err(reason) = self.run_internal_step(&step) {
+            if let Err(reason) = self.run_internal_step(&step, |it| it.may_free(gfid)) {
                 debug!(?reason, "cannot free an unlinked file now; will retry");
                 return;
             }
@@ -149,12 +148,22 @@ impl Replica {
     }
 
     /// If this fails, the session expires later.
-    fn end_session(self: &Arc<Self>, session: SessionId) {
+    pub(super) fn end_session(self: &Arc<Self>, session: SessionId) {
+        if let Err(reason) = self.end_session_if(session, |_| true) {
+            debug!(?reason, "session expiry postponed");
+        }
+    }
+
+    /// Ends `session` if `is_due` holds under its conflict key, and returns whether it did.
+    pub(super) fn end_session_if(
+        self: &Arc<Self>,
+        session: SessionId,
+        is_due: impl FnOnce(&SessionTable) -> bool,
+    ) -> Result<bool, ChangeError> {
         let state = self.lock_session_state().session_state(session);
         let step = Step::SessionEnd(SessionEndStep { session: session.0 });
-        if let Err(reason) = self.run_internal_step(&step) {
-            debug!(?reason, "session expiry postponed");
-        } else if let Some(it) = state.filter(|it| it.mount_point != INTER_SET_MOUNT_POINT) {
+        let has_ended = self.run_internal_step(&step, is_due)?;
+        if has_ended && let Some(it) = state.filter(|it| it.mount_point != INTER_SET_MOUNT_POINT) {
             let (volume, set) = (&self.setting.volume_name, self.setting.set);
             events::record(
                 Kind::Eviction,
@@ -164,16 +173,19 @@ impl Replica {
                 ),
             );
         }
+        Ok(has_ended)
     }
 
     /// Replicates `step`, an internal change that no client requested, and waits until all in-sync
-    /// replicas have applied it. Skips freeing an object that is linked or open again.
-    fn run_internal_step(self: &Arc<Self>, step: &Step) -> Result<(), ChangeError> {
+    /// replicas have applied it. Returns `false` and does nothing unless `is_due` holds under its conflict keys.
+    pub(super) fn run_internal_step(
+        self: &Arc<Self>,
+        step: &Step,
+        is_due: impl FnOnce(&SessionTable) -> bool,
+    ) -> Result<bool, ChangeError> {
         let guard = self.lock_keys(keys_of(step));
-        if let Step::Free(FreeStep { gfid: Some(gfid) }) = step
-            && !self.lock_session_state().may_free(*gfid)
-        {
-            return Ok(());
+        if !is_due(&self.lock_session_state()) {
+            return Ok(false);
         }
         // Under the order lock, this does not depend on the conflict keys.
         let mut step_at = |_| {
@@ -191,6 +203,7 @@ impl Replica {
             READY_TIMEOUT,
         )?;
         self.complete_change(&numbered, &waiter, Some(guard))
+            .map(|()| true)
     }
 
     /// Returns whether object `gfid` still exists on the local brick. A disk error counts as

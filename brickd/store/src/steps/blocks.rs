@@ -42,6 +42,7 @@ pub fn partial_blocks(
         | Step::Sync(_)
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)
+        | Step::Silence(_)
         | Step::Open(_)
         | Step::Release(_)
         | Step::Lock(_)

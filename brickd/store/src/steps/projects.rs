@@ -31,6 +31,7 @@ pub fn assigned_project(step: &Step) -> ProjectId {
         | Step::Free(_)
         | Step::SessionOpen(_)
         | Step::SessionEnd(_)
+        | Step::Silence(_)
         | Step::Open(_)
         | Step::Release(_)
         | Step::Lock(_)

@@ -1,137 +1,25 @@
 //! Sends a request and retries it until a primary processes it. After the session is fenced, the
 //! request is retried in the new incarnation only if that is safe.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_common::FsError;
-use mortar_common::placement::SetIndex;
 use mortar_proto::Requester;
-use mortar_proto::data::{Caller, Op, Reply, ReplyStatus, Request, Result as OpResult, SplitWork};
+use mortar_proto::data::{Caller, Op, Reply, ReplyStatus, Request, Result as OpResult};
 use mortar_sys::now_ms;
 
-use super::incarnation::{IncarnationNumber, SessionIncarnation, SlotGuard};
+use super::incarnation::{SessionIncarnation, SlotGuard};
 use super::route::BrickSearch;
+use super::{Call, CallReply, Idempotency, Journal, Precondition};
 use super::{IdleConnection, OPEN_POLL_INTERVAL, Session, WaitPolicy};
 use crate::connection::ConnectionError;
 use crate::view::{BrickAddress, SetView, Volume};
 
 /// How long a client retries after access is denied, before it returns EACCES.
 const ACCESS_DENIED_GRACE: Duration = Duration::from_secs(2);
-
-/// Whether a request can safely be retried in a new session, where the reply cache cannot detect
-/// the duplicate.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Idempotency {
-    /// Read-only. Always safe to retry, and needs no slot.
-    Read,
-    /// Idempotent and invisible to other clients: it changes only the session's own state, or syncs
-    /// data.
-    Repeatable,
-    /// Idempotent, because it sets absolute values. It is not retried after the session has
-    /// expired, since it could overwrite later changes of other clients.
-    Overwrites,
-    /// Not idempotent: it creates, removes, renames or appends. Never retried in a new session.
-    NonIdempotent,
-}
-
-/// A condition that is checked before a call is first sent, and again before it is retried in a new
-/// session.
-pub trait Precondition: fmt::Debug + Sync {
-    /// Checks that the call may be sent. Runs with no mutex or request slot held, so it may send
-    /// requests of its own.
-    ///
-    /// # Errors
-    /// The error with which the call fails.
-    fn check(&self) -> Result<(), FsError>;
-}
-
-/// A request to send: a list of operations and the data of its writes.
-#[derive(Clone, Debug)]
-pub struct Call<'a> {
-    /// Credentials of the calling process.
-    pub caller: Caller,
-    /// The operations, executed in order.
-    pub ops: Vec<Op>,
-    /// The data of the writes, in the order of the operations.
-    pub payload: &'a [u8],
-    /// Whether the request can be retried in a new session.
-    pub idempotency: Idempotency,
-    /// The request's role in split-brain recovery; none for a mount.
-    pub split_work: SplitWork,
-    /// Whether a client or another replica set sends the request.
-    pub requester: Requester,
-    /// Fails the call when a lock that it depends on is lost, also while it is in flight.
-    pub precondition: Option<&'a dyn Precondition>,
-}
-
-impl Call<'_> {
-    /// Creates an ordinary client call without payload or precondition.
-    pub fn new(caller: Caller, ops: Vec<Op>, idempotency: Idempotency) -> Self {
-        Call {
-            caller,
-            ops,
-            payload: &[],
-            idempotency,
-            split_work: SplitWork::SplitNone,
-            requester: Requester::Client,
-            precondition: None,
-        }
-    }
-}
-
-/// The primary's reply to a [`Call`].
-#[derive(Debug)]
-pub struct CallReply {
-    /// One result per operation, up to and including the first that failed.
-    pub results: Vec<OpResult>,
-    /// The data of the reads, in the order of the results.
-    pub payload: Bytes,
-    /// When the successful attempt was sent.
-    pub sent_at: Instant,
-    /// The replica set that replied.
-    pub set: SetIndex,
-    /// The session incarnation in which the reply was received.
-    pub incarnation: IncarnationNumber,
-    /// Whether this was the only client with a session.
-    pub sole_client: bool,
-    /// The request's operations, returned to the caller.
-    pub ops: Vec<Op>,
-}
-
-impl CallReply {
-    /// Wraps `results` in a reply that did not come from a primary. All other fields are empty.
-    pub fn from_cache(results: Vec<OpResult>) -> CallReply {
-        CallReply {
-            results,
-            payload: Bytes::new(),
-            sent_at: mortar_sys::now(),
-            set: SetIndex::default(),
-            incarnation: IncarnationNumber::default(),
-            sole_client: false,
-            ops: Vec::new(),
-        }
-    }
-
-    /// Takes the result of the operation at index `at` out of the reply.
-    ///
-    /// # Errors
-    /// The operation's own error, or [`FsError::Io`] if the operation was not executed.
-    pub fn take(&mut self, at: usize) -> Result<OpResult, FsError> {
-        let result = self
-            .results
-            .get_mut(at)
-            .map(std::mem::take)
-            .ok_or(FsError::Io)?;
-        match result.errno {
-            0 => Ok(result),
-            errno => Err(FsError::from_errno(errno)),
-        }
-    }
-}
 
 impl Session {
     /// Sends `call` to the primary and blocks until it replies, retrying across failovers. Errors
@@ -201,9 +89,10 @@ impl Session {
         let _changing = self.prepare_change(&call, waiting)?;
         // An incarnation's locks are marked lost before the next one opens. A request in this
         // incarnation therefore either executes under its locks or is rejected with it.
-        let mut incarnation = self.incarnation();
-        call.precondition.map_or(Ok(()), Precondition::check)?;
-        let mut slot = take_slot(&incarnation, call.idempotency, waiting)?;
+        let mut slot = call.journal.and_then(Journal::take_inherited);
+        let mut incarnation = slot
+            .as_ref()
+            .map_or_else(|| self.incarnation(), |it| it.incarnation().clone());
         let mut request = Request {
             caller: Some(call.caller),
             ops: call.ops,
@@ -212,29 +101,53 @@ impl Session {
             ..Default::default()
         };
         let mut attempts = Attempts::of(call.idempotency);
-        loop {
+        if slot.is_some() {
             assign_session_and_slot(&mut request, &incarnation, slot.as_ref());
-            let mut search = BrickSearch::default();
-            let outcome = self.send_until_processed(
-                &incarnation,
-                &mut request,
-                call.payload,
-                (&mut attempts, &mut search),
-                waiting,
-            );
+            (request.again, attempts.outcome_unknown) = (true, true);
+        }
+        let mut silent = None;
+        loop {
+            let mut attempt = || {
+                if let Some(silences) = silent.take() {
+                    self.resume(&incarnation, &request, silences, waiting)?;
+                }
+                // Read first, so that the check is at least as new as the last resume.
+                request.silences = incarnation.silences();
+                call.precondition.map_or(Ok(()), Precondition::check)?;
+                if slot.is_none() {
+                    slot = take_slot(&incarnation, call.idempotency, waiting)?;
+                    assign_session_and_slot(&mut request, &incarnation, slot.as_ref());
+                    call.journal
+                        .inspect(|it| it.record(self.set, &mut request, call.idempotency));
+                }
+                let progress = (&mut attempts, &mut BrickSearch::default());
+                self.send_until_processed(
+                    &incarnation,
+                    &mut request,
+                    call.payload,
+                    progress,
+                    waiting,
+                )
+            };
+            let outcome = attempt();
             if outcome.is_err() && !attempts.outcome_unknown {
                 // The request is not in flight, so its slot can be reused at once.
+                call.journal.inspect(|it| it.clear());
                 slot.take().into_iter().for_each(SlotGuard::answered);
             } else if outcome.is_err() && slot.is_some() {
                 // The change may have been applied.
                 self.lease_cache().reset(now_ms());
             }
             match outcome {
+                Ok(SendOutcome::Silent(silences)) => silent = Some(silences),
                 Ok(SendOutcome::Replied(answer)) => {
-                    if let Some(slot) = slot {
-                        slot.answered();
-                        incarnation.confirm_cancelled(&request.abandoned);
+                    match call.journal {
+                        Some(journal) if answer.is_refusal() => journal.clear(),
+                        Some(journal) => slot = slot.and_then(|it| journal.hold(it)),
+                        None => {}
                     }
+                    slot.into_iter().for_each(SlotGuard::answered);
+                    incarnation.confirm_cancelled(&request.abandoned);
                     self.sole_client
                         .store(answer.sole_client, Ordering::Relaxed);
                     return Ok(answer);
@@ -244,7 +157,10 @@ impl Session {
                     | SendOutcome::UnknownSession
                     | SendOutcome::NotOpened),
                 ) => {
-                    drop(slot);
+                    slot = None;
+                    call.journal
+                        .filter(|_| !attempts.outcome_unknown)
+                        .inspect(|it| it.clear());
                     self.renew(&incarnation, EndReason::of(&outcome), waiting)?;
                     let is_final = match call.idempotency {
                         Idempotency::Read | Idempotency::Repeatable => false,
@@ -260,8 +176,6 @@ impl Session {
                         return Err(FsError::Io);
                     }
                     incarnation = self.incarnation();
-                    call.precondition.map_or(Ok(()), Precondition::check)?;
-                    slot = take_slot(&incarnation, call.idempotency, waiting)?;
                     attempts = Attempts::of(call.idempotency);
                 }
                 Err(FsError::NotConnected) if self.view.is_retired(self.set) => {
@@ -373,6 +287,7 @@ impl Session {
                         self.record_redirect(&brick, &reply, search);
                         waiting.set_last_error(search.problem());
                     }
+                    ReplyStatus::ReplySilent => return Ok(SendOutcome::Silent(reply.silences)),
                     ReplyStatus::ReplyFenced => return Ok(SendOutcome::Expired),
                     ReplyStatus::ReplyUnknownSession => return Ok(SendOutcome::UnknownSession),
                     ReplyStatus::ReplyMalformed => {
@@ -497,6 +412,8 @@ impl Session {
 
 pub(super) enum SendOutcome {
     Replied(CallReply),
+    /// The session has timed out this many times, and must be resumed.
+    Silent(u64),
     /// The session expired because the client timed out.
     Expired,
     /// No replica knows the session, because all of them restarted.
@@ -518,9 +435,10 @@ impl EndReason {
     pub(super) fn of(outcome: &SendOutcome) -> EndReason {
         match outcome {
             SendOutcome::Expired => EndReason::Expired,
-            SendOutcome::Replied(_) | SendOutcome::UnknownSession | SendOutcome::NotOpened => {
-                EndReason::UnknownSession
-            }
+            SendOutcome::Replied(_)
+            | SendOutcome::Silent(_)
+            | SendOutcome::UnknownSession
+            | SendOutcome::NotOpened => EndReason::UnknownSession,
         }
     }
 }

@@ -251,6 +251,7 @@ fn poll_callback(
     };
     let mut request = Request {
         session: session_id,
+        silences: session.incarnation().silences(),
         caller: Some(Caller::default()),
         ops: vec![Op {
             op: Some(op::Op::Keepalive(keepalive)),

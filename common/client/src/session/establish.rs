@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mortar_common::FsError;
 use mortar_proto::INTER_SET_MOUNT_POINT;
-use mortar_proto::data::{Caller, Op, Request, Result as OpResult, SessionOpen, op};
+use mortar_proto::data::{Caller, KeepAlive, Op, Request, Result as OpResult, SessionOpen, op};
 
 use super::call::{Attempts, EndReason, SendOutcome, assign_session_and_slot};
 use super::incarnation::SessionIncarnation;
@@ -107,7 +107,7 @@ impl Session {
                 Ok(Some(answer.results))
             }
             Ok(SendOutcome::NotOpened) => Ok(None),
-            Ok(SendOutcome::Expired | SendOutcome::UnknownSession) => {
+            Ok(SendOutcome::Expired | SendOutcome::UnknownSession | SendOutcome::Silent(_)) => {
                 Err("the primary reports the newly opened session as expired or unknown".to_owned())
             }
             Err(error) => Err(waiting.last_error().unwrap_or_else(|| error.to_string())),
@@ -127,14 +127,7 @@ impl Session {
         end: EndReason,
         waiting: &WaitPolicy,
     ) -> Result<(), FsError> {
-        // Poll instead of blocking on the mutex, so that a killed caller can return.
-        let _one = loop {
-            if let Some(one) = self.renewal.try_lock() {
-                break one;
-            }
-            self.check_wait(waiting)?;
-            self.route.sleep(RENEWAL_POLL_INTERVAL);
-        };
+        let _one = self.lock_renewal(waiting)?;
         if self.incarnation().id() != old.id() {
             return Ok(());
         }
@@ -170,6 +163,61 @@ impl Session {
         Ok(())
     }
 
+    /// Polls instead of blocking, so that a killed caller can return.
+    fn lock_renewal(
+        &self,
+        waiting: &WaitPolicy,
+    ) -> Result<mortar_sys::MutexGuard<'_, ()>, FsError> {
+        loop {
+            if let Some(guard) = self.renewal.try_lock() {
+                return Ok(guard);
+            }
+            self.check_wait(waiting)?;
+            self.route.sleep(RENEWAL_POLL_INTERVAL);
+        }
+    }
+
+    /// Tries to resume the session, which has `refused` a request after this number of `silences`.
+    /// The caller's retry shows the outcome.
+    pub(super) fn resume(
+        &self,
+        incarnation: &SessionIncarnation,
+        refused: &Request,
+        silences: u64,
+        waiting: &WaitPolicy,
+    ) -> Result<(), FsError> {
+        let _one = self.lock_renewal(waiting)?;
+        if incarnation.silences() != refused.silences {
+            return Ok(());
+        }
+        self.lease_cache().reset(mortar_sys::now_ms());
+        self.opens_confirmed_in.store(0, Ordering::Release);
+        let resume = op::Op::Keepalive(KeepAlive {
+            resume: true,
+            locked_in: incarnation.locked_in(),
+            ..KeepAlive::default()
+        });
+        let mut request = Request {
+            session: incarnation.id(),
+            silences,
+            caller: Some(Caller::default()),
+            ops: vec![Op { op: Some(resume) }],
+            ..Request::default()
+        };
+        let progress = (&mut Attempts::default(), &mut BrickSearch::default());
+        if let SendOutcome::Replied(_) =
+            self.send_until_processed(incarnation, &mut request, &[], progress, waiting)?
+        {
+            // Another set may have given away a lock that protects data in this one.
+            self.mount.open_table.suspect_lock_holders(|_| true);
+            self.resumed_ms
+                .store(mortar_sys::now_ms(), Ordering::Release);
+            incarnation.set_silences(silences);
+            tracing::info!(set = self.set.0, "resumed the session after a timeout");
+        }
+        Ok(())
+    }
+
     /// Logs that the session `old` was lost and replaced by `new`. Logs a warning instead of an
     /// info message if `lost_locks` is not 0, because the data that the locks protected may have
     /// changed.
@@ -194,7 +242,8 @@ impl Session {
 fn session_open(mount: &MountInfo) -> Op {
     let open = SessionOpen {
         host: mount.host.clone(),
-        pid: std::process::id(),
+        pid: mount.lineage.pid,
+        mount: mount.lineage.id,
         mount_point: mount.mount_point.clone(),
     };
     Op {

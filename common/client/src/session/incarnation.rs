@@ -5,10 +5,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::records::{Kept, Store};
+use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, SessionId};
 use mortar_proto::SLOTS_PER_SESSION;
 use mortar_proto::data::op::Op;
 use mortar_proto::data::{EpochRef, Reply, Request, SlotSeq};
+use mortar_proto::mount;
 use mortar_sys::{Mutex, Signal};
 
 /// Delay before reusing a slot whose request was abandoned without a reply. That request may still
@@ -17,9 +20,12 @@ const REUSE_DELAY: Duration = Duration::from_secs(60);
 /// Interval at which a caller waiting for a slot is checked for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A successor skips at most this many sequence numbers. So they need not be stored for each request.
+const SEQ_STEP: u64 = 1 << 20;
+
 /// The sequence number of an incarnation within its session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct IncarnationNumber(u64);
+pub struct IncarnationNumber(pub(super) u64);
 
 impl IncarnationNumber {
     /// Returns the next incarnation number, for when the session is reopened under a new id.
@@ -35,12 +41,11 @@ pub struct SessionIncarnation {
     number: IncarnationNumber,
     slots: Mutex<Slots>,
     freed: Signal,
-    /// The epoch in which a lock was last taken or released.
-    locked_in: Mutex<Option<EpochRef>>,
 }
 
 #[derive(Debug, Default)]
 struct Slots {
+    kept: Kept<mount::Session>,
     /// The last sequence number used in each slot.
     seqs: Vec<u64>,
     /// Free slots, reused as a stack so that few slots are in use.
@@ -69,7 +74,6 @@ impl SessionIncarnation {
             number,
             slots: Mutex::default(),
             freed: Signal::default(),
-            locked_in: Mutex::default(),
         }
     }
 
@@ -85,7 +89,63 @@ impl SessionIncarnation {
 
     /// Returns the epoch in which a lock was last taken or released.
     pub fn locked_in(&self) -> Option<EpochRef> {
-        *self.locked_in.lock()
+        self.slots.lock().kept.locked_in
+    }
+
+    /// Returns the value for `Request.silences`.
+    pub fn silences(&self) -> u64 {
+        self.slots.lock().kept.silences
+    }
+
+    /// Lets requests pass again after a resume.
+    pub fn set_silences(&self, silences: u64) {
+        self.slots.lock().kept.update(|it| it.silences = silences);
+    }
+
+    /// Takes the place of `old` in the records.
+    pub fn succeed(&self, old: &SessionIncarnation, set: SetIndex, store: Store) {
+        let record = match old.number == IncarnationNumber::default() {
+            true => store.empty(),
+            false => old.slots.lock().kept.take_record(),
+        };
+        let kept = &mut self.slots.lock().kept;
+        kept.update(|it| (it.set, it.id, it.number) = (set.0, self.id.0, self.number.0));
+        kept.put_record(record);
+    }
+
+    /// Continues the incarnation of a dead process. Its requests count as abandoned.
+    pub fn inherit(kept: Kept<mount::Session>) -> Self {
+        let (used, seq) = (0..kept.slots, kept.seq_limit);
+        SessionIncarnation {
+            id: SessionId(kept.id),
+            number: IncarnationNumber(kept.number),
+            freed: Signal::default(),
+            slots: Mutex::new(Slots {
+                seqs: vec![seq; used.len()],
+                free: used.clone().rev().collect(),
+                to_cancel: used.map(|slot| SlotSeq { slot, seq }).collect(),
+                abandoned: VecDeque::new(),
+                kept,
+            }),
+        }
+    }
+
+    /// Exempts the dead process's `request` from the cancellation, and reserves its slot for a retransmission.
+    pub fn reserve(self: &Arc<Self>, request: &Request) -> Option<SlotGuard> {
+        let (mut slots, slot) = (self.slots.lock(), request.slot);
+        let at = slots
+            .free
+            .iter()
+            .position(|it| *it == slot)
+            .filter(|_| request.session == self.id.0)?;
+        slots.free.remove(at);
+        slots.to_cancel.retain(|it| it.slot != slot);
+        Some(SlotGuard {
+            incarnation: self.clone(),
+            slot,
+            seq: request.seq,
+            answered: false,
+        })
     }
 
     /// Notes the epoch of a primary's successful `reply`, if `request` has changed a lock.
@@ -94,7 +154,10 @@ impl SessionIncarnation {
         if done.any(|(op, result)| {
             result.errno == 0 && matches!(op.op, Some(Op::Setlock(_) | Op::ReleaseOwner(_)))
         }) {
-            *self.locked_in.lock() = reply.epoch;
+            self.slots
+                .lock()
+                .kept
+                .update(|it| it.locked_in = reply.epoch);
         }
     }
 
@@ -155,11 +218,22 @@ impl Slots {
         };
         let seq = &mut self.seqs[slot as usize];
         *seq += 1;
+        if slot >= self.kept.slots || *seq > self.kept.seq_limit {
+            self.kept.update(|it| {
+                (it.slots, it.seq_limit) =
+                    (it.slots.max(slot + 1), it.seq_limit.max(*seq + SEQ_STEP))
+            });
+        }
         Some((slot, *seq))
     }
 }
 
 impl SlotGuard {
+    /// Returns the incarnation that has the slot.
+    pub fn incarnation(&self) -> &Arc<SessionIncarnation> {
+        &self.incarnation
+    }
+
     /// Returns the index of the reserved request slot and the request's sequence number in that
     /// slot.
     pub fn number(&self) -> (u32, u64) {
@@ -228,5 +302,27 @@ mod tests {
         drop(take());
         incarnation.confirm_cancelled(&sent);
         assert_eq!(incarnation.to_cancel(), [SlotSeq { slot: 1, seq: 1 }]);
+    }
+
+    #[test]
+    fn a_successor_cancels_every_request_that_it_does_not_retransmit() {
+        let dead = Arc::new(SessionIncarnation::new(IncarnationNumber::default()));
+        let [(slot, seq), lost] = [(); 2].map(|()| dead.take_slot(|| Ok(())).unwrap().number());
+        let kept = std::mem::take(&mut dead.slots.lock().kept);
+        let successor = Arc::new(SessionIncarnation::inherit(kept));
+        let request = Request {
+            session: successor.id(),
+            slot,
+            seq,
+            ..Request::default()
+        };
+        let retransmission = successor.reserve(&request).unwrap();
+        assert_eq!(retransmission.number(), (slot, seq));
+        let [cancelled] = successor.to_cancel()[..] else {
+            panic!("{successor:?}");
+        };
+        assert!(cancelled.slot == lost.0 && cancelled.seq >= lost.1);
+        let next = successor.take_slot(|| Ok(())).unwrap();
+        assert_eq!(next.number(), (lost.0, cancelled.seq + 1));
     }
 }

@@ -103,6 +103,7 @@ impl Session {
             primary: primary.map_or(0, |primary| primary.0),
             heard_ms_ago: heard_ms_ago.min(u64::from(u32::MAX)) as u32,
             locked_in: self.incarnation().locked_in(),
+            restarts: self.mount.lineage.restarts(),
             ..Default::default()
         };
         let is_due = reports
@@ -183,6 +184,7 @@ fn send_keepalive(
     let reported = std::mem::take(reports);
     let mut request = Request {
         session: incarnation.id(),
+        silences: incarnation.silences(),
         caller: Some(Caller::default()),
         ops: vec![Op {
             op: Some(op::Op::Keepalive(keepalive)),
@@ -207,8 +209,14 @@ fn send_keepalive(
                 .route
                 .record_redirect(reply.primary, reply.epoch.as_ref());
         }
-        ReplyStatus::ReplyFenced | ReplyStatus::ReplyUnknownSession
+        ReplyStatus::ReplyFenced | ReplyStatus::ReplySilent | ReplyStatus::ReplyUnknownSession
             if session.route.is_served_by_other_than(address.brick) => {}
+        ReplyStatus::ReplySilent => {
+            let waiting = WaitPolicy::until(mortar_sys::now() + REPLY_TIMEOUT * 5);
+            if let Err(error) = session.resume(&incarnation, &request, reply.silences, &waiting) {
+                tracing::debug!("keepalive: cannot resume the session yet: {error}");
+            }
+        }
         status @ (ReplyStatus::ReplyFenced | ReplyStatus::ReplyUnknownSession) => {
             let end = match status {
                 ReplyStatus::ReplyFenced => EndReason::Expired,

@@ -108,6 +108,10 @@ impl Session {
         self.lease_cache().opens.begin_change(file);
         let changing = Changing(self, file);
         if may_free {
+            // The primary may lack opens after a restart or a resume.
+            if self.opens_confirmed_in.load(Ordering::Acquire) == 0 {
+                self.reclaim_opens(waiting)?;
+            }
             self.register_local_opens(file.map_or(OpenFilter::All, OpenFilter::File), waiting)?;
         }
         Ok(Some(changing))

@@ -5,13 +5,14 @@
 //! All sessions of a mount share one table, because an open file may migrate to another replica
 //! set (`open_state/homes.rs`).
 
+mod held_lock;
 mod homes;
+mod restart;
 mod suspects;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mortar_common::placement::SetIndex;
@@ -20,8 +21,11 @@ use mortar_proto::data::{LockKind, Op, Open, op};
 use mortar_sys::{HashMap, Mutex, MutexGuard, Signal};
 
 use super::incarnation::IncarnationNumber;
+use crate::records::{Record, Store};
 use homes::Announcement;
+use mortar_proto::mount;
 
+pub use held_lock::{HeldLock, LostLocks};
 pub use homes::{OpenAtTarget, Transfer};
 pub use suspects::{Suspect, Suspects};
 
@@ -49,10 +53,12 @@ pub struct OpenTable {
     changed: Signal,
     /// Lock order: its mutex is taken after `state`.
     suspects: Suspects,
+    store: Store,
 }
 
 #[derive(Debug, Default)]
 struct State {
+    store: Store,
     held: HashMap<Gfid, OpenObject>,
     /// The migrations that are announced but not confirmed.
     migrating: HashMap<Gfid, Announcement>,
@@ -64,6 +70,7 @@ struct State {
 
 #[derive(Debug, Default)]
 struct OpenObject {
+    record: Record,
     /// The replica set at which the open is registered.
     set: SetIndex,
     /// The replica set that the file has last left, if it did so without this mount's opens and locks.
@@ -88,25 +95,6 @@ enum Stage {
     Unconfirmed,
     /// The release is in flight to the primary. A new open waits for it to finish.
     Releasing,
-}
-
-/// A record that a lock owner holds at least one lock on a file.
-#[derive(Clone, Debug)]
-pub struct HeldLock {
-    /// The kernel's lock owner.
-    pub owner: u64,
-    /// The process (thread group) that took the lock; 0 if it is outside the mount's PID namespace.
-    pub process: u32,
-    /// `CLOCK_BOOTTIME` at the lock request. A process that started later has merely reused the
-    /// PID.
-    pub requested_at: Duration,
-    /// The file handle through which the lock was taken.
-    pub handle: u64,
-    /// POSIX lock or flock. An open file description lock and a flock on the same open file have
-    /// the same owner.
-    pub kind: LockKind,
-    /// Set when the lock is lost because its session expired or was evicted.
-    pub lost: Arc<AtomicBool>,
 }
 
 /// The file locks that were lost when a session expired or was evicted.
@@ -332,15 +320,13 @@ impl OpenState {
             .is_some_and(|lost| incarnation <= lost);
         let held = state.held.get(&gfid);
         if is_expired || held.is_some_and(|it| it.left_behind_in == Some(self.set)) {
-            self.table.suspects.add(&lock);
-            lock.lost.store(true, Ordering::Release);
+            self.table.suspects.lose(&lock);
             return Err(FsError::Io);
         }
         let locks = &mut state.entry(gfid, self.set).locks;
-        if !locks
-            .iter()
-            .any(|have| have.is_of(lock.owner, lock.kind) && have.handle == lock.handle)
-        {
+        if !locks.iter().any(|have| {
+            have.is_of(lock.holder.owner, lock.kind) && have.holder.handle == lock.holder.handle
+        }) {
             locks.push(lock);
         }
         Ok(())
@@ -360,7 +346,7 @@ impl OpenState {
 
     /// Removes and returns the records of the locks on `gfid` that were taken through `handle`.
     pub fn take_locks_through(&self, gfid: Gfid, handle: u64) -> Vec<HeldLock> {
-        self.take_locks(gfid, |lock| lock.handle == handle)
+        self.take_locks(gfid, |lock| lock.holder.handle == handle)
     }
 
     /// Puts the records of `locks` on `gfid` back after a failed unlock. `incarnation` is the
@@ -397,19 +383,11 @@ impl OpenState {
                 lost.files.push(*gfid);
             }
             for lock in held.locks.drain(..) {
-                lock.lost.store(true, Ordering::Release);
+                self.table.suspects.lose(&lock);
                 lost.locks += 1;
             }
         }
         lost
-    }
-
-    /// Records every holder of a lock in this replica set as a [`Suspect`].
-    pub fn suspect_lock_holders(&self) {
-        let state = self.lock();
-        let here = state.held.values().filter(|it| it.set == self.set);
-        here.flat_map(|it| &it.locks)
-            .for_each(|lock| self.table.suspects.add(lock));
     }
 
     /// Builds the `Open` operations that reopen this client's files on the server after its session
@@ -476,6 +454,16 @@ pub(super) fn reopen(gfid: Gfid) -> Op {
 }
 
 impl OpenTable {
+    /// Records every holder of a lock in the selected replica sets as a [`Suspect`].
+    pub fn suspect_lock_holders(&self, is_selected: impl Fn(SetIndex) -> bool) {
+        self.lock()
+            .held
+            .values()
+            .filter(|it| is_selected(it.set))
+            .flat_map(|it| &it.locks)
+            .for_each(|lock| self.suspects.add(lock));
+    }
+
     /// Returns the list of processes that have lost a file lock, or may have.
     pub fn suspects(&self) -> &Suspects {
         &self.suspects
@@ -497,18 +485,16 @@ impl State {
     fn entry(&mut self, gfid: Gfid, set: SetIndex) -> &mut OpenObject {
         self.held.entry(gfid).or_insert_with(|| OpenObject {
             set,
+            record: self.store.insert(&mount::Open {
+                file: Some(gfid),
+                set: set.0,
+            }),
             ..OpenObject::default()
         })
     }
 
     fn last_fenced(&self, set: SetIndex) -> Option<IncarnationNumber> {
         self.lost.get(&set).copied()
-    }
-}
-
-impl HeldLock {
-    fn is_of(&self, owner: u64, kind: LockKind) -> bool {
-        self.owner == owner && self.kind == kind
     }
 }
 
@@ -530,8 +516,7 @@ impl OpenObject {
     /// a primary still has.
     fn flag_locks_lost(&self, suspects: &Suspects) {
         for lock in &self.locks {
-            suspects.add(lock);
-            lock.lost.store(true, Ordering::Release);
+            suspects.lose(lock);
         }
     }
 

@@ -8,13 +8,14 @@
 //! Changes can also be lost with their epoch, as in a forced start. So each request names the epoch of the
 //! client's last change, and the primary replies whether it has the changes of that epoch.
 
-use std::collections::HashMap;
 use std::time::Instant;
 
 use mortar_proto::data::{EpochRef, PageCache, Reply, Request};
 use mortar_sys::{Mutex, MutexGuard};
 
 use super::{Idempotency, IncarnationNumber};
+use crate::records::Kept;
+use mortar_proto::mount;
 
 /// The page cache ids of the bricks that have served this session, and of their in-sync replicas.
 #[derive(Debug, Default)]
@@ -24,43 +25,46 @@ pub struct PageCaches {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Page cache id by brick id. Bounded by the number of bricks in the volume.
-    seen: HashMap<u64, PageCache>,
-    /// Whether a brick has served a request from a page cache that was not seen before.
-    saw_new_cache: bool,
-    /// The session at whose end `saw_new_cache` was last cleared.
-    checked_since: Option<IncarnationNumber>,
-    /// The epoch of the last acknowledged modification.
-    changed_in: Option<EpochRef>,
-    losses: u64,
+    kept: Kept<mount::PageCaches>,
     last_loss: Option<Instant>,
 }
 
 impl State {
     /// Records that the changes sent so far may be lost.
     fn record_loss(&mut self) {
-        self.losses += 1;
+        self.kept.update(|it| it.losses += 1);
         self.last_loss = Some(mortar_sys::now());
     }
 }
 
 impl PageCaches {
+    /// Continues with the state `kept`.
+    pub fn new(kept: Kept<mount::PageCaches>) -> Self {
+        PageCaches {
+            state: Mutex::new(State {
+                kept,
+                last_loss: None,
+            }),
+        }
+    }
+
     /// Checks the reply to a served request for a possible loss of unsynced writes.
     ///
     /// Each brick has a page cache id, which changes when its host or disk goes down. `caches`
     /// holds the primary's id, followed by the ids of its backups. Flags a possible loss if this
     /// session has never seen the primary's id. Then remembers all the ids.
     pub fn record_served(&self, caches: &[PageCache]) {
-        let mut state = self.lock();
-        // The backups' ids are recorded for a later failover. Any known id counts: another brick of
-        // a host that stayed up has all writes, or it would not be serving.
-        state.saw_new_cache |= caches.first().is_some_and(|primary| {
-            let is_known_boot = state.seen.values().any(|it| it.name == primary.name);
-            let last = state.seen.get(&primary.brick);
-            !is_known_boot || last.is_some_and(|it| !is_same_cache(it, primary))
+        self.lock().kept.update(|state| {
+            // The backups' ids are recorded for a later failover. Any known id counts: another brick of
+            // a host that stayed up has all writes, or it would not be serving.
+            state.saw_new_cache |= caches.first().is_some_and(|primary| {
+                let is_known_boot = state.seen.values().any(|it| it.name == primary.name);
+                let last = state.seen.get(&primary.brick);
+                !is_known_boot || last.is_some_and(|it| !is_same_cache(it, primary))
+            });
+            let named = caches.iter().map(|it| (it.brick, it.clone()));
+            state.seen.extend(named);
         });
-        let named = caches.iter().map(|it| (it.brick, it.clone()));
-        state.seen.extend(named);
     }
 
     /// Remembers the page cache ids of the backups, to avoid a false report of lost writes after a
@@ -74,12 +78,12 @@ impl PageCaches {
         let [primary, others @ ..] = caches else {
             return;
         };
-        let last = state.seen.get(&primary.brick);
+        let last = state.kept.seen.get(&primary.brick);
         if !last.is_some_and(|it| is_same_cache(it, primary)) {
             return;
         }
         let others = others.iter().map(|it| (it.brick, it.clone()));
-        state.seen.extend(others);
+        state.kept.update(|it| it.seen.extend(others));
     }
 
     /// Clears the flag that unsynced writes may have been lost. Called when no replica knows the
@@ -87,10 +91,9 @@ impl PageCaches {
     /// now on. Does nothing if an earlier attempt to replace the session `ended` has done so, because
     /// that attempt may have seen the new page cache.
     pub fn reset_loss_check(&self, ended: IncarnationNumber) {
-        let mut state = self.lock();
-        if state.checked_since.replace(ended) != Some(ended) {
-            state.saw_new_cache = false;
-        }
+        self.lock()
+            .kept
+            .update(|it| it.saw_new_cache &= it.checked_since.replace(ended.0) == Some(ended.0));
     }
 
     /// Returns whether unsynced writes may have been lost, and increments the loss count if so.
@@ -98,7 +101,7 @@ impl PageCaches {
     /// reported an unknown page cache id, as after a reboot. Call it after the new primary has
     /// served a request.
     pub fn check_for_loss(&self) -> bool {
-        let saw_new_cache = self.lock().saw_new_cache;
+        let saw_new_cache = self.lock().kept.saw_new_cache;
         if saw_new_cache {
             self.lock().record_loss();
         }
@@ -107,15 +110,15 @@ impl PageCaches {
 
     /// Returns the epoch of the last acknowledged modification, unless its loss has been recorded.
     pub fn changed_in(&self) -> Option<EpochRef> {
-        self.lock().changed_in
+        self.lock().kept.changed_in
     }
 
     /// Checks a primary's successful `reply` for lost changes, and notes the epoch of a modification.
     pub fn record_reply(&self, request: &Request, reply: &Reply, effect: Option<Idempotency>) {
         let mut state = self.lock();
-        if reply.lost_changes && state.changed_in == request.changed_in {
-            state.changed_in = None;
+        if reply.lost_changes && state.kept.changed_in == request.changed_in {
             state.record_loss();
+            state.kept.update(|it| it.changed_in = None);
             tracing::info!(
                 "the primary lacks changes that were acknowledged, after a forced start, a restore or \
                  a split-brain; the next fsync of each open file or directory returns EIO"
@@ -123,7 +126,9 @@ impl PageCaches {
         }
         match effect {
             Some(Idempotency::Overwrites | Idempotency::NonIdempotent) => {
-                state.changed_in = reply.epoch;
+                if state.kept.changed_in != reply.epoch {
+                    state.kept.update(|it| it.changed_in = reply.epoch);
+                }
             }
             Some(Idempotency::Read | Idempotency::Repeatable) | None => {}
         }
@@ -132,7 +137,7 @@ impl PageCaches {
     /// Returns how many times writes may have been lost, and when that was last noticed.
     pub fn losses(&self) -> (u64, Option<Instant>) {
         let state = self.lock();
-        (state.losses, state.last_loss)
+        (state.kept.losses, state.last_loss)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -150,7 +155,7 @@ mod tests {
     use super::*;
 
     fn end_session(caches: &PageCaches) {
-        let ended = caches.lock().checked_since.unwrap_or_default().next();
+        let ended = IncarnationNumber(caches.lock().kept.checked_since()).next();
         caches.reset_loss_check(ended);
     }
 

@@ -8,7 +8,9 @@ use mortar_common::BrickId;
 use mortar_proto::data::EpochRef;
 use mortar_sys::{Mutex, Signal};
 
+use crate::records::Kept;
 use crate::view::{BrickAddress, SetView};
+use mortar_proto::mount::ServedEpoch;
 
 /// Initial backoff after a round in which no brick served the request.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(20);
@@ -46,7 +48,7 @@ struct State {
     logged_primary: Option<BrickId>,
     epoch: u64,
     /// The epoch of the last successful reply to an operation.
-    served_epoch: Option<EpochRef>,
+    served: Kept<ServedEpoch>,
     relayed: Vec<RelayedBrick>,
 }
 
@@ -124,6 +126,12 @@ impl Default for Route {
 }
 
 impl Route {
+    /// Keeps [`Route::served_epoch`] in `served`.
+    pub fn with_served_epoch(self, served: Kept<ServedEpoch>) -> Self {
+        self.lock().served = served;
+        self
+    }
+
     /// Returns the next brick to send a request to, preferring the presumed primary and skipping
     /// those that `search` lists as failed. Returns `None` if all have failed; the caller should
     /// then back off. Also logs a change of primary.
@@ -235,15 +243,15 @@ impl Route {
     /// Records the epoch in which a primary last executed an operation of this client.
     pub fn set_served_epoch(&self, epoch: Option<EpochRef>) {
         let mut state = self.lock();
-        if state.served_epoch != epoch {
-            state.served_epoch = epoch;
+        if state.served.epoch != epoch {
+            state.served.update(|it| it.epoch = epoch);
         }
     }
 
     /// Returns the epoch in which a primary last executed an operation of this client. That epoch
     /// has all of the client's changes.
     pub fn served_epoch(&self) -> Option<EpochRef> {
-        self.lock().served_epoch
+        self.lock().served.epoch
     }
 
     /// Returns the number of the newest known epoch.

@@ -15,11 +15,11 @@ pub enum AttrPurpose {
 /// The attributes that the kernel was last given.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reported {
-    size: u64,
+    pub size: u64,
     /// The size that the kernel certainly has. It discards a reply that another has overtaken.
-    settled_size: u64,
+    pub settled_size: u64,
     /// `None` if the kernel must be given them again.
-    permissions: Option<[u32; 3]>,
+    pub permissions: Option<[u32; 3]>,
     mtime: Timestamp,
     /// They repeat the previous size and mtime, so the kernel keeps its pages.
     is_repeated: bool,
@@ -95,12 +95,11 @@ impl Inodes {
     }
 
     fn update_reported(&self, node: NodeId, update: impl FnOnce(&mut Reported)) {
-        if let Some(it) = self
-            .shard(node)
-            .get_mut(&node)
-            .and_then(|it| it.cached.as_mut()?.reported.as_mut())
+        if let Some(inode) = self.shard(node).get_mut(&node)
+            && let Some(it) = inode.cached.as_mut().and_then(|it| it.reported.as_mut())
         {
             update(it);
+            self.save(inode);
         }
     }
 
@@ -191,6 +190,7 @@ impl Inodes {
                 .reported
                 .iter_mut()
                 .for_each(|it| it.size = it.size.max(known.attrs.size));
+            self.save(inode);
         }
     }
 }

@@ -12,7 +12,7 @@ fn object(lo: u64, counter: u64, size: u64) -> Object {
 }
 
 fn table() -> Inodes {
-    Inodes::new(Gfid::ROOT, Duration::from_secs(60))
+    Inodes::new(Gfid::ROOT, Duration::from_secs(60), Default::default())
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn kernel_size_is_stale_until_new_attributes_are_reported() {
     );
     assert!(!inodes.is_kernel_size_stale(node, 6));
     // The TTL does not matter: it is unknown when the kernel received the reply.
-    let inodes = Inodes::new(Gfid::ROOT, Duration::ZERO);
+    let inodes = Inodes::new(Gfid::ROOT, Duration::ZERO, Default::default());
     inodes.add_lookup(&object(9, 5, 0), Instant::now()).unwrap();
     inodes.record_reported(
         node,

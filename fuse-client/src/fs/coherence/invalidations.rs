@@ -10,6 +10,8 @@ use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use crate::cache::NodeId;
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
+use mortar_client::records::{Record, Store};
+use mortar_proto::mount;
 
 /// Maximum number of recently seen files kept as eviction candidates for the inode limit.
 const CANDIDATES_MAX: usize = 65_536;
@@ -96,11 +98,12 @@ pub trait KernelCache {
 pub struct InvalidationQueue {
     state: Mutex<State>,
     not_empty: Signal,
+    store: Store,
 }
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<Invalidation>,
+    queue: VecDeque<(Invalidation, Record)>,
     /// Inodes for which an invalidation of all pages was queued beyond [`QUEUE_MAX`].
     overflowed: HashSet<NodeId>,
     eviction_candidates: VecDeque<NodeId>,
@@ -108,9 +111,9 @@ struct State {
 }
 
 impl State {
-    fn pop(&mut self) -> Option<Invalidation> {
+    fn pop(&mut self) -> Option<(Invalidation, Record)> {
         let next = self.queue.pop_front()?;
-        if let Invalidation::Pages { node, .. } = &next {
+        if let Invalidation::Pages { node, .. } = &next.0 {
             self.overflowed.remove(node);
         }
         Some(next)
@@ -124,6 +127,33 @@ impl fmt::Debug for InvalidationQueue {
 }
 
 impl InvalidationQueue {
+    /// Creates a queue that is kept in `store`.
+    pub fn new(store: Store) -> std::sync::Arc<Self> {
+        InvalidationQueue {
+            store,
+            ..Self::default()
+        }
+        .into()
+    }
+
+    /// Pairs `invalidation` with its record. A successor queues the other kinds when it replays their requests.
+    fn recorded(&self, invalidation: Invalidation) -> (Invalidation, Record) {
+        let add = |node: &NodeId, name| {
+            self.store
+                .insert(&mount::Invalidation { node: node.0, name })
+        };
+        let record = match &invalidation {
+            Invalidation::Pages { node, .. } | Invalidation::FailedWrite { node, .. } => {
+                add(node, None)
+            }
+            Invalidation::Dentry { parent, name, .. } => add(parent, Some(name.to_vec())),
+            Invalidation::Attributes { .. }
+            | Invalidation::Range { .. }
+            | Invalidation::Evict { .. } => Record::default(),
+        };
+        (invalidation, record)
+    }
+
     /// Queues a kernel cache invalidation. Once the queue is stopped, nothing is queued and the
     /// callback runs immediately.
     ///
@@ -147,7 +177,7 @@ impl InvalidationQueue {
             Invalidation::Evict { .. } | Invalidation::Dentry { then: None, .. } if is_full => None,
             other => Some(other),
         };
-        state.queue.extend(queued);
+        state.queue.extend(queued.map(|it| self.recorded(it)));
         drop(state);
         self.not_empty.notify_one();
     }
@@ -165,7 +195,9 @@ impl InvalidationQueue {
             return;
         };
         if too_many && state.queue.len() < QUEUE_MAX {
-            state.queue.push_back(Invalidation::Evict { node });
+            state
+                .queue
+                .push_back(self.recorded(Invalidation::Evict { node }));
             drop(state);
             self.not_empty.notify_one();
         }
@@ -176,7 +208,7 @@ impl InvalidationQueue {
     /// the kernel's cache. Must run on a dedicated thread.
     pub fn serve(&self, kernel: &impl KernelCache, mut evict: impl FnMut(NodeId)) {
         loop {
-            let invalidation = {
+            let (invalidation, _record) = {
                 let mut state = self.lock();
                 loop {
                     match state.pop() {
@@ -212,7 +244,7 @@ impl InvalidationQueue {
             state.stopped = true;
             std::mem::take(&mut state.queue)
         };
-        left.into_iter().for_each(finish);
+        left.into_iter().for_each(|it| finish(it.0));
         self.not_empty.notify_all();
     }
 
@@ -273,7 +305,7 @@ mod tests {
         let mut state = queue.lock();
         let overflow = std::iter::from_fn(|| state.pop()).skip(QUEUE_MAX);
         let invalidated = overflow.map(|invalidation| match invalidation {
-            Invalidation::Pages { node, .. } => node,
+            (Invalidation::Pages { node, .. }, _) => node,
             _ => panic!("only page invalidations may exceed the limit"),
         });
         assert_eq!(invalidated.collect::<Vec<_>>(), [7, 8].map(NodeId));

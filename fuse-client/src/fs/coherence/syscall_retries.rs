@@ -126,6 +126,15 @@ impl SyscallRetries {
         }
     }
 
+    /// Returns whether the kernel may be retrying any system call. A successor would not recognize that.
+    pub fn is_any_retrying(&self) -> bool {
+        self.threads
+            .lock()
+            .values()
+            .flat_map(|it| it.retries.iter().flatten())
+            .any(|it| it.last.elapsed() < RETRY_WINDOW)
+    }
+
     /// Records that a request of `thread` fails with ESTALE.
     pub fn record_estale(&self, thread: u32, cause: Cause) {
         self.record(thread, |it, now| it.begin_retry(cause, now));

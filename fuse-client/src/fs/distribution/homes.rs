@@ -143,7 +143,7 @@ impl Fs {
         self.inodes.update_attrs(&found.object, found.sent_at);
         let files = self.handles.files_of(gfid);
         for file in &files {
-            file.loss_tracker
+            file.record
                 .record_migration(old.loss_count(), new.loss_count());
         }
         if transfer == Transfer::Complete {

@@ -11,7 +11,9 @@ use mortar_proto::data::{Caller, Lock, LockKind, LockType, Rename, SetLock, op};
 
 use crate::cache::NodeId;
 use crate::fs::{Fs, FsResult, uninterruptible};
+use mortar_client::records::Kept;
 use mortar_client::session::{Idempotency, has_pending_signal};
+use mortar_proto::mount::Unlock;
 
 /// How long the primary may hold a request for the lock before it replies EAGAIN.
 const SERVER_WAIT: Duration = Duration::from_millis(100);
@@ -25,21 +27,14 @@ pub(in crate::fs) struct RenameLockGuard<'a> {
     fs: &'a Fs,
     caller: Caller,
     owner: u64,
-    locked: Vec<LockTarget>,
+    locked: Vec<(LockTarget, Kept<Unlock>)>,
 }
 
 impl Drop for RenameLockGuard<'_> {
     fn drop(&mut self) {
         let caller = uninterruptible(self.caller);
-        for target in self.locked.drain(..).rev() {
-            let unlock = lock_op(caller, self.owner, target, LockType::LockUnlock);
-            if let Err(error) = self
-                .fs
-                .change_op(caller, unlock.clone(), Idempotency::Repeatable)
-            {
-                tracing::debug!(%error, "cannot release a directory rename lock: will retry in the background");
-                self.fs.failed_unlocks.push(target.range().0, unlock);
-            }
+        for (_, unlock) in self.locked.drain(..).rev() {
+            self.fs.unlock_or_queue(caller, unlock);
         }
     }
 }
@@ -48,7 +43,7 @@ impl RenameLockGuard<'_> {
     /// Records in `rename` which locks it relies on.
     pub fn protect(&self, rename: &mut Rename) {
         rename.lock_owner = self.owner;
-        rename.skips_root_lock = self.locked.first() != Some(&LockTarget::WholeRoot);
+        rename.skips_root_lock = self.locked.first().map(|it| it.0) != Some(LockTarget::WholeRoot);
     }
 
     /// Waits for the lock on `target` until a signal interrupts the caller.
@@ -60,18 +55,18 @@ impl RenameLockGuard<'_> {
         };
         fs.retry_unlocks(caller, &fs.session_of(directory)?)?;
         let lock = |how| lock_op(caller, self.owner, target, how);
+        let unlock = fs.owed_unlock(directory, lock(LockType::LockUnlock));
         while let Err(error) = fs.change_op(caller, lock(how), Idempotency::Repeatable) {
             if error != FsError::Again {
                 // The primary may have granted the lock.
-                fs.failed_unlocks
-                    .push(directory, lock(LockType::LockUnlock));
+                fs.failed_unlocks.push(unlock);
                 return Err(error);
             }
             if has_pending_signal(caller.pid) {
                 return Err(FsError::Interrupted);
             }
         }
-        self.locked.push(target);
+        self.locked.push((target, unlock));
         Ok(())
     }
 }

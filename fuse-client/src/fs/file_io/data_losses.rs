@@ -13,6 +13,9 @@ use mortar_proto::routing_target;
 use mortar_sys::{HashMap, Mutex, MutexGuard};
 
 use crate::fs::Fs;
+use mortar_client::records::{Record, Store};
+use mortar_client::session::LossCount;
+use mortar_proto::mount;
 
 /// Maximum number of objects in each of two generations. When the younger is full, the older is forgotten.
 const GENERATION_MAX: usize = 57_000;
@@ -26,22 +29,32 @@ type Key = (u64, SetIndex);
 
 #[derive(Debug, Default)]
 struct Generations {
+    store: Store,
     young: HashMap<Key, Span>,
     old: HashMap<Key, Span>,
 }
 
-/// The period in which the unsynced changes were made.
-#[derive(Clone, Copy, Debug)]
+/// The unsynced changes of one object in one replica set.
+#[derive(Debug)]
 struct Span {
-    first_sent: Instant,
+    /// See `mount::Unsynced`.
+    losses_before: Option<u64>,
     last_replied: Instant,
-    /// The mount has acknowledged some of them, and the set has not applied them.
-    was_dropped: bool,
+    record: Record,
 }
 
 impl Span {
-    fn is_hit_by(&self, loss: Option<Instant>) -> bool {
-        self.was_dropped || loss.is_some_and(|at| at >= self.first_sent)
+    fn is_hit_by(&self, losses: LossCount) -> bool {
+        self.losses_before < Some(losses.count)
+    }
+
+    fn set_losses_before(&mut self, (inode, set): Key, losses_before: Option<u64>) {
+        self.losses_before = losses_before;
+        self.record.set(&mount::Unsynced {
+            inode,
+            set: set.0,
+            losses_before,
+        });
     }
 }
 
@@ -59,27 +72,49 @@ impl Generations {
 }
 
 impl UnsyncedChanges {
-    fn record(&self, gfid: Gfid, set: SetIndex, sent_at: Instant) {
-        let (mut table, key) = (self.lock(), (gfid.ino(), set));
-        let earlier = table.take(key);
-        let span = Span {
-            first_sent: earlier.map_or(sent_at, |it| it.first_sent.min(sent_at)),
-            last_replied: mortar_sys::now(),
-            was_dropped: earlier.is_some_and(|it| it.was_dropped),
-        };
-        table.put(key, span);
+    pub fn new(store: Store) -> Self {
+        let (mut table, last_replied) = (
+            Generations {
+                store,
+                ..Generations::default()
+            },
+            mortar_sys::now(),
+        );
+        for mut it in store.inherit::<mount::Unsynced>() {
+            table.put(
+                (it.inode, SetIndex(it.set)),
+                Span {
+                    losses_before: it.losses_before,
+                    last_replied,
+                    record: it.take_record(),
+                },
+            );
+        }
+        UnsyncedChanges(table.into())
+    }
+
+    fn record(&self, gfid: Gfid, set: SetIndex, losses_before: Option<u64>) {
+        let (mut table, key, last_replied) = (self.lock(), (gfid.ino(), set), mortar_sys::now());
+        let mut span = table.take(key).unwrap_or_else(|| Span {
+            losses_before: Some(u64::MAX),
+            last_replied,
+            record: table.store.empty(),
+        });
+        if losses_before < span.losses_before {
+            span.set_losses_before(key, losses_before);
+        }
+        table.put(
+            key,
+            Span {
+                last_replied,
+                ..span
+            },
+        );
     }
 
     /// Records that buffered writes to `gfid`, which is stored in `set`, have been dropped.
     pub fn record_dropped(&self, gfid: Gfid, set: SetIndex) {
-        let (mut table, key, now) = (self.lock(), (gfid.ino(), set), mortar_sys::now());
-        table.take(key);
-        let span = Span {
-            first_sent: now,
-            last_replied: now,
-            was_dropped: true,
-        };
-        table.put(key, span);
+        self.record(gfid, set, None);
     }
 
     /// Returns whether `set` has acknowledged changes to `gfid` that may not be synced.
@@ -89,23 +124,26 @@ impl UnsyncedChanges {
     }
 
     /// Forgets the changes to `gfid` that the set of `session` acknowledged before `synced_from`, when a
-    /// successful fsync began. Returns whether the set may have lost some of them.
-    pub fn settle(&self, gfid: Gfid, session: &Session, synced_from: Instant) -> bool {
-        let checked_at = mortar_sys::now();
+    /// successful fsync began. First calls `report` if the set may have lost some of them.
+    pub fn settle(
+        &self,
+        gfid: Gfid,
+        session: &Session,
+        synced_from: Instant,
+        report: impl FnOnce(),
+    ) {
         let (losses, has_vanished) = (session.loss_count(), session.has_vanished());
         let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
-        let Some(span) = table.take(key) else {
-            return false;
+        let Some(mut span) = table.take(key) else {
+            return;
         };
-        if span.last_replied >= synced_from {
-            let rest = Span {
-                first_sent: checked_at,
-                was_dropped: false,
-                ..span
-            };
-            table.put(key, rest);
+        if has_vanished || span.is_hit_by(losses) {
+            report();
         }
-        has_vanished || span.is_hit_by(losses.last)
+        if span.last_replied >= synced_from {
+            span.set_losses_before(key, Some(losses.count));
+            table.put(key, span);
+        }
     }
 
     /// Forgets the changes to `gfid` in the set of `session`, which a migration has just made durable in
@@ -113,7 +151,7 @@ impl UnsyncedChanges {
     pub fn record_transfer(&self, gfid: Gfid, session: &Session) {
         let losses = session.loss_count();
         let (mut table, key) = (self.lock(), (gfid.ino(), losses.set));
-        if let Some(span) = table.take(key).filter(|it| it.is_hit_by(losses.last)) {
+        if let Some(span) = table.take(key).filter(|it| it.is_hit_by(losses)) {
             table.put(key, span);
         }
     }
@@ -143,15 +181,26 @@ impl Fs {
         };
         if empties_file(change) {
             for session in self.router.sessions() {
-                self.unsynced.settle(gfid, &session, reply.sent_at);
+                self.unsynced.settle(gfid, &session, reply.sent_at, || ());
             }
         }
-        self.unsynced.record(gfid, reply.set, reply.sent_at);
+        let record = |gfid, set| {
+            let losses = self
+                .router
+                .existing_session(set)
+                .map(|it| it.loss_count())
+                .unwrap_or_default();
+            self.unsynced.record(
+                gfid,
+                set,
+                Some(losses.count - u64::from(losses.last >= Some(reply.sent_at))),
+            );
+        };
+        record(gfid, reply.set);
         if let Op::Rename(rename) = change
             && let Some(parent) = rename.to_parent
         {
-            self.unsynced
-                .record(parent, self.home_of(parent), reply.sent_at);
+            record(parent, self.home_of(parent));
         }
     }
 }
@@ -168,14 +217,14 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded_and_keeps_the_objects_that_are_still_changing() {
-        let (table, set, now) = (UnsyncedChanges::default(), SetIndex(0), Instant::now());
+        let (table, set) = (UnsyncedChanges::default(), SetIndex(0));
         let gfid = |lo| Gfid { hi: 1, lo };
         let (busy, idle) = (gfid(1 << 40), gfid(2 << 40));
-        table.record(idle, set, now);
+        table.record(idle, set, Some(0));
         for lo in 10..10 + 2 * GENERATION_MAX as u64 {
-            table.record(gfid(lo), set, now);
+            table.record(gfid(lo), set, Some(0));
             if lo % 1000 == 0 {
-                table.record(busy, set, now);
+                table.record(busy, set, Some(0));
             }
         }
         assert!(table.contains(busy, set) && !table.contains(idle, set));

@@ -10,7 +10,7 @@ use mortar_client::session::Idempotency;
 use mortar_common::Gfid;
 use mortar_proto::data::{Caller, Fsync, op};
 
-use super::handles::DataLossTracker;
+use super::handle_record::HandleRecord;
 use crate::fs::distribution::homes::probe;
 use crate::fs::{Fs, FsResult};
 
@@ -31,7 +31,7 @@ impl Fs {
             }
         };
         let outcome =
-            synced.and_then(|()| self.check_losses(caller, file.gfid, &file.loss_tracker, began));
+            synced.and_then(|()| self.check_losses(caller, file.gfid, &file.record, began));
         file.check_writes().and(outcome)
     }
 
@@ -41,7 +41,7 @@ impl Fs {
         let (dir, began) = (self.handles.dir(handle)?, mortar_sys::now());
         let fsync = op::Op::Fsync(fsync_op(dir.gfid, data_only));
         self.change_op(caller, fsync, Idempotency::Repeatable)?;
-        self.check_losses(caller, dir.gfid, &dir.loss_tracker, began)
+        self.check_losses(caller, dir.gfid, &dir.record, began)
     }
 
     /// Fails with EIO if the handle of `tracker` has a loss to report. A sync of its object `gfid`, which
@@ -50,7 +50,7 @@ impl Fs {
         &self,
         caller: Caller,
         gfid: Gfid,
-        tracker: &DataLossTracker,
+        tracker: &HandleRecord,
         began: Instant,
     ) -> FsResult<()> {
         let home = self.session_of(gfid)?;
@@ -64,9 +64,8 @@ impl Fs {
                 // lost the changes by then.
                 session.call(probe(caller, gfid))?;
             }
-            if self.unsynced.settle(gfid, &session, began) {
-                self.handles.report_loss(gfid);
-            }
+            self.unsynced
+                .settle(gfid, &session, began, || self.handles.report_loss(gfid));
         }
         let former = self.router.session_with(tracker.set())?;
         tracker.record_migration(former.loss_count(), home.loss_count());

@@ -12,22 +12,26 @@
 //! - The file's cached pages are invalidated. Access to a mapping raises SIGBUS.
 
 use std::collections::hash_map::Entry;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mortar_client::session::{LocalOpen, LossCount};
-use mortar_common::placement::SetIndex;
 use mortar_common::{FsError, Gfid};
-use mortar_sys::{HashMap, Mutex, MutexGuard, RwLock};
+use mortar_sys::{HashMap, Mutex, RwLock};
 
+use super::handle_record::HandleRecord;
 use crate::cache::NodeId;
+use crate::fs::InFlight;
 use crate::fs::metadata::dir::DirCursor;
 use crate::fs::page_cache::eof_zero_ranges::EofZeroRanges;
 use crate::fs::page_cache::failed_direct_write::FailedWrite;
 use crate::fs::page_cache::range_changes::RangeChanges;
 use crate::fs::{FsResult, PageCacheMode};
+use mortar_client::records::{Kept, Store};
+use mortar_client::session::open_state::LostLocks;
+use mortar_proto::mount;
 
 /// The state of an open file handle.
 #[derive(Debug)]
@@ -36,7 +40,7 @@ pub struct File {
     pub gfid: Gfid,
     /// Set when session fencing has revoked a lock held through this handle. Every later use fails
     /// with EIO, because the data that the lock protected may have changed.
-    pub locks_lost: Arc<AtomicBool>,
+    pub locks_lost: Arc<LostLocks>,
     /// How reads through this handle use the page cache. With O_DIRECT they bypass it.
     pub pages: PageCacheMode,
     /// The kind of access for which the file was opened.
@@ -49,14 +53,13 @@ pub struct File {
     pub range_changes: Arc<RangeChanges>,
     /// Whether the file is open for writing.
     pub is_writable: bool,
-    /// Set when buffered writes to the file are lost. Every later write, fsync and close fails.
-    pub write_error: OnceLock<FsError>,
+
     /// Set if the file was opened without a request.
     pub local_open: OnceLock<LocalOpen>,
     /// The start of the file, prefetched by the open.
     prefetched: Mutex<Option<PrefetchedData>>,
-    /// Tracks which losses of unsynced data have been reported to this handle.
-    pub loss_tracker: DataLossTracker,
+    /// Its identity, and the losses that it has yet to report.
+    pub record: HandleRecord,
 }
 
 /// The kind of access for which a file is open.
@@ -85,71 +88,6 @@ impl OpenPurpose {
     }
 }
 
-/// Tracks possible losses of unsynced data for one handle. A loss since the open is reported once,
-/// by the handle's next fsync.
-#[derive(Debug)]
-pub struct DataLossTracker(Mutex<SeenLosses>);
-
-#[derive(Debug)]
-struct SeenLosses {
-    losses: LossCount,
-    /// There is an unreported loss that `losses` does not show, such as one in a former replica set.
-    unreported: bool,
-}
-
-impl DataLossTracker {
-    /// Creates the state with which a new handle's fsync detects a possible loss of unsynced data.
-    /// `losses` is the replica set's count of such losses so far; only later ones are reported.
-    pub fn new(losses: LossCount) -> Self {
-        let has_unreported = false;
-        DataLossTracker(Mutex::new(SeenLosses {
-            losses,
-            unreported: has_unreported,
-        }))
-    }
-
-    /// Returns the replica set whose losses are tracked.
-    pub fn set(&self) -> SetIndex {
-        self.lock().losses.set
-    }
-
-    /// Checks, for fsync, whether unsynced data may have been lost. `losses` is the replica set's
-    /// current count of such events. Each increase is reported once per handle.
-    ///
-    /// # Errors
-    /// [`FsError::Io`] if the count has grown since the open or the previous check, or if a loss
-    /// from before the file's migration to another set is still unreported.
-    pub fn check(&self, losses: LossCount) -> FsResult<()> {
-        let mut seen = self.lock();
-        // The file may have migrated since `losses` was read.
-        let is_same_set = seen.losses.set == losses.set;
-        let is_more = is_same_set && seen.losses.count < losses.count;
-        if is_more {
-            seen.losses = losses;
-        }
-        match std::mem::take(&mut seen.unreported) || is_more {
-            true => Err(FsError::Io),
-            false => Ok(()),
-        }
-    }
-
-    /// Keeps fsync's reporting of lost writes correct after the file migrates to another replica
-    /// set. Each set counts the events in which it may have lost unsynced data; `from` and `to` are
-    /// the counts of the old and the new set. An unreported loss in the old set still fails the
-    /// next fsync. Does nothing unless the handle is tracking the old set.
-    pub fn record_migration(&self, from: LossCount, to: LossCount) {
-        let mut seen = self.lock();
-        if seen.losses.set == from.set && from.set != to.set {
-            seen.unreported |= seen.losses.count < from.count;
-            seen.losses = to;
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SeenLosses> {
-        self.0.lock()
-    }
-}
-
 /// The start of a file, prefetched when it was opened.
 #[derive(Clone, Debug)]
 pub struct PrefetchedData {
@@ -164,28 +102,27 @@ pub struct PrefetchedData {
 }
 
 impl File {
-    /// Creates the state of a file handle. `head` is the start of the file, if the open prefetched
-    /// it. `losses` counts the events so far in which the replica set may have lost unsynced data;
-    /// fsync reports only later ones.
-    pub fn new(
-        gfid: Gfid,
-        pages: PageCacheMode,
-        head: Option<PrefetchedData>,
-        losses: LossCount,
-    ) -> Self {
+    /// Creates the state of a file handle. `head` is the start of the file, if the open prefetched it.
+    pub fn new(record: HandleRecord, head: Option<PrefetchedData>) -> Self {
+        let (gfid, flags) = (
+            record.get().object.unwrap_or_default(),
+            record.get().flags(),
+        );
         File {
             gfid,
             locks_lost: Arc::default(),
-            pages,
-            purpose: OpenPurpose::ReadOrWrite,
+            pages: match flags & libc::O_DIRECT {
+                0 => PageCacheMode::Keep,
+                _ => PageCacheMode::Direct,
+            },
+            purpose: OpenPurpose::from_flags(flags),
             failed_write: FailedWrite::default(),
             eof_zeros: Arc::default(),
             range_changes: Arc::default(),
             prefetched: Mutex::new(head),
             local_open: OnceLock::new(),
-            is_writable: false,
-            write_error: OnceLock::new(),
-            loss_tracker: DataLossTracker::new(losses),
+            is_writable: flags & libc::O_ACCMODE != libc::O_RDONLY,
+            record,
         }
     }
 
@@ -194,7 +131,7 @@ impl File {
     /// # Errors
     /// [`FsError::Io`] if a lock was lost.
     pub fn check_locks(&self) -> FsResult<()> {
-        if self.locks_lost.load(Ordering::Acquire) {
+        if self.locks_lost.is_set() {
             Err(FsError::Io)
         } else {
             Ok(())
@@ -206,7 +143,10 @@ impl File {
     /// # Errors
     /// The error with which the write failed.
     pub fn check_writes(&self) -> FsResult<()> {
-        self.write_error.get().map_or(Ok(()), |error| Err(*error))
+        match self.record.get().write_errno {
+            0 => Ok(()),
+            errno => Err(FsError::from_errno(errno)),
+        }
     }
 
     /// Serves a read from the data prefetched at open. Returns `None` if that data does not cover
@@ -248,8 +188,8 @@ pub struct Dir {
     pub gfid: Gfid,
     /// The FUSE node ID of the directory.
     pub node: NodeId,
-    /// Tracks which losses of unsynced changes have been reported to this handle.
-    pub loss_tracker: DataLossTracker,
+    /// Its identity, and the losses that it has yet to report.
+    pub record: HandleRecord,
     /// The current read position and page.
     pub cursor: Mutex<DirCursor>,
 }
@@ -257,6 +197,7 @@ pub struct Dir {
 /// The table of open handles. Handle numbers are never reused.
 #[derive(Debug, Default)]
 pub struct Handles {
+    store: Store,
     last: AtomicU64,
     files: RwLock<Files>,
     dirs: RwLock<HashMap<u64, Arc<Dir>>>,
@@ -301,7 +242,7 @@ impl Readers {
 }
 
 impl Files {
-    fn add(&mut self, handle: u64, mut file: File, size: u64) {
+    fn add(&mut self, handle: u64, mut file: File, size: u64) -> Arc<File> {
         let inode = self.by_object.entry(file.gfid).or_default();
         if inode.files.is_empty() {
             inode.eof_zeros.record_eof(size);
@@ -311,7 +252,8 @@ impl Files {
         let file = Arc::new(file);
         inode.readers_total += u64::from(file.pages != PageCacheMode::Direct);
         inode.files.push(file.clone());
-        self.by_handle.insert(handle, file);
+        self.by_handle.insert(handle, file.clone());
+        file
     }
 
     fn remove(&mut self, handle: u64) -> Option<Arc<File>> {
@@ -330,13 +272,62 @@ impl Files {
 }
 
 impl Handles {
+    /// Creates a table that is kept in `store`.
+    pub fn new(store: Store) -> Self {
+        Handles {
+            store,
+            ..Handles::default()
+        }
+    }
+
+    /// Numbers and stores a new handle of `object`. Only a file has `flags`. `losses` counts the events so
+    /// far in which the replica set may have lost unsynced data; fsync reports only later ones.
+    pub fn new_record(&self, object: Gfid, flags: Option<i32>, losses: LossCount) -> HandleRecord {
+        // The kernel's ids stay unique across client processes.
+        let number = InFlight::current().map_or_else(
+            || self.last.fetch_add(1, Ordering::Relaxed) + 1,
+            |it| it.journal.fuse_request(),
+        );
+        HandleRecord::new(self.store.keep(mount::Handle {
+            number,
+            object: Some(object),
+            flags,
+            loss_set: losses.set.0,
+            losses_seen: losses.count,
+            ..Default::default()
+        }))
+    }
+
+    /// Restores a predecessor's handle of `node`, and returns it if that is a file.
+    pub fn inherit(&self, kept: Kept<mount::Handle>, node: NodeId) -> Option<Arc<File>> {
+        let (handle, record) = (*kept, HandleRecord::new(kept));
+        if handle.flags.is_none() {
+            self.add_dir(record, node, DirCursor::default());
+            return None;
+        }
+        let file = self
+            .files
+            .write()
+            .add(handle.number, File::new(record, None), 0);
+        file.eof_zeros.direct_mapping.record_fault(0);
+        if handle.flags() & libc::O_APPEND != 0 {
+            file.eof_zeros.last_page.mark_appended();
+        }
+        if handle.has_failed_direct_write {
+            file.failed_write.record_failure(0);
+        }
+        Some(file)
+    }
+
     /// Registers an open file and returns its handle number. `size` is the file's current size. It
     /// is recorded so that writeback can tell file data from the zeros with which the kernel pads
     /// the last cached page.
     pub fn add_file(&self, file: File, size: u64) -> u64 {
-        let handle = self.next();
-        let mut files = self.files.write();
-        files.add(handle, file, size);
+        let handle = file.record.get().number;
+        let file = self.files.write().add(handle, file, size);
+        if file.purpose == OpenPurpose::ReadWrite {
+            file.eof_zeros.keep_in(self.store, file.gfid);
+        }
         handle
     }
 
@@ -417,20 +408,27 @@ impl Handles {
     /// Makes the next fsync of every open handle of the file or directory `gfid` fail.
     pub fn report_loss(&self, gfid: Gfid) {
         for file in self.files_of(gfid) {
-            file.loss_tracker.lock().unreported = true;
+            file.record.record_loss();
         }
         let dirs = self.dirs.read();
         for dir in dirs.values().filter(|dir| dir.gfid == gfid) {
-            dir.loss_tracker.lock().unreported = true;
+            dir.record.record_loss();
         }
     }
 
     /// Registers an open directory and returns its handle number.
-    pub fn add_dir(&self, dir: Dir) -> u64 {
-        let handle = self.next();
-        let mut dirs = self.dirs.write();
-        dirs.insert(handle, Arc::new(dir));
-        handle
+    pub fn add_dir(&self, record: HandleRecord, node: NodeId, cursor: DirCursor) -> u64 {
+        let mount::Handle { number, object, .. } = record.get();
+        self.dirs.write().insert(
+            number,
+            Arc::new(Dir {
+                gfid: object.unwrap_or_default(),
+                node,
+                record,
+                cursor: cursor.into(),
+            }),
+        );
+        number
     }
 
     /// Returns the open directory for `handle`, or fails with EBADF.
@@ -443,10 +441,6 @@ impl Handles {
     pub fn remove_dir(&self, handle: u64) {
         self.dirs.write().remove(&handle);
     }
-
-    fn next(&self) -> u64 {
-        self.last.fetch_add(1, Ordering::Relaxed) + 1
-    }
 }
 
 #[cfg(test)]
@@ -454,37 +448,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_loss_is_reported_once_even_after_a_migration() {
-        let losses = |set, count| LossCount {
-            set: SetIndex(set),
-            count,
-            last: None,
-        };
-        let tracker = DataLossTracker::new(losses(0, 3));
-        assert_eq!(tracker.check(losses(0, 3)), Ok(()));
-        assert_eq!(tracker.check(losses(0, 4)), Err(FsError::Io));
-        assert_eq!(tracker.check(losses(0, 4)), Ok(()));
-        // The new replica set has had losses before the migration.
-        tracker.record_migration(losses(0, 4), losses(1, 9));
-        assert_eq!(
-            tracker.check(losses(0, 5)),
-            Ok(()),
-            "a count of the old set is ignored"
-        );
-        assert_eq!(tracker.check(losses(1, 9)), Ok(()));
-        assert_eq!(tracker.check(losses(1, 10)), Err(FsError::Io));
-        tracker.record_migration(losses(1, 11), losses(0, 4));
-        assert_eq!(tracker.check(losses(0, 4)), Err(FsError::Io));
-        assert_eq!(tracker.check(losses(0, 4)), Ok(()));
-    }
-
-    #[test]
     fn handles_are_indexed_by_gfid() {
         let handles = Handles::default();
         let other = Gfid::from_bytes([7; 16]);
         let add = |gfid| {
             handles.add_file(
-                File::new(gfid, PageCacheMode::Discard, None, LossCount::default()),
+                File::new(
+                    handles.new_record(gfid, Some(0), LossCount::default()),
+                    None,
+                ),
                 0,
             )
         };
@@ -517,10 +489,8 @@ mod tests {
         let second = Duration::from_secs(1);
         let file = |whole| {
             File::new(
-                Gfid::ROOT,
-                PageCacheMode::Discard,
+                Handles::default().new_record(Gfid::ROOT, Some(0), LossCount::default()),
                 Some(head(whole)),
-                LossCount::default(),
             )
         };
         assert_eq!(

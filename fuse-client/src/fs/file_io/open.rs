@@ -8,7 +8,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{Caller, GetAttr, LockKind, Open, Read, ReleaseOwner, op, result};
 use mortar_sys::now_ms;
 
-use super::handles::{File, OpenPurpose, PrefetchedData};
+use super::handles::{File, PrefetchedData};
 use crate::cache::{Attrs, NodeId, PageCacheState};
 use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::locking::lock_fence::NeededLocks;
@@ -280,13 +280,12 @@ impl Fs {
             PageCacheState::Empty | PageCacheState::Stale => PageCacheMode::Discard,
         };
         let prefetched = prefetched.filter(|_| !direct);
-        let reads = match flags & libc::O_DIRECT {
-            0 => pages,
-            _ => PageCacheMode::Direct,
-        };
-        let mut file = File::new(gfid, reads, prefetched, session.loss_count());
-        file.is_writable = flags & libc::O_ACCMODE != libc::O_RDONLY;
-        file.purpose = OpenPurpose::from_flags(flags);
+        let flags = flags | if direct { libc::O_DIRECT } else { 0 };
+        let file = File::new(
+            self.handles
+                .new_record(gfid, Some(flags), session.loss_count()),
+            prefetched,
+        );
         let handle = self.handles.add_file(file, attrs.size);
         OpenOutcome {
             handle,
@@ -360,7 +359,8 @@ impl Fs {
         let session = self.session_of(file.gfid)?;
         let opens = session.open_state();
         let mut outcome = Ok(());
-        if !opens.take_locks_through(file.gfid, handle).is_empty() {
+        let locks = opens.take_locks_through(file.gfid, handle);
+        if !locks.is_empty() {
             let release = ReleaseOwner {
                 gfid: Some(file.gfid),
                 handle,
@@ -370,10 +370,11 @@ impl Fs {
             outcome = self.release_locks(caller, release);
             if outcome.is_err() {
                 self.failed_unlocks
-                    .push(file.gfid, op::Op::ReleaseOwner(release));
+                    .push(self.owed_unlock(file.gfid, op::Op::ReleaseOwner(release)));
             }
             self.pending_releases.record_unlock();
         }
+        file.record.erase();
         opens.close(file.gfid);
         outcome
     }

@@ -5,6 +5,7 @@ use mortar_proto::data::{Caller, CopyRange, Fallocate, Seek, Whence, op, result}
 
 use super::handles::File;
 use crate::cache::{NodeId, WriteOrigin};
+use crate::fs::InFlight;
 use crate::fs::page_cache::range_changes::RangeChangeGuard;
 use crate::fs::{Fs, FsResult, is_unprivileged, object_of, target_object};
 use mortar_client::session::Idempotency;
@@ -33,6 +34,11 @@ fn server_side_copy_len(to_offset: u64, len: u64, to_size: u64) -> Option<u64> {
     let end = to_offset.saturating_add(len);
     let whole = to_offset.is_multiple_of(page) && (len.is_multiple_of(page) || end >= to_size);
     (whole && len > 0).then_some(len)
+}
+
+/// Returns whether fallocate(2) with `mode` changes the content of its range.
+pub fn clears_range(mode: u32) -> bool {
+    mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32 != 0
 }
 
 /// The outcome of a server-side change of a range.
@@ -71,9 +77,9 @@ impl Fs {
         range: (u64, u64),
     ) -> FsResult<RangeOutcome<()>> {
         let file = self.handles.file(handle)?;
-        let clears = mode & (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE) as u32 != 0;
+
         let bytes = range.0..range.0.saturating_add(range.1);
-        let change = clears
+        let change = clears_range(mode)
             .then(|| file.range_changes.begin(bytes, caller.pid))
             .transpose()?;
         let fallocate = Fallocate {
@@ -153,9 +159,11 @@ impl Fs {
             .inodes
             .last_attrs(to.0)
             .map_or(u64::MAX, |attrs| attrs.size);
-        let len = server_side_copy_len(to.2, len, to_size).ok_or(FsError::NotSupported)?;
+        let is_sent = InFlight::replayed_change().is_some();
+        let len = server_side_copy_len(to.2, len, if is_sent { 0 } else { to_size })
+            .ok_or(FsError::NotSupported)?;
         let (from_file, to_file) = (self.handles.file(from.0)?, self.handles.file(to.1)?);
-        if self.home_of(from_file.gfid) != self.home_of(to_file.gfid) {
+        if !is_sent && self.home_of(from_file.gfid) != self.home_of(to_file.gfid) {
             return Err(FsError::NotSupported);
         }
         let bytes = to.2..to.2.saturating_add(len);

@@ -12,6 +12,7 @@ use mortar_proto::data::{Caller, Object, Read, Write, op, result};
 use super::handles::{File, Readers};
 use super::write_behind::Change;
 use crate::cache::{Attrs, NodeId, WriteOrigin};
+use crate::fs::InFlight;
 use crate::fs::coherence::invalidations::{Invalidation, PageRange};
 use crate::fs::locking::lock_fence::NeededLocks;
 use crate::fs::page_cache::own_appends::RunningAppend;
@@ -344,6 +345,11 @@ impl Fs {
         let mut stored = RangeSet(file.eof_zeros.filter_writeback(offset, bytes));
         for changing in &write_back.changing {
             stored.remove(changing.clone());
+        }
+        if let Some(op::Op::Write(sent)) = InFlight::replayed_change() {
+            // A predecessor has sent the ranges up to this one.
+            stored.remove(0..sent.offset + u64::from(sent.len));
+            self.change_op(caller, op::Op::Write(sent), Idempotency::Overwrites)?;
         }
         let origin = match stored == RangeSet::from_range(all) {
             true => WriteOrigin::Writeback,

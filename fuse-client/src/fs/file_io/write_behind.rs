@@ -19,6 +19,7 @@ use mortar_proto::routing_target;
 use mortar_sys::{HashMap, Mutex, MutexGuard, Signal, now_ms};
 
 use crate::cache::{Attrs, NodeId, Timestamp};
+use crate::fs::InFlight;
 use crate::fs::locking::lock_fence::{Fence, NeededLocks};
 use crate::fs::{Fs, FsResult};
 use crate::options::WriteBehind;
@@ -45,6 +46,8 @@ pub(in crate::fs) struct WriteBuffers {
 struct State {
     files: HashMap<Gfid, DirtyFile>,
     last_number: u64,
+    /// Nothing is buffered before this time.
+    suspended_until_ms: u64,
     threads: usize,
     idle_threads: usize,
 }
@@ -55,6 +58,8 @@ struct DirtyFile {
     gfid: Gfid,
     session: Arc<Session>,
     buffer: FileBuffer,
+    /// Makes a successor of this process report the loss.
+    _record: mortar_client::records::Record,
 }
 
 impl Drop for DirtyFile {
@@ -115,7 +120,8 @@ impl Fs {
         gfid: Gfid,
         change: Change<'_>,
     ) -> FsResult<bool> {
-        if self.settings.write_behind == WriteBehind::Never {
+        if self.settings.write_behind == WriteBehind::Never || InFlight::replayed_change().is_some()
+        {
             return Ok(false);
         }
         Fence {
@@ -171,7 +177,11 @@ impl Fs {
             None => state.files.len() < DIRTY_FILES_MAX,
         };
         let is_overdue = state.files.values().any(|it| it.buffer.is_overdue(now_ms));
-        if !has_room || is_overdue || !session.leased()?.mark_dirty(gfid, now_ms) {
+        if !has_room
+            || now_ms < state.suspended_until_ms
+            || is_overdue
+            || !session.leased()?.mark_dirty(gfid, now_ms)
+        {
             return None;
         }
         if !state.files.contains_key(&gfid) {
@@ -190,6 +200,9 @@ impl Fs {
                     gfid,
                     session: session.clone(),
                     buffer: FileBuffer::default(),
+                    _record: self
+                        .store()
+                        .insert(&mortar_proto::mount::Buffered { file: Some(gfid) }),
                 },
             );
         }
@@ -248,6 +261,16 @@ impl Fs {
     pub(in crate::fs) fn flush_writes(&self, caller: Caller, file: Gfid) -> FsResult<()> {
         self.write_behind
             .flush(Some(file), |it| it.wait_policy(&caller))
+    }
+
+    /// Buffers nothing for the time `pause`, because this process is about to end. Flushes all files.
+    ///
+    /// # Errors
+    /// Fails if that takes longer than `timeout`.
+    pub fn drain_buffers(&self, pause: Duration, timeout: Duration) -> FsResult<()> {
+        self.write_behind.lock().suspended_until_ms = now_ms() + pause.as_millis() as u64;
+        self.write_behind
+            .flush(None, |_| WaitPolicy::until(mortar_sys::now() + timeout))
     }
 
     /// Flushes `file`. Returns whether `op` has succeeded in the same request.

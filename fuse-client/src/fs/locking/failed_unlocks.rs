@@ -11,23 +11,49 @@ use mortar_proto::data::{Caller, op};
 use mortar_sys::{Mutex, MutexGuard};
 
 use crate::fs::{Fs, FsResult};
+use mortar_client::records::Kept;
+use mortar_proto::mount::Unlock;
 
 /// Unlock requests to retry, each with its file. There is at most one for each handle that was
 /// open when the requests began to fail, and one for each concurrent rename.
 #[derive(Debug, Default)]
-pub(in crate::fs) struct FailedUnlocks(Mutex<Vec<(Gfid, op::Op)>>);
+pub(in crate::fs) struct FailedUnlocks(Mutex<Vec<Kept<Unlock>>>);
 
 impl FailedUnlocks {
-    pub fn push(&self, file: Gfid, unlock: op::Op) {
-        self.lock().push((file, unlock));
+    pub fn push(&self, unlock: Kept<Unlock>) {
+        self.lock().push(unlock);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<(Gfid, op::Op)>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Kept<Unlock>>> {
         self.0.lock()
     }
 }
 
 impl Fs {
+    /// Records that `unlock` must be sent for `file`, by a successor of this process if necessary.
+    pub(in crate::fs) fn owed_unlock(&self, file: Gfid, unlock: op::Op) -> Kept<Unlock> {
+        self.store().keep(Unlock {
+            file: Some(file),
+            op: Some(mortar_proto::data::Op { op: Some(unlock) }),
+        })
+    }
+
+    pub(in crate::fs) fn unlock_or_queue(&self, caller: Caller, unlock: Kept<Unlock>) {
+        if let Err(error) = self.send_unlock(caller, &unlock) {
+            tracing::debug!(%error, "cannot release a lock: will retry in the background");
+            self.failed_unlocks.push(unlock);
+        }
+    }
+
+    fn send_unlock(&self, caller: Caller, unlock: &Unlock) -> FsResult<()> {
+        let op = unlock.op.clone().and_then(|it| it.op).ok_or(FsError::Io)?;
+        match self.change_op(caller, op, Idempotency::Repeatable) {
+            // ESTALE: the file was deleted, and its locks with it.
+            Ok(_) | Err(FsError::Stale) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Resends the failed unlock requests for the files in the replica set of `session`. Dequeues
     /// each one that succeeds or whose file was deleted. Stops at the first other error and returns
     /// it.
@@ -36,17 +62,16 @@ impl Fs {
         caller: Caller,
         session: &Arc<Session>,
     ) -> FsResult<()> {
-        let failed = self.failed_unlocks.lock().clone();
-        for (file, unlock) in failed {
-            if !Arc::ptr_eq(&self.session_of(file)?, session) {
-                continue;
-            }
-            match self.change_op(caller, unlock.clone(), Idempotency::Repeatable) {
-                // ESTALE: the file was deleted, and its locks with it.
-                Ok(_) | Err(FsError::Stale) => {
-                    self.failed_unlocks.lock().retain(|(_, it)| *it != unlock);
-                }
-                Err(error) => return Err(error),
+        let failed = Vec::from_iter(
+            self.failed_unlocks
+                .lock()
+                .iter()
+                .map(|it| Unlock::clone(it)),
+        );
+        for unlock in failed {
+            if Arc::ptr_eq(&self.session_of(unlock.file.unwrap_or_default())?, session) {
+                self.send_unlock(caller, &unlock)?;
+                self.failed_unlocks.lock().retain(|it| **it != unlock);
             }
         }
         Ok(())

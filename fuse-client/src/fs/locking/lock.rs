@@ -249,14 +249,19 @@ impl Fs {
             return self.unlock(caller, request, &file);
         }
         session.register_local_opens(OpenFilter::File(file.gfid), &session.wait_policy(&caller))?;
-        let held = HeldLock {
+        let holder = mortar_proto::mount::Holder {
+            handle: request.handle,
             owner: request.owner,
             process: request.pid,
-            requested_at: mortar_sys::since_boot(),
-            handle: request.handle,
-            kind: request.kind,
-            lost: file.locks_lost.clone(),
+            requested_ms: mortar_sys::now_ms(),
         };
+        let held = HeldLock::new(
+            self.store(),
+            file.gfid,
+            holder,
+            request.kind,
+            file.locks_lost.clone(),
+        );
         let incarnation = session.incarnation_number();
         let ops = vec![set_lock_op(file.gfid, request, wait)];
         let outcome = self.send_ops_for_files(&[&file], caller, ops, &[], Idempotency::Repeatable);

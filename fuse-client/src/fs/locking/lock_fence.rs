@@ -22,6 +22,9 @@ pub(in crate::fs) enum NeededLocks<'a> {
     OfHandles(&'a [&'a File]),
     /// The locks taken through these handles, and all locks of the calling process.
     OfProcess(&'a [&'a File]),
+    /// For writes to this file that were buffered at this time. Their process may be gone, so they
+    /// need all locks of the mount, if the session has been resumed since.
+    ForBuffer(mortar_common::Gfid, u64),
 }
 
 impl<'a> NeededLocks<'a> {
@@ -39,7 +42,9 @@ impl<'a> NeededLocks<'a> {
 
     /// Fails with EIO if a file lock taken through any of the request's open file handles was lost.
     pub(in crate::fs) fn check_handles(self) -> FsResult<()> {
-        let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self;
+        let (NeededLocks::OfHandles(files) | NeededLocks::OfProcess(files)) = self else {
+            return Ok(());
+        };
         files.iter().try_for_each(|file| file.check_locks())
     }
 }
@@ -57,25 +62,53 @@ impl Precondition for Fence<'_> {
         self.needs.check_handles()?;
         match self.needs {
             NeededLocks::OfHandles(_) => Ok(()),
+            NeededLocks::ForBuffer(file, since_ms) => self.fs.check_buffer_locks(file, since_ms),
             NeededLocks::OfProcess(_) => self.fs.check_process_locks(self.caller),
         }
     }
 }
 
 impl Fs {
+    fn check_buffer_locks(&self, file: mortar_common::Gfid, since_ms: u64) -> FsResult<()> {
+        if !self.session_of(file)?.has_resumed_since(since_ms) {
+            return Ok(());
+        }
+        let suspects = self.router.open_table().suspects();
+        let locked = suspects
+            .all()
+            .into_iter()
+            .flat_map(|it| self.handles.file(it.holder.handle));
+        for file in locked.filter(|it| it.check_locks().is_ok()) {
+            // `confirm_locks` could wait for this very buffer.
+            let mut reply =
+                self.session_of(file.gfid)?
+                    .call(crate::fs::distribution::homes::probe(
+                        Caller::default(),
+                        file.gfid,
+                    ))?;
+            reply.take(0).map_err(|_| FsError::Io)?;
+        }
+        (!suspects.has_loss_since(since_ms))
+            .then_some(())
+            .ok_or(FsError::Io)
+    }
+
     fn check_process_locks(&self, caller: Caller) -> FsResult<()> {
         let suspects = self.router.open_table().suspects();
         for suspect in suspects.all() {
-            if let Ok(file) = self.handles.file(suspect.handle) {
-                if !is_thread_of(caller.pid, suspect.process)
-                    || started_after(suspect.process, suspect.requested_at)
+            if let Ok(file) = self.handles.file(suspect.holder.handle) {
+                if !is_thread_of(caller.pid, suspect.holder.process)
+                    || started_after(
+                        suspect.holder.process,
+                        Duration::from_millis(suspect.holder.requested_ms),
+                    )
                 {
                     continue;
                 }
                 if let Err(error) = self.confirm_locks(caller, &file) {
                     // close(2) returns before its RELEASE is processed.
                     self.pending_releases.wait();
-                    if self.handles.file(suspect.handle).is_ok() {
+                    if self.handles.file(suspect.holder.handle).is_ok() {
                         return Err(error);
                     }
                 }

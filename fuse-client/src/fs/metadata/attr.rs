@@ -7,6 +7,7 @@ use mortar_common::FsError;
 use mortar_proto::data::{Caller, SetAttr, SetTime, op, set_time};
 
 use crate::cache::{Attrs, NodeId, Timestamp, WriteOrigin};
+use crate::fs::InFlight;
 use crate::fs::credentials::with_ids;
 use crate::fs::file_io::handles::File;
 use crate::fs::{Fs, FsResult, KillSetId, is_unprivileged, target_object};
@@ -56,7 +57,7 @@ impl Fs {
         // umount(8) stats the mount point, and must not block on an unreachable volume.
         if node == NodeId::ROOT
             && is_unmounting(caller.pid)
-            && let Some(last) = self.inodes.last_attrs(node)
+            && let Some(last) = self.inodes.last_dir_attrs(node)
         {
             return Ok((last, Duration::ZERO));
         }
@@ -113,6 +114,7 @@ impl Fs {
             ..AttrChange::default()
         } == change;
         if let (Some(size), Some(file), true) = (change.size, &through, sizes_only)
+            && InFlight::replayed_change().is_none()
             && let Some(unchanged) = self.intercept_rollback_truncate(caller, node, file, size)?
         {
             return Ok(unchanged);

@@ -11,6 +11,7 @@ use mortar_common::{FsError, Gfid};
 use mortar_proto::data::{self, Caller, Create, GetAttr, Link, ReadLink, op, result};
 
 use crate::cache::NodeId;
+use crate::fs::InFlight;
 use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::file_io::open::{OpenArgs, OpenOutcome};
 use crate::fs::{Entry, Fs, FsResult, is_unprivileged, may_have_been_applied, target_object};
@@ -47,7 +48,7 @@ impl Fs {
             return Err(FsError::NameTooLong);
         }
         let parent_gfid = self.inodes.gfid(parent)?;
-        let (result, sent_at) = self.retry_if_set_down(|| {
+        let (result, sent_at) = self.place_and_create(caller, || {
             let create = Create {
                 rdev: new.rdev,
                 target: Bytes::copy_from_slice(new.target),
@@ -105,7 +106,7 @@ impl Fs {
         let mode = libc::S_IFREG | mode & !libc::S_IFMT;
         let must_be_new = how.flags & libc::O_EXCL != 0;
         let session_losses = self.retries.session_losses();
-        let created = self.retry_if_set_down(|| {
+        let created = self.place_and_create(caller, || {
             let mut create = Create {
                 exclusive: must_be_new || is_unprivileged(&caller),
                 open: true,
@@ -160,7 +161,7 @@ impl Fs {
     ) -> FsResult<(Entry, OpenOutcome)> {
         let parent_gfid = self.inodes.gfid(parent)?;
         let session_losses = self.retries.session_losses();
-        let (gfid, (result, sent_at)) = self.retry_if_set_down(|| {
+        let (result, sent_at) = self.place_and_create(caller, || {
             let gfid = self.colocated_gfid(parent_gfid, b"");
             let create = Create {
                 parent: Some(parent_gfid),
@@ -170,9 +171,10 @@ impl Fs {
                 open: true,
                 ..Default::default()
             };
-            Ok((gfid, self.create_open(caller, create)?))
+            self.create_open(caller, create)
         })?;
         let object = target_object(&result)?;
+        let gfid = object.gfid.ok_or(FsError::Io)?;
         let entry = self.entry(caller, (parent_gfid, b""), object, sent_at)?;
         self.inodes.record_unlink(object);
         let opened = self.open_created(caller, (&entry, gfid), how, session_losses);
@@ -214,6 +216,7 @@ impl Fs {
         let gfid = self.inodes.gfid(node)?;
         let unnamed = self.inodes.is_unlinked_locally(node);
         let by_name = !unnamed
+            && InFlight::replayed_change().is_none()
             && !self
                 .retries
                 .with(caller.pid, |it, now| it.take_link_retry_of(node, now));
@@ -276,7 +279,22 @@ impl Fs {
     /// Runs `attempt`, which picks a replica set and creates an object in it. While it fails
     /// because that set is down or the directory has migrated, discards the cached free space of the sets and retries, so that
     /// another set can be picked. The retries are not limited.
-    fn retry_if_set_down<T>(&self, attempt: impl Fn() -> FsResult<T>) -> FsResult<T> {
+    fn place_and_create(
+        &self,
+        caller: Caller,
+        attempt: impl Fn() -> FsResult<(data::Result, Instant)>,
+    ) -> FsResult<(data::Result, Instant)> {
+        match InFlight::replayed_change() {
+            // A predecessor has found the file, and gone on to truncate it.
+            Some(op::Op::Open(open)) => {
+                let get = op::Op::getattr(open.gfid.unwrap_or_default());
+                return self
+                    .read_op(caller, get)
+                    .map(|(result, _, sent_at)| (result, sent_at));
+            }
+            Some(create) => return self.change_op(caller, create, Idempotency::NonIdempotent),
+            None => {}
+        }
         loop {
             match attempt() {
                 Err(FsError::SetDown) => self.invalidate_set_space(),

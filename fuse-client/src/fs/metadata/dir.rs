@@ -24,7 +24,7 @@ use self::page::{DOT, DOT_DOT, Item, START, min_hash_of_cookie};
 use crate::cache::{Attrs, NodeId};
 use crate::fs::coherence::leased_reads::leased_listing;
 use crate::fs::coherence::listing_cache::CachedEntry;
-use crate::fs::file_io::handles::{DataLossTracker, Dir};
+use crate::fs::file_io::handles::Dir;
 use crate::fs::{Fs, FsResult, target_object};
 use crate::options::ListingAttributes;
 
@@ -101,28 +101,22 @@ impl Fs {
         let session = self.session_of(gfid)?;
         let page = (session.is_sole_client() && session.leased().is_none()).then_some(detail);
         let reply = self.fetch_dir_version(caller, node, gfid, page);
+        let add = |cursor| {
+            self.handles.add_dir(
+                self.handles.new_record(gfid, None, session.loss_count()),
+                node,
+                cursor,
+            )
+        };
         if let (Err(FsError::Stale), Some(_)) = (&reply, self.inodes.removed_dir_attrs(node)) {
             // The kernel does not list a removed directory.
-            let listing = DirCursor::default().into();
-            let dir = Dir {
-                gfid,
-                node,
-                loss_tracker: DataLossTracker::new(session.loss_count()),
-                cursor: listing,
-            };
-            return Ok(self.handles.add_dir(dir));
+            return Ok(add(DirCursor::default()));
         }
         let mut listing = DirCursor::default();
         let (version, page) = reply?;
         listing.load_first_page(&version, page, detail);
         listing.opened = Some(version);
-        let dir = Dir {
-            gfid,
-            node,
-            loss_tracker: DataLossTracker::new(session.loss_count()),
-            cursor: listing.into(),
-        };
-        Ok(self.handles.add_dir(dir))
+        Ok(add(listing))
     }
 
     /// Fetches a directory's version (change counter) from the primary, to tell whether a cached

@@ -13,6 +13,7 @@ use mortar_proto::data::{
 };
 
 use crate::cache::{NodeId, Place};
+use crate::fs::InFlight;
 use crate::fs::coherence::invalidations::Invalidation;
 use crate::fs::coherence::syscall_retries::Cause;
 use crate::fs::{Fs, FsResult, target_object};
@@ -67,6 +68,14 @@ impl Fs {
         ];
         let mut moved = self.names.lock().gfid(from_gfid, from.1);
         let mut replaced = self.names.lock().gfid(to_gfid, to.1);
+        if let Some(op::Op::Rename(sent)) = InFlight::replayed_change() {
+            (moved, replaced) = (sent.gfid, sent.to_gfid);
+        } else {
+            moved = moved.or_else(|| self.find_inherited(caller, from_gfid, from.1));
+            if how == RenameMode::RenameExchange {
+                replaced = replaced.or_else(|| self.find_inherited(caller, to_gfid, to.1));
+            }
+        }
         let leaves_whiteout = matches!(
             how,
             RenameMode::RenameWhiteout | RenameMode::RenameWhiteoutNoreplace
@@ -176,6 +185,9 @@ impl Fs {
         [from, to]: [NodeId; 2],
         target: Option<Gfid>,
     ) -> FsResult<(Answered, Instant)> {
+        if let Some(sent) = InFlight::replayed_change() {
+            return self.change_op(caller, sent, Idempotency::NonIdempotent);
+        }
         let Some(layout) = self.router.layout().filter(|_| from != to) else {
             return self.send_rename(caller, rename.clone(), target);
         };
@@ -310,7 +322,7 @@ impl Fs {
         }
     }
 
-    fn queue_dentry_invalidation(&self, (parent, name): (NodeId, &[u8])) {
+    pub(in crate::fs) fn queue_dentry_invalidation(&self, (parent, name): (NodeId, &[u8])) {
         let (name, then) = (name.into(), None);
         self.dentry_invalidations
             .push(Invalidation::Dentry { parent, name, then });
@@ -328,11 +340,23 @@ impl Fs {
         let locked = self.lock_name(parent_gfid, name)?;
         let mut cached = self.names.lock().gfid(parent_gfid, name);
         for _ in 0..REMOVE_ATTEMPTS_MAX {
-            let gfid = match cached.take() {
-                Some(gfid) => gfid,
-                None => self.lookup_gfid(caller, parent_gfid, name)?,
+            let removed = match self.replayed_reply(caller) {
+                Some(reply) => reply
+                    .and_then(|mut it| it.take(it.ops.len() - 1))
+                    .map(|it| {
+                        it.objects
+                            .iter()
+                            .take(1)
+                            .for_each(|it| self.record_link_removed(it))
+                    }),
+                None => {
+                    let gfid = cached
+                        .take()
+                        .map_or_else(|| self.lookup_gfid(caller, parent_gfid, name), Ok)?;
+                    self.remove_entry(caller, parent_gfid, name, gfid, removal)
+                }
             };
-            match self.remove_entry(caller, parent_gfid, name, gfid, removal) {
+            match removed {
                 // The entry is gone or refers to another object. Only a new lookup can tell which.
                 Err(FsError::NotFound | FsError::Stale) => {}
                 outcome => {

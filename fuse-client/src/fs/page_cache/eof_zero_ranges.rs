@@ -14,6 +14,9 @@ use super::direct_mapping::DirectMapping;
 use super::last_page::LastPage;
 use super::range_set::RangeSet;
 use crate::fs::file_io::range_ops::page_bytes;
+use mortar_client::records::{Kept, Store};
+use mortar_common::Gfid;
+use mortar_proto::mount;
 
 /// A shorter run of zeros between modified bytes is treated as part of the stored value and is
 /// written.
@@ -39,14 +42,63 @@ struct State {
     is_mapped: bool,
     /// A READ or a writeback has shown that the padded last page is cached.
     has_padded_page: bool,
+    /// Exists once the file has been open for reading and writing.
+    kept: Option<Kept<mount::Padding>>,
+}
+
+impl State {
+    fn save(&mut self) {
+        let all = self
+            .ranges
+            .0
+            .iter()
+            .cloned()
+            .chain(self.growing_from.iter().copied().map(eof_padding));
+        let bounds = all.flat_map(|it| [it.start, it.end]);
+        if let Some(kept) = &mut self.kept
+            && (kept.is_mapped != self.is_mapped || !bounds.clone().eq(kept.bounds.iter().copied()))
+        {
+            kept.update(|it| (it.bounds, it.is_mapped) = (bounds.collect(), self.is_mapped));
+        }
+    }
 }
 
 impl EofZeroRanges {
+    /// Passes the ranges of `file` on to a successor, which may get the writeback of these pages.
+    pub fn keep_in(&self, store: Store, file: Gfid) {
+        self.update(|it| {
+            it.kept.get_or_insert_with(|| {
+                store.keep(mount::Padding {
+                    file: Some(file),
+                    ..Default::default()
+                })
+            });
+        });
+    }
+
+    /// Continues with a predecessor's ranges.
+    pub fn inherit(&self, kept: Kept<mount::Padding>) {
+        let mut state = self.lock();
+        kept.bounds
+            .as_chunks()
+            .0
+            .iter()
+            .for_each(|[start, end]| state.ranges.add(*start..*end));
+        (state.is_mapped, state.has_padded_page) = (kept.is_mapped, true);
+        state.kept = Some(kept);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.lock();
+        change(&mut state);
+        state.save();
+    }
+
     /// Records that the file's last cached page is padded with zeros from `size` (EOF), so that
     /// page writeback does not store those zeros over data appended later.
     pub fn record_eof(&self, size: u64) {
         self.last_page.mark_cached();
-        self.lock().ranges.add(eof_padding(size));
+        self.update(|it| it.ranges.add(eof_padding(size)));
     }
 
     /// Records a read of `range` into the page cache. The first `bytes_read` bytes are file data.
@@ -57,6 +109,7 @@ impl EofZeroRanges {
         state.has_padded_page |= end < range.end;
         state.ranges.remove(range.clone());
         state.ranges.add(end..range.end);
+        state.save();
     }
 
     /// Returns whether a mapping probably has the padded last page.
@@ -72,21 +125,22 @@ impl EofZeroRanges {
 
     /// Treats the rest of the page at `size` as padding, whatever READs return, until [`Self::end_growth`].
     pub fn begin_growth(&self, size: u64) {
-        self.lock().growing_from.push(size);
+        self.update(|it| it.growing_from.push(size));
     }
 
     /// Ends a [`Self::begin_growth`]. The page must have been invalidated since the size was raised.
     pub fn end_growth(&self, size: u64) {
-        let sizes = &mut self.lock().growing_from;
-        if let Some(at) = sizes.iter().position(|it| *it == size) {
-            sizes.swap_remove(at);
-        }
+        self.update(|state| {
+            if let Some(at) = state.growing_from.iter().position(|it| *it == size) {
+                state.growing_from.swap_remove(at);
+            }
+        });
     }
 
     /// Records a buffered write to `range`, which therefore no longer holds zero padding.
     pub fn record_buffered_write(&self, range: Range<u64>) {
         self.last_page.mark_cached();
-        self.lock().ranges.remove(range);
+        self.update(|it| it.ranges.remove(range));
     }
 
     /// Returns the file ranges that a page writeback of `bytes` at `offset` may store without
@@ -111,6 +165,7 @@ impl EofZeroRanges {
         }
         // Writeback ends inside a page only at EOF.
         ranges.add(eof_padding(end));
+        state.save();
         stored.0
     }
 

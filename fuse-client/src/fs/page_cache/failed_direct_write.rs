@@ -38,7 +38,8 @@ struct Failure {
 }
 
 impl FailedWrite {
-    fn record_failure(&self, end: u64) {
+    /// Records a failed write that may be undone down to the size `end`.
+    pub fn record_failure(&self, end: u64) {
         let at = mortar_sys::now();
         self.with(|slot| {
             let end = slot.map_or(end, |earlier| earlier.end.min(end));
@@ -121,6 +122,7 @@ impl Fs {
                 .failed_write
                 .record_success(offset.saturating_add(len as u64)),
             Err(_) => {
+                file.record.record_failed_direct_write();
                 let cached_size = self.inodes.last_attrs(node).map_or(0, |attrs| attrs.size);
                 file.failed_write.record_failure(offset.min(cached_size));
             }

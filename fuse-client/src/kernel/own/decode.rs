@@ -117,6 +117,11 @@ pub fn unique_of(bytes: &[u8]) -> Option<u64> {
     fields.u64().ok()
 }
 
+/// Returns the length from a raw message's header.
+pub fn len_of(bytes: &[u8]) -> Option<u32> {
+    Fields(bytes).u32().ok()
+}
+
 /// Returns the opcode from a raw message's header, or `None` if `bytes` is too short.
 pub fn opcode_of(bytes: &[u8]) -> Option<u32> {
     let mut fields = Fields(bytes);
@@ -124,9 +129,10 @@ pub fn opcode_of(bytes: &[u8]) -> Option<u32> {
     fields.u32().ok()
 }
 
-/// Returns whether the kernel expects a reply to a request with this `opcode`.
-pub fn expects_reply(opcode: u32) -> bool {
-    !matches!(opcode, FORGET | BATCH_FORGET | INTERRUPT)
+/// Returns the ID of a raw message, if the kernel expects a reply to it.
+pub fn awaited_unique(bytes: &[u8]) -> Option<u64> {
+    unique_of(bytes)
+        .filter(|_| !matches!(opcode_of(bytes), Some(FORGET | BATCH_FORGET | INTERRUPT)))
 }
 
 /// Decodes one FUSE message. `bytes` is the result of a single read from /dev/fuse.

@@ -11,14 +11,16 @@ use rustix::io::Errno;
 
 use super::decode::HEADER_BYTES;
 use super::encode::Outgoing;
-use crate::kernel::{DEVICE, MAX_WRITE_BYTES};
+use super::encode::{Listing, reply_message};
+use crate::kernel::MAX_WRITE_BYTES;
+use crate::kernel::Reply;
+use mortar_common::FsError;
 
 /// Maximum size of a kernel message: a full WRITE with its header and arguments, plus slack.
-const MESSAGE_BYTES_MAX: usize = MAX_WRITE_BYTES + 4096;
+pub const MESSAGE_BYTES_MAX: usize = MAX_WRITE_BYTES + 4096;
 const _: () = assert!(MESSAGE_BYTES_MAX > MAX_WRITE_BYTES + HEADER_BYTES + 40);
 
-/// A worker thread's /dev/fuse descriptor. A reply must be sent on the channel on which its request
-/// arrived.
+/// The /dev/fuse descriptor of all threads. A clone would close with this process, and fail its requests.
 #[derive(Debug)]
 pub struct Channel {
     device: OwnedFd,
@@ -44,34 +46,6 @@ impl Channel {
     /// Wraps an open /dev/fuse descriptor.
     pub fn new(device: OwnedFd) -> Self {
         Channel { device }
-    }
-
-    /// Opens another /dev/fuse descriptor for the same mount (FUSE_DEV_IOC_CLONE), with its own
-    /// queue in the kernel.
-    ///
-    /// # Errors
-    /// Fails if the open or the ioctl fails.
-    pub fn clone_device(&self) -> io::Result<Channel> {
-        /// `_IOR(229, 0, uint32_t)`
-        const FUSE_DEV_IOC_CLONE: u32 = 0x8004_e500;
-        let device = std::fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(DEVICE)?;
-        let master = self.device.as_raw_fd();
-        // SAFETY: the kernel reads the argument as one u32, which outlives the call, and keeps no
-        // pointer to it. Both descriptors are open.
-        let outcome = unsafe {
-            libc::ioctl(
-                device.as_raw_fd(),
-                FUSE_DEV_IOC_CLONE.into(),
-                &raw const master,
-            )
-        };
-        match outcome {
-            0 => Ok(Channel::new(device.into())),
-            _ => Err(io::Error::last_os_error()),
-        }
     }
 
     /// Makes [`Self::receive`] return at once if no message is queued.
@@ -108,6 +82,20 @@ impl Channel {
         // SAFETY: `parts` and the head outlive the call. The kernel only reads them, and checks the
         // null pointer.
         unsafe { libc::writev(self.device.as_raw_fd(), parts.as_ptr(), 2) };
+    }
+
+    /// Returns whether the kernel awaits the reply to the request `unique`. If it has interrupted that request, it does so again.
+    ///
+    /// This answers the request's INTERRUPT, whose id has the lowest bit set, with EAGAIN.
+    pub fn is_unanswered(&self, unique: u64) -> bool {
+        !self
+            .fail(unique | 1, FsError::Again)
+            .is_err_and(|it| it.raw_os_error() == Some(libc::ENOENT))
+    }
+
+    /// Replies `error` to the request `unique`.
+    pub fn fail(&self, unique: u64, error: FsError) -> io::Result<()> {
+        self.send(&reply_message(unique, Reply::Error(error), Listing::none()))
     }
 
     /// Writes one reply or notification to /dev/fuse.

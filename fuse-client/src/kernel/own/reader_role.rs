@@ -22,6 +22,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Time within which the worker threads are assumed to drain the kernel's queue.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 /// The right to read the device.
 pub struct ReaderRole {
     device: OwnedFd,
@@ -32,6 +34,7 @@ pub struct ReaderRole {
     /// A hint that saves a system call. If it is wrong, a follower wakes in vain.
     may_be_armed: AtomicBool,
     is_taken: AtomicBool,
+    is_paused: AtomicBool,
     /// Number of threads that serve a request without the role.
     serving: AtomicUsize,
     /// Odd while the reader may hold a request that it has not registered.
@@ -61,6 +64,7 @@ impl ReaderRole {
             followers,
             may_be_armed: AtomicBool::new(false),
             is_taken: AtomicBool::new(false),
+            is_paused: AtomicBool::new(false),
             serving: AtomicUsize::new(0),
             reads: AtomicU64::new(0),
         })
@@ -101,6 +105,19 @@ impl ReaderRole {
         }
     }
 
+    /// Runs `work` while no request is read, after those that are running have had some time to complete.
+    pub fn while_paused(&self, work: impl FnOnce()) {
+        self.is_paused.store(true, SeqCst);
+        let began = mortar_sys::now();
+        while self.reads.load(SeqCst) % 2 == 1
+            || self.serving.load(SeqCst) > 0 && began.elapsed() < DRAIN_TIMEOUT
+        {
+            mortar_sys::sleep(PAUSE_POLL_INTERVAL);
+        }
+        work();
+        self.is_paused.store(false, SeqCst);
+    }
+
     fn has_input(&self, timeout: Option<&Timespec>) -> io::Result<bool> {
         Ok(retry_on_intr(|| poll(&mut [PollFd::new(&self.device, PollFlags::IN)], timeout))? > 0)
     }
@@ -131,6 +148,11 @@ impl<'a> Reader<'a> {
         let mut may_spin = role.serving.load(SeqCst) == 0;
         loop {
             role.reads.fetch_or(1, SeqCst);
+            if role.is_paused.load(SeqCst) {
+                self.mark_registered();
+                mortar_sys::sleep(PAUSE_POLL_INTERVAL);
+                continue;
+            }
             match channel.receive(buffer)? {
                 Received::Message(len) => return Ok(Some(len.min(buffer.len()))),
                 Received::Unmounted => return Ok(None),

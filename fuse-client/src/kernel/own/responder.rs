@@ -10,8 +10,12 @@ use super::device::Channel;
 use super::encode::{self, Listing};
 use super::interrupts::Interrupts;
 use super::reader_role::ReaderRole;
+use crate::fs::InFlight;
 use crate::fs::{DirSink, Interrupt};
 use crate::kernel::reply::{Reply, Responder};
+
+/// What a successor needs to answer a request.
+pub type Ticket = (Arc<super::cells::Cell>, Arc<InFlight>);
 
 /// Sends exactly one reply to a request. Replies EIO if dropped without a reply.
 pub struct PendingReply {
@@ -23,6 +27,7 @@ pub struct PendingReply {
     reader_role: Option<Arc<ReaderRole>>,
     interruptible: bool,
     sent: bool,
+    ticket: Option<Ticket>,
 }
 
 impl PendingReply {
@@ -39,6 +44,7 @@ impl PendingReply {
             reader_role: None,
             interruptible: false,
             sent: false,
+            ticket: None,
         }
     }
 
@@ -62,6 +68,12 @@ impl PendingReply {
     /// Attaches the role that the worker thread has given up for this request.
     pub fn with_reader_role(mut self, role: Option<&Arc<ReaderRole>>) -> Self {
         self.reader_role = role.cloned();
+        self
+    }
+
+    /// Keeps the request's cell and records until the reply is written.
+    pub fn with_ticket(mut self, ticket: Ticket) -> Self {
+        self.ticket = Some(ticket);
         self
     }
 
@@ -101,6 +113,10 @@ impl Responder for PendingReply {
     fn interrupt_flag(&mut self) -> Option<Arc<Interrupt>> {
         self.interruptible = true;
         Some(self.interrupts.register(self.unique))
+    }
+
+    fn in_flight(&self) -> Option<Arc<InFlight>> {
+        self.ticket.as_ref().map(|it| it.1.clone())
     }
 
     fn announce_return(&self) {

@@ -98,13 +98,12 @@ impl FakeKernel {
         rustix::io::write(&ours, &requests::init(45, u64::MAX).bytes).unwrap();
         let served = handler.clone();
         let running = std::thread::spawn(move || {
-            OwnLoop::start(
-                theirs,
-                served,
+            super::handshake(
+                &theirs,
                 ListingAttributes::Auto,
                 crate::options::Idmap::Refused,
-            )?
-            .run()
+            )?;
+            OwnLoop::new(theirs, served, Default::default(), Default::default())?.run()
         });
         let kernel = FakeKernel {
             socket: ours,

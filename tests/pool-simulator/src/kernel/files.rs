@@ -8,7 +8,7 @@ use fuse_client::fs::{
     AttrChange, KillSetId, LockRange, LockRequest, PageCacheMode, ReadTarget, TimeChange,
     WriteFlags,
 };
-use fuse_client::kernel::{Operation, Reply, RequestHandler};
+use fuse_client::kernel::{Operation, Reply};
 use mortar_common::FsError;
 use mortar_proto::data::{LockKind, LockType};
 
@@ -366,11 +366,10 @@ impl File {
                         owner: app.pid.into(),
                     },
                 );
-                let pending = app.mount.connection.handler.pending_releases().begin();
+                app.mount.connection.client.queue_release(handle);
                 std::thread::spawn(move || {
                     // The kernel ignores the result.
                     let _ = app.request(inode.node, Operation::Release { handle });
-                    drop(pending);
                 });
                 flushed.map(drop)
             })

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use fuse_client::cache::{Attrs, NodeId};
 use fuse_client::fs::Entry;
-use fuse_client::kernel::RequestHandler;
 use mortar_sys::{Mutex, MutexGuard, Signal};
 
 use super::{App, Connection};
@@ -265,7 +264,7 @@ impl Inode {
 impl Drop for Inode {
     fn drop(&mut self) {
         let lookups = self.state().lookups;
-        self.connection.handler.forget(self.node, lookups);
+        self.connection.client.forget(self.node, lookups);
     }
 }
 

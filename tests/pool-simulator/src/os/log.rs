@@ -25,7 +25,14 @@ const EVENTS_PER_SECOND_MAX: usize = 10_000;
 /// The current second, and the product's events in it.
 static RATE: Mutex<(u64, usize)> = Mutex::new((0, 0));
 
+static LAST_SESSION_END: Mutex<Option<std::time::Duration>> = Mutex::new(None);
+
 struct Log;
+
+/// Returns whether a primary has ended a session against its client's will.
+pub fn has_session_ended_since(since: std::time::Duration) -> bool {
+    *LAST_SESSION_END.lock().unwrap() >= Some(since)
+}
 
 /// Returns how often a replica has been evicted from its set.
 pub fn evictions() -> usize {
@@ -62,7 +69,11 @@ impl Subscriber for Log {
             *rate = (second, if rate.0 == second { rate.1 + 1 } else { 1 });
             assert!(rate.1 < EVENTS_PER_SECOND_MAX, "{target} spins");
         }
-        if !is_printed && !is_destruction && target != "brickd_replica::heal_tracker" {
+        if !is_printed
+            && !is_destruction
+            && target != "brickd_replica::heal_tracker"
+            && !target.ends_with("sessions")
+        {
             return;
         }
         let mut line = String::new();
@@ -81,6 +92,9 @@ impl Subscriber for Log {
         }
         if line.contains("the heal log of an evicted replica") {
             EVICTIONS.fetch_add(1, Ordering::Relaxed);
+        }
+        if line.contains("ing a client session") {
+            *LAST_SESSION_END.lock().unwrap() = Some(scheduler::now());
         }
         if is_destruction {
             assert!(level != Level::ERROR, "{line}");

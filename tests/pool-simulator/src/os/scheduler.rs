@@ -54,6 +54,7 @@ struct ThreadState {
 }
 
 struct ProcessState {
+    has_trap: bool,
     host: Host,
     /// While the process is stopped, its threads that could otherwise run.
     stopped: Option<Vec<Thread>>,
@@ -94,6 +95,7 @@ static SCHEDULER: Mutex<Scheduler> = Mutex::new(Scheduler {
 
 thread_local! {
     static CURRENT: Cell<Option<Thread>> = const { Cell::new(None) };
+    static LOCKS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
     static IS_OBSERVING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -248,6 +250,12 @@ pub fn preempt() {
     if current().is_none() || IS_OBSERVING.get() {
         return;
     }
+    if LOCKS_LEFT.replace(LOCKS_LEFT.get().and_then(|it| it.checked_sub(1))) == Some(0)
+        && lock().process_of(me()).has_trap
+    {
+        Process::current().stop();
+        yield_now();
+    }
     let mut scheduler = lock();
     let draw = scheduler.random.within(0..1_000_000);
     if draw < scheduler.delays_per_million {
@@ -258,6 +266,11 @@ pub fn preempt() {
         drop(scheduler);
         yield_now();
     }
+}
+
+/// Stops the process of the calling thread when that has taken `count` more locks.
+pub fn stop_after_locks(count: Option<u64>) {
+    LOCKS_LEFT.set(count);
 }
 
 /// Runs `look`, which must not block, without any effect on the schedule.
@@ -358,6 +371,7 @@ impl Process {
         scheduler.processes.push(ProcessState {
             host,
             stopped: None,
+            has_trap: false,
         });
         Process(scheduler.processes.len() - 1)
     }
@@ -376,8 +390,24 @@ impl Process {
 
     /// Runs `work` as a thread of this process. The threads that it spawns stay there.
     pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
+        self.enter(|| {
+            yield_now();
+            work()
+        })
+    }
+
+    /// Enables or disables [`stop_after_locks`].
+    pub fn set_trap(self, is_set: bool) {
+        lock().processes[self.0].has_trap = is_set;
+    }
+
+    pub fn is_stopped(self) -> bool {
+        lock().processes[self.0].stopped.is_some()
+    }
+
+    /// Like [`Process::run`], but begins even if the process is stopped.
+    pub fn enter<T>(self, work: impl FnOnce() -> T) -> T {
         let outer = std::mem::replace(&mut lock().threads[me().0].process, self);
-        yield_now();
         let result = work();
         lock().threads[me().0].process = outer;
         result

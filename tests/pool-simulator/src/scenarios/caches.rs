@@ -61,7 +61,7 @@ fn a_writer_that_finds_the_new_primary_late_keeps_its_writes(world: &World, _: &
         .open("/top/file", libc::O_CREAT | libc::O_WRONLY)
         .unwrap();
     (0..4).for_each(|offset| file.write(offset, b"x").unwrap());
-    writer.mount.process.stop();
+    writer.mount.freeze();
     let old = world.pool.process(replicas[0].host);
     old.stop();
     std::thread::scope(|scope| {
@@ -69,7 +69,7 @@ fn a_writer_that_finds_the_new_primary_late_keeps_its_writes(world: &World, _: &
         // Heartbeats cannot renew the writer's session meanwhile, but its timeout begins with the takeover.
         reader.mkdir("/other").unwrap();
         sleep(Duration::from_millis(600));
-        writer.mount.process.resume();
+        writer.mount.thaw();
         assert_eq!(seen.join().unwrap(), 4);
     });
     old.resume();

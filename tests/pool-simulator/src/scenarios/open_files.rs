@@ -64,11 +64,11 @@ fn a_paused_mount_keeps_a_file_opened_just_before_a_failover(world: &World, rand
     let [holder, other, _] = world.apps();
     other.store(PATH, b"kept").unwrap();
     let open = || holder.open(PATH, libc::O_RDWR).unwrap();
-    let file = fail_over_after(world, open, || holder.mount.process.stop());
+    let file = fail_over_after(world, open, || holder.mount.freeze());
     let resume_at = now() + random.millis(6_000..7_000);
     other.remove(PATH).unwrap();
     sleep(resume_at - now());
-    holder.mount.process.resume();
+    holder.mount.thaw();
     holder.list("").unwrap();
     sleep(Duration::from_secs(3));
     file.write(4, b"!").unwrap();

@@ -16,7 +16,7 @@ use crate::world::World;
 
 scenarios! {
     an_evicted_mount_changes_nothing_once_its_lock_is_free { sets: 2, parts: &[super::SPREAD], seeds: 2 }
-    a_change_with_an_unknown_outcome_is_repeated_only_if_nobody_can_tell { replicas: 1 }
+    a_change_with_an_unknown_outcome_is_repeated_only_if_nobody_can_tell { replicas: 1, parts: &[super::NO_SILENCE] }
     a_change_is_not_repeated_without_its_lock { replicas: 1 }
     a_change_that_starting_replicas_refuse_is_applied_once {}
     a_session_with_an_unknown_set_is_retried_with_pauses { sets: 2, replicas: 1, ending: Ending::Damaged }
@@ -31,7 +31,7 @@ fn open(world: &World, flags: i32) -> File {
 }
 
 /// Runs `call`, which must block until `meanwhile` has run.
-fn during<T: Send>(call: impl FnOnce() -> T + Send, meanwhile: impl FnOnce()) -> T {
+pub(super) fn during<T: Send>(call: impl FnOnce() -> T + Send, meanwhile: impl FnOnce()) -> T {
     std::thread::scope(|scope| {
         let call = scope.spawn(call);
         sleep(Duration::from_millis(300));

@@ -29,13 +29,13 @@ fn freeze_during_recall(world: &World, victim: usize, after: Duration) {
         .unwrap();
     let is_buffered = |len: &u64| {
         file.write(*len - 1, b"x").unwrap();
-        writer.mount.process.stop();
+        writer.mount.freeze();
         sleep(Duration::from_millis(50));
         let stored = std::fs::metadata(replicas[0].path.join("top/file"))
             .unwrap()
             .len();
         if stored == *len {
-            writer.mount.process.resume();
+            writer.mount.thaw();
         }
         stored < *len
     };
@@ -47,7 +47,7 @@ fn freeze_during_recall(world: &World, victim: usize, after: Duration) {
         sleep(LATENESS);
         victim.resume();
         sleep(LATENESS);
-        writer.mount.process.resume();
+        writer.mount.thaw();
         assert_eq!(
             seen.join().unwrap(),
             len,

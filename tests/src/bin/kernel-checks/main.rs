@@ -2,6 +2,7 @@
 //! a program of its own, so that it can also run in a virtual machine with another kernel.
 
 mod appends;
+mod kills;
 mod two_mounts;
 
 use std::path::PathBuf;
@@ -26,7 +27,8 @@ struct Setup {
 /// A check, which gets the paths of one new file on both mounts.
 type Check = fn(&[PathBuf; 2], usize);
 
-const CHECKS: [(&str, Check); 7] = [
+const CHECKS: [(&str, Check); 8] = [
+    ("kills", kills::programs_see_only_pauses),
     ("own-mapping", appends::mapping_shows_own_appends),
     ("own-readers", appends::readers_follow_own_appends),
     ("own-stores", appends::stores_and_appends_share_a_page),

@@ -207,8 +207,9 @@ fn client_exits_cleanly_on_umount_and_on_sigterm() {
     wait_until(SOON, "SIGTERM has unmounted the volume", || {
         mount.line().is_none()
     });
-    wait_until(SOON, "the client exits", || mount.find_pid().is_none());
-    assert_eq!(cluster.host("client").processes(), Vec::<u32>::new());
+    wait_until(SOON, "the client and its keeper exit", || {
+        cluster.host("client").processes().is_empty()
+    });
     cluster.assert_logs_clean(&[]);
 }
 

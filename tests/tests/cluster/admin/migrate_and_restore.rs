@@ -35,10 +35,22 @@ fn migrate_copies_a_source_that_changes_between_passes() {
     let same = "touch -r a/b/same ref; echo bbbb >a/b/same; touch -r ref a/b/same; rm ref";
     run(host.script(&old, same), WITHIN).ok();
     fs::remove_file(old.join("sparse")).unwrap();
+    let touch = |dir, time| {
+        run(
+            host.script(
+                dir,
+                &format!("mkdir empty; touch -d @1700000000.{time} empty"),
+            ),
+            WITHIN,
+        )
+        .ok()
+    };
+    touch(&old, 9);
+    touch(&new, 1);
     let output = migrate(&["--last"]).ok();
     assert!(output.contains("byte for byte"), "{output}");
     let list = "find . ! -path './.glusterfs*' -printf '%P %y %m %U:%G %n %l %s\\n' | grep -v '^ d\\| d ' | sort; \
-        getfattr -d a/one; getfacl -n a/b; cat a/b/same";
+        getfattr -d a/one; getfacl -n a/b; cat a/b/same; stat -c %y empty";
     let listed = |dir| run(host.script(dir, list), WITHIN).ok();
     assert_eq!(listed(&old), listed(&new));
     assert!(!new.join(".glusterfs").exists());

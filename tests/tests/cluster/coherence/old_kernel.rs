@@ -25,6 +25,9 @@ fn appends_mappings_and_two_mounts_work_on_linux_6_1() {
     assert!(console.contains("kernel 6.1."), "another kernel has booted");
     assert!(console.contains("all checks passed"), "a check has failed");
     let problems = [" WARN ", " ERROR "];
-    assert!(!problems.iter().any(|it| console.contains(it)));
+    let mut unexpected = console
+        .lines()
+        .filter(|it| !it.contains(tests::client_processes::RESTARTED.text));
+    assert!(!unexpected.any(|line| problems.iter().any(|it| line.contains(it))));
     cluster.assert_logs_clean(&[]);
 }

@@ -11,6 +11,8 @@ use mortar_proto::csi::node_client::NodeClient;
 use mortar_proto::csi::{
     self, Access, AccessMode, Capacity, MountAccess, Statistics, Volume, VolumePath,
 };
+use rustix::process::Signal;
+use tests::cluster::signal_process;
 use tests::cluster::{Cluster, Host, Process, program, wait_until};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
@@ -55,22 +57,40 @@ impl<'a> Kubelet<'a> {
         kubelet
     }
 
-    /// Kills a plugin with all its descendants, as the end of its container does.
+    /// Sends `signal` to a plugin. Then kills all its descendants at once, as the end of its container does.
+    pub fn stop(&mut self, role: &str, signal: Signal) {
+        let Some(mut plugin) = self.processes.remove(role) else {
+            return;
+        };
+        plugin.signal(signal);
+        plugin.wait(SOON);
+        let (mut members, mark) = (Vec::new(), format!("POD={role}\0"));
+        let is_member = |pid: &u32| {
+            fs::read_to_string(format!("/proc/{pid}/environ")).is_ok_and(|it| it.contains(&mark))
+        };
+        while let Some(pid) = self
+            .host
+            .processes()
+            .into_iter()
+            .filter(is_member)
+            .find(|it| !members.contains(it))
+        {
+            signal_process(pid, Signal::STOP);
+            members.push(pid);
+        }
+        members
+            .iter()
+            .for_each(|it| signal_process(*it, Signal::KILL));
+        wait_until(SOON, "the pod is gone", || !members.iter().any(is_member));
+    }
+
+    /// Starts a plugin, after killing its predecessor.
     pub fn restart(&mut self, role: &'static str) {
+        self.stop(role, Signal::KILL);
         let is_listening = || UnixStream::connect(self.dir.join(format!("{role}.sock"))).is_ok();
-        self.processes
-            .remove(role)
-            .iter_mut()
-            .for_each(Process::kill);
-        wait_until(SOON, "the plugin is gone", || !is_listening());
-        let mut command = self.host.command("unshare");
-        command.args(
-            ["--pid", "--kill-child"]
-                .iter()
-                .filter(|_| role != "mounter"),
-        );
+        let mut command = self.host.command(program("mortar"));
         command
-            .arg(program("mortar"))
+            .env("POD", role)
             .args(["csi", role, "--state-dir"])
             .arg(&self.dir);
         self.processes.insert(

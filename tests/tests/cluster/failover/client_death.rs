@@ -1,4 +1,4 @@
-//! A client is killed with SIGKILL while it holds locks, open files and partly written files. Its
+//! A client and its keeper are killed while they hold locks, open files and partly written files. Its
 //! locks must be released, its orphans freed on the bricks, and its mount point must be reusable.
 
 use std::fs::{self, File};
@@ -208,8 +208,7 @@ fn mounting_again_replaces_a_dead_mount() {
     let pid = dead.pid();
     let kill = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(300));
-        let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
-        rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+        tests::client_processes::kill_for_good(pid);
     });
     while log.write_all(RECORD).is_ok() {
         writes += 1;

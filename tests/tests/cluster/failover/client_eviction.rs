@@ -22,6 +22,7 @@ use tests::cluster::{
 use tests::counted::CountedVolume;
 
 const WITHIN: Duration = Duration::from_secs(60);
+const NO_SILENCE: &str = "volume set v01 client.silence-timeout 0";
 
 /// Keeps a process stopped with SIGSTOP. Dropping the guard resumes it, so that a failed assertion
 /// does not hang in close(2).
@@ -73,6 +74,7 @@ fn assert_io_fails(name: &str, file: &File) {
 fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
     shorten_sessions();
     let cluster = Cluster::two_hosts();
+    cluster.mortar("gfs01", NO_SILENCE).ok();
     // The dentries outlive the freeze, so path operations depend on the kernel's ESTALE retry.
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", "entry-timeout=600");
     let other = cluster.mount("client", "gfs02,gfs01:/v01", "");
@@ -137,6 +139,7 @@ fn io_on_files_that_were_freed_during_an_eviction_fails_with_eio() {
 fn a_create_whose_file_is_freed_during_an_eviction_is_not_repeated() {
     shorten_sessions();
     let counted = CountedVolume::new(1);
+    counted.server().mortar(NO_SILENCE).ok();
     let victims = ["a", "b", "c"].map(|name| (name, counted.client().mount("gfs01:/v01", "")));
     let orphans = counted.server().brick("brick0/.mortar/orphan");
     std::thread::scope(|scope| {
@@ -208,6 +211,7 @@ fn assert_changes_by_path_fail(mount: &Mount) {
 fn a_lost_lock_fences_its_process(fuse_loop: &str, kind: LockKind) {
     shorten_sessions();
     let cluster = Cluster::two_hosts();
+    cluster.mortar("gfs01", NO_SILENCE).ok();
     // Dentries and attributes outlive the freeze, so the queued request is the UNLINK itself.
     let cached = format!("{fuse_loop},entry-timeout=600,attribute-timeout=600");
     let victim = cluster.mount("client", "gfs01,gfs02:/v01", &cached);

@@ -7,6 +7,7 @@
 //! Only stored data refuses a change, and only after the pending frees. Reservations make it wait.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mortar_common::migration::Phase;
@@ -38,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub enum Freshness {
     /// The present one.
     Current,
-    /// The one after the pending frees and deferred unlinks.
-    AfterFrees,
+    /// The one after the pending frees and deferred unlinks, for which silent sessions give up their files in this quota.
+    AfterFrees(ProjectId),
 }
 
 /// What the enforcement of quotas needs from the distribution layer.
@@ -78,7 +79,7 @@ enum Hold {
 
 /// The admission of one operation. It counts the growth until it is dropped, when the brick does.
 pub struct Admission<'a> {
-    replica: &'a Replica,
+    replica: &'a Arc<Replica>,
     others: &'a dyn OtherUsage,
     hold: Hold,
     exchanges: u32,
@@ -86,7 +87,7 @@ pub struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    pub fn new(replica: &'a Replica, others: &'a dyn OtherUsage) -> Self {
+    pub fn new(replica: &'a Arc<Replica>, others: &'a dyn OtherUsage) -> Self {
         Admission {
             replica,
             others,
@@ -108,10 +109,19 @@ impl<'a> Admission<'a> {
         let fits = state
             .quotas
             .chain(project.0)
-            .map(|it| self.fit(&state, it, growth, &transient, other_sets));
-        let Some(fit) = fits.max() else {
+            .map(|it| (self.fit(&state, it, growth, &transient, other_sets), it.id));
+        let Some((fit, quota)) = fits.max() else {
             return Verdict::Admitted;
         };
+        // Silent sessions end only if nothing else helps, and not for a change that can never fit.
+        let can_fit = |it: &Quota| {
+            Resource::ALL
+                .iter()
+                .all(|of| it.limit(*of).is_none_or(|it| growth.of(*of) <= it.hard))
+        };
+        let is_needed =
+            self.free_rounds + 1 == FREE_ROUNDS && state.quotas.chain(project.0).all(can_fit);
+        let quota = if is_needed { quota } else { 0 };
         let (bid, in_flight) = (Hold::Bid(project, growth), Hold::InFlight(project, growth));
         let (hold, verdict) = match fit {
             Fit::WithinShare | Fit::AboveShare if self.hold == bid => {
@@ -123,9 +133,10 @@ impl<'a> Admission<'a> {
             }
             Fit::AboveShare | Fit::Reserved => (bid, Verdict::Ask(Freshness::Current)),
             Fit::ReservedByLowerSet => (Hold::Nothing, Verdict::Ask(Freshness::Current)),
-            Fit::Exceeds if self.free_rounds < FREE_ROUNDS => {
-                (Hold::Nothing, Verdict::Ask(Freshness::AfterFrees))
-            }
+            Fit::Exceeds if self.free_rounds < FREE_ROUNDS => (
+                Hold::Nothing,
+                Verdict::Ask(Freshness::AfterFrees(ProjectId(quota))),
+            ),
             Fit::Exceeds => (Hold::Nothing, Verdict::Refused),
         };
         self.replace_hold(&mut state, hold);
@@ -194,9 +205,9 @@ impl<'a> Admission<'a> {
                     "the rest of a quota is reserved by a change, a removal or a migration in progress",
                 ));
             }
-            Freshness::AfterFrees => {
+            Freshness::AfterFrees(quota) => {
                 self.free_rounds += 1;
-                self.replica.wait_for_frees();
+                self.replica.wait_for_frees(quota);
             }
             Freshness::Current if self.exchanges > 1 => mortar_sys::sleep(POLL_INTERVAL),
             Freshness::Current => {}
@@ -234,7 +245,11 @@ impl Drop for Admission<'_> {
 
 impl Replica {
     /// Waits briefly until the files that are now removed and closed have been freed.
-    pub fn wait_for_frees(&self) {
+    /// Silent sessions give up those that count towards `full`.
+    pub fn wait_for_frees(self: &Arc<Self>, full: ProjectId) {
+        self.quota_enforcer
+            .quotas()
+            .inspect(|it| self.end_holders_in_quota(it, full.0));
         let began = mortar_sys::now();
         let wait_while = |timeout, is_pending: &dyn Fn() -> bool| {
             while is_pending() && began.elapsed() < timeout && !self.is_stopped() {

@@ -65,6 +65,8 @@ enum Obstacle {
     PossiblyClosedLock,
     /// A lack of space according to the replicas' last reports.
     FullDisk,
+    /// The space that the unlinked files of silent sessions take.
+    SilentOrphans,
     /// A range that the change must read, but this brick cannot.
     BadBlocks(Gfid, Range<u64>),
 }
@@ -151,6 +153,7 @@ impl Replica {
                 }
                 Next::Remove(obstacle) => {
                     drop(guard);
+
                     if let Err(error) = self.remove_obstacle(obstacle, operation)? {
                         return Ok(Attempt::Refused(error));
                     }
@@ -256,6 +259,9 @@ impl Replica {
                 {
                     Next::Remove(Obstacle::FullDisk)
                 }
+                FsError::NoSpace if self.would_fit_without_orphans(operation, context) => {
+                    Next::Remove(Obstacle::SilentOrphans)
+                }
                 // The session ended while the request waited. That is not an errno of the file.
                 FsError::NotConnected => {
                     let status = ReplyStatus::ReplyFenced;
@@ -276,6 +282,13 @@ impl Replica {
             Obstacle::HeldLock => self.wait_for_lock(operation)?,
             Obstacle::PossiblyClosedLock if self.call_back_lock_holder(operation) => {}
             Obstacle::PossiblyClosedLock => return Ok(Err(FsError::Again)),
+            Obstacle::SilentOrphans
+                if self.end_holder_of_orphans(|it| it.blocks > 0)
+                    || self.end_holder_of_orphans(|_| true) =>
+            {
+                self.wait_for_fresh_space_reports()
+            }
+            Obstacle::SilentOrphans => return Ok(Err(FsError::NoSpace)),
             Obstacle::FullDisk => self.wait_for_fresh_space_reports(),
             Obstacle::BadBlocks(gfid, range) => {
                 let repaired = self.read_and_repair(gfid, range);

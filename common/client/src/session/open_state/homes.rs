@@ -8,6 +8,8 @@ use mortar_common::Gfid;
 use mortar_common::placement::SetIndex;
 
 use super::{OpenState, OpenTable, Stage, State, Suspects};
+use crate::records::Kept;
+use mortar_proto::mount;
 
 /// Maximum number of announced migrations beyond one for each open file. At the limit, the older half of
 /// those of closed files is forgotten. A close cannot end one: the file may be opened and locked again
@@ -15,10 +17,9 @@ use super::{OpenState, OpenTable, Stage, State, Suspects};
 pub(super) const MIGRATING_MAX: usize = 4096;
 
 /// A primary's notice that a file may migrate.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Announcement {
-    from: SetIndex,
-    to: SetIndex,
+    kept: Kept<mount::Migration>,
     /// Counts the notices that this mount has accepted.
     serial: usize,
 }
@@ -55,7 +56,13 @@ impl OpenState {
             state.migrating.remove(&gfid);
             return false;
         }
-        state.announce(gfid, self.set, to);
+        let notice = mount::Migration {
+            file: Some(gfid),
+            from: self.set.0,
+            to: to.0,
+        };
+        state.migrating.remove(&gfid);
+        state.announce(self.table.store.keep(notice));
         true
     }
 }
@@ -65,7 +72,10 @@ impl OpenTable {
     pub fn migration_target(&self, gfid: Gfid) -> Option<SetIndex> {
         let state = self.lock();
         let announcement = state.migrating.get(&gfid)?;
-        let home = state.held.get(&gfid).map_or(announcement.from, |it| it.set);
+        let home = state
+            .held
+            .get(&gfid)
+            .map_or(SetIndex(announcement.kept.from), |it| it.set);
         announcement.target_from(home)
     }
 
@@ -97,12 +107,13 @@ impl OpenTable {
 impl Announcement {
     /// Returns the target set, unless the notice is outdated because the file is in another `home`.
     pub(super) fn target_from(&self, home: SetIndex) -> Option<SetIndex> {
-        (self.from == home).then_some(self.to)
+        (self.kept.from == home.0).then_some(SetIndex(self.kept.to))
     }
 }
 
 impl State {
-    fn announce(&mut self, gfid: Gfid, from: SetIndex, to: SetIndex) {
+    pub(super) fn announce(&mut self, kept: Kept<mount::Migration>) {
+        let gfid = kept.file.unwrap_or_default();
         self.announcements += 1;
         let serial = self.announcements;
         if self.migrating.len() >= self.held.len() + MIGRATING_MAX {
@@ -110,7 +121,7 @@ impl State {
                 self.held.contains_key(gfid) || serial - it.serial < MIGRATING_MAX / 2
             });
         }
-        let announcement = Announcement { from, to, serial };
+        let announcement = Announcement { kept, serial };
         self.migrating.insert(gfid, announcement);
     }
 
@@ -125,13 +136,19 @@ impl State {
         let from = std::mem::replace(&mut held.set, to);
         let announcement = self.migrating.remove(&gfid);
         // An open alone proves nothing about the locks: a later request may have registered it.
-        let was_announced = announcement.and_then(|it| it.target_from(from)) == Some(to);
+        let was_announced = announcement.as_ref().and_then(|it| it.target_from(from)) == Some(to);
+        let moved = mount::Open {
+            file: Some(gfid),
+            set: to.0,
+        };
         if was_announced && open == OpenAtTarget::Yes {
+            held.record.set(&moved);
             held.left_behind_in = None;
             return Some(Transfer::Complete);
         }
         held.left_behind_in = Some(from);
         held.flag_locks_lost(suspects);
+        held.record.set(&moved);
         if open == OpenAtTarget::No && held.stage == Stage::Registered {
             held.stage = Stage::Unregistered;
             if held.handles == 0 {

@@ -4,23 +4,19 @@
 //! The mount uses this table to fence the lock holders.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use mortar_sys::Mutex;
 
 use super::HeldLock;
+use crate::records::{Record, Store};
+use mortar_proto::mount;
 
 /// The holder of a lock that is lost or may be lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Suspect {
-    /// The handle through which the lock was taken.
-    pub handle: u64,
-    /// The process that took the lock. See [`HeldLock::process`].
-    pub process: u32,
-    /// When the lock was requested. See [`HeldLock::requested_at`].
-    pub requested_at: Duration,
-    owner: u64,
+    /// Who has taken the lock.
+    pub holder: mount::Holder,
     /// Distinguishes this entry from one that a later session loss adds for the same lock.
     serial: u64,
 }
@@ -32,27 +28,58 @@ pub struct Suspects {
     state: Mutex<State>,
     /// Number of entries, to skip the mutex while there are none.
     len: AtomicUsize,
+    store: Store,
+    last_loss_ms: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct State {
     last_serial: u64,
-    by_handle_and_owner: HashMap<(u64, u64), Suspect>,
+    by_handle_and_owner: HashMap<(u64, u64), (Suspect, Record)>,
 }
 
 impl Suspects {
+    pub(super) fn new(store: Store) -> Self {
+        let this = Suspects {
+            store,
+            ..Suspects::default()
+        };
+        store
+            .inherit::<mount::Holder>()
+            .for_each(|mut it| this.insert(*it, it.take_record()));
+        this
+    }
+
     pub(super) fn add(&self, lock: &HeldLock) {
+        self.insert(lock.holder, self.store.insert(&lock.holder));
+    }
+
+    /// Fences the holder of `lock`, which is lost.
+    pub(super) fn lose(&self, lock: &HeldLock) {
+        self.add(lock);
+        self.last_loss_ms
+            .fetch_max(mortar_sys::now_ms(), Ordering::AcqRel);
+        // The flag may be set already.
+        let _ = lock.lost.0.set(self.store.insert(&mount::LostLocks {
+            handle: lock.holder.handle,
+        }));
+    }
+
+    /// Returns whether any lock has been lost since the time `since_ms`.
+    pub fn has_loss_since(&self, since_ms: u64) -> bool {
+        self.last_loss_ms.load(Ordering::Acquire) >= since_ms
+    }
+
+    fn insert(&self, holder: mount::Holder, record: Record) {
         self.update(|state| {
             state.last_serial += 1;
             let suspect = Suspect {
-                handle: lock.handle,
-                process: lock.process,
-                requested_at: lock.requested_at,
-                owner: lock.owner,
+                holder,
                 serial: state.last_serial,
             };
-            let key = (lock.handle, lock.owner);
-            state.by_handle_and_owner.insert(key, suspect);
+            state
+                .by_handle_and_owner
+                .insert((holder.handle, holder.owner), (suspect, record));
         });
     }
 
@@ -61,15 +88,19 @@ impl Suspects {
         if self.is_empty() {
             return Vec::new();
         }
-        self.update(|state| state.by_handle_and_owner.values().copied().collect())
+        self.update(|state| state.by_handle_and_owner.values().map(|it| it.0).collect())
     }
 
     /// Removes `suspect` from the table of holders of possibly lost locks. Does nothing if a later
     /// session loss has replaced its entry since the caller read it.
     pub fn clear(&self, suspect: Suspect) {
-        let key = (suspect.handle, suspect.owner);
+        let key = (suspect.holder.handle, suspect.holder.owner);
         self.update(|state| {
-            if state.by_handle_and_owner.get(&key) == Some(&suspect) {
+            if state
+                .by_handle_and_owner
+                .get(&key)
+                .is_some_and(|it| it.0 == suspect)
+            {
                 state.by_handle_and_owner.remove(&key);
             }
         });

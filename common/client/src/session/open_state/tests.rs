@@ -68,15 +68,8 @@ fn unlink_waits_for_an_in_flight_release() {
 #[test]
 fn fencing_drops_locks_and_notifies_their_handles() {
     let open_state = OpenState::default();
-    let lost = Arc::new(AtomicBool::new(false));
-    let lock = HeldLock {
-        owner: 1,
-        process: 100,
-        requested_at: Duration::ZERO,
-        handle: 7,
-        kind: LockKind::LockPosix,
-        lost: lost.clone(),
-    };
+    let lost = Arc::new(LostLocks::default());
+    let lock = held_lock(7, lost.clone());
     let first = IncarnationNumber::default();
     assert_eq!(open_state.lock_granted(FILE, lock.clone(), first), Ok(()));
     assert!(open_state.holds_lock(FILE, 1, LockKind::LockPosix));
@@ -86,15 +79,16 @@ fn fencing_drops_locks_and_notifies_their_handles() {
         files: vec![FILE],
     };
     assert_eq!(open_state.lose_locks(first), all);
-    assert!(lost.load(Ordering::Acquire));
+    assert!(lost.is_set());
     let taken = open_state.take_locks_of(FILE, 1, LockKind::LockPosix);
     assert!(taken.is_empty());
 
     // A grant that arrives after its incarnation was fenced is lost.
-    lost.store(false, Ordering::Release);
+    let lost = Arc::<LostLocks>::default();
+    let lock = held_lock(7, lost.clone());
     let late = open_state.lock_granted(FILE, lock.clone(), first);
     assert_eq!(late, Err(FsError::Io));
-    assert!(lost.load(Ordering::Acquire));
+    assert!(lost.is_set());
     assert!(!open_state.holds_lock(FILE, 1, LockKind::LockPosix));
     assert_eq!(open_state.lock_granted(FILE, lock, first.next()), Ok(()));
 }
@@ -104,14 +98,7 @@ fn fencing_drops_locks_and_notifies_their_handles() {
 #[test]
 fn lock_granted_during_an_unlock_is_kept() {
     let open_state = OpenState::default();
-    let lock = |handle| HeldLock {
-        owner: 1,
-        process: 100,
-        requested_at: Duration::ZERO,
-        handle,
-        kind: LockKind::LockPosix,
-        lost: Arc::default(),
-    };
+    let lock = |handle| held_lock(handle, Arc::default());
     let incarnation = IncarnationNumber::default();
     open_state.lock_granted(FILE, lock(7), incarnation).unwrap();
     let taken = open_state.take_locks_of(FILE, 1, LockKind::LockPosix);
@@ -123,7 +110,7 @@ fn lock_granted_during_an_unlock_is_kept() {
     open_state.restore_locks(FILE, taken.clone(), incarnation);
     assert_eq!(open_state.lose_locks(incarnation).locks, 2);
     open_state.restore_locks(FILE, taken.clone(), incarnation);
-    assert!(taken[0].lost.load(Ordering::Acquire));
+    assert!(taken[0].lost.is_set());
     assert!(!open_state.holds_lock(FILE, 1, LockKind::LockPosix));
 }
 
@@ -166,15 +153,8 @@ fn migrated_file_keeps_its_opens_and_locks() {
     let [old, new] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));
     open(&old);
     old.mark_registered(FILE);
-    let lost = Arc::new(AtomicBool::new(false));
-    let lock = HeldLock {
-        owner: 1,
-        process: 100,
-        requested_at: Duration::ZERO,
-        handle: 7,
-        kind: LockKind::LockFlock,
-        lost: lost.clone(),
-    };
+    let lost = Arc::new(LostLocks::default());
+    let lock = held_lock(7, lost.clone());
     let incarnation = IncarnationNumber::default();
     old.lock_granted(FILE, lock.clone(), incarnation).unwrap();
     assert!(new.reopen_batches().is_empty());
@@ -190,14 +170,16 @@ fn migrated_file_keeps_its_opens_and_locks() {
     assert_eq!(new.reopen_batches().len(), 1);
     assert_eq!(old.reopen_batches().len(), 1);
     assert_eq!(new.lose_locks(incarnation).locks, 1);
-    assert!(lost.swap(false, Ordering::AcqRel));
+    assert!(lost.is_set());
+    let lost = Arc::<LostLocks>::default();
+    let lock = held_lock(7, lost.clone());
 
     old.lock_granted(FILE, lock, incarnation).unwrap();
     let transfer = table.change_home(FILE, (SetIndex(0), SetIndex(1)), OpenAtTarget::Yes);
     assert_eq!(transfer, Some(Transfer::Complete));
     assert_eq!(table.home(FILE), Some(SetIndex(1)));
     assert_eq!(old.lose_locks(incarnation.next()).locks, 0);
-    assert!(new.holds_lock(FILE, 1, LockKind::LockFlock));
+    assert!(new.holds_lock(FILE, 1, LockKind::LockPosix));
     assert!(old.reopen_batches().is_empty());
     new.close(FILE);
     assert!(old.take_idle(8, Duration::ZERO).is_empty());
@@ -208,14 +190,7 @@ fn migrated_file_keeps_its_opens_and_locks() {
 fn a_session_loss_makes_the_locks_of_every_set_suspect() {
     let table = Arc::new(OpenTable::default());
     let [here, there] = [0, 1].map(|set| OpenState::of(SetIndex(set), table.clone()));
-    let lock = HeldLock {
-        owner: 1,
-        process: 100,
-        requested_at: Duration::ZERO,
-        handle: 7,
-        kind: LockKind::LockPosix,
-        lost: Arc::default(),
-    };
+    let lock = held_lock(7, Arc::default());
     let incarnation = IncarnationNumber::default();
     here.lock_granted(FILE, lock, incarnation).unwrap();
     let suspects = table.suspects();
@@ -223,7 +198,7 @@ fn a_session_loss_makes_the_locks_of_every_set_suspect() {
 
     assert_eq!(there.lose_locks(incarnation).locks, 0);
     let first = suspects.all()[0];
-    assert_eq!((first.handle, first.process), (7, 100));
+    assert_eq!((first.holder.handle, first.holder.process), (7, 100));
     suspects.clear(first);
     assert!(suspects.all().is_empty());
 
@@ -274,15 +249,8 @@ fn waiting_for_a_release_is_interruptible() {
     assert_eq!(open(&open_state), Registration::Needed);
 }
 
-fn flock() -> HeldLock {
-    HeldLock {
-        owner: 1,
-        process: 100,
-        requested_at: Duration::ZERO,
-        handle: 7,
-        kind: LockKind::LockFlock,
-        lost: Arc::default(),
-    }
+fn any_lock() -> HeldLock {
+    held_lock(7, Arc::default())
 }
 
 #[test]
@@ -298,7 +266,7 @@ fn a_lock_survives_only_an_announced_migration_that_took_over_the_open() {
     ] {
         let table = Arc::new(OpenTable::default());
         let [old, new] = [from, to].map(|set| OpenState::of(set, table.clone()));
-        let (lock, incarnation) = (flock(), IncarnationNumber::default());
+        let (lock, incarnation) = (any_lock(), IncarnationNumber::default());
         open(&old);
         old.mark_registered(FILE);
         old.lock_granted(FILE, lock.clone(), incarnation).unwrap();
@@ -307,9 +275,9 @@ fn a_lock_survives_only_an_announced_migration_that_took_over_the_open() {
         assert_eq!((change_home(), change_home()), (Some(expected), None));
 
         let is_lost = expected == Transfer::Missed;
-        assert_eq!(lock.lost.load(Ordering::Acquire), is_lost);
+        assert_eq!(lock.lost.is_set(), is_lost);
         assert_eq!(table.suspects().all().len(), usize::from(is_lost));
-        let late_grant = old.lock_granted(FILE, flock(), incarnation);
+        let late_grant = old.lock_granted(FILE, any_lock(), incarnation);
         assert_eq!(late_grant.is_err(), is_lost);
         assert_eq!(open(&new) == Registration::Needed, at_target == No);
     }
@@ -328,4 +296,14 @@ fn announcements_for_closed_files_do_not_block_later_migrations() {
         assert!(state.lock().migrating.len() <= homes::MIGRATING_MAX + 1);
     }
     assert_eq!(state.table.migration_target(FILE), Some(to));
+}
+
+fn held_lock(handle: u64, lost: Arc<LostLocks>) -> HeldLock {
+    let holder = mount::Holder {
+        handle,
+        owner: 1,
+        process: 100,
+        requested_ms: 0,
+    };
+    HeldLock::new(Store::default(), FILE, holder, LockKind::LockPosix, lost)
 }

@@ -39,7 +39,7 @@ pub(super) struct Batch {
     pub attributes: Option<SetAttr>,
     pub data: Vec<u8>,
     pub sync: Option<Arc<BatchSync>>,
-    began_ms: u64,
+    pub began_ms: u64,
     due_ms: u64,
 }
 

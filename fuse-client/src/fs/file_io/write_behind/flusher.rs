@@ -95,7 +95,10 @@ impl Fs {
             extents: batch.extents,
             attributes: batch.attributes,
         });
-        let (needs, caller) = (NeededLocks::OfHandles(&[]), Caller::default());
+        let (needs, caller) = (
+            NeededLocks::ForBuffer(file, batch.began_ms),
+            Caller::default(),
+        );
         let mut ops = vec![update];
         ops.extend(batch.sync.as_ref().map(|it| op::Op::Fsync(it.op)));
         let mut reply =
@@ -106,15 +109,15 @@ impl Fs {
         reply.take(0).map(drop)
     }
 
-    fn report_lost_writes(&self, file: Gfid, error: FsError) {
+    pub(in crate::fs) fn report_lost_writes(&self, file: Gfid, error: FsError) {
         tracing::warn!(
             inode = file.ino(), %error,
             "buffered writes are lost, and the file's descriptors now fail: the disk is full, or this \
-             client was unresponsive or lost its session"
+             client has crashed, was unresponsive or lost its session"
         );
         self.unsynced.record_dropped(file, self.home_of(file));
         for handle in self.handles.files_of(file) {
-            handle.write_error.get_or_init(|| error);
+            handle.record.record_lost_writes(error);
         }
         let node = self.inodes.node(file);
         self.inodes.mark_pages_stale(node);

@@ -381,6 +381,9 @@ fn replies_to_a_mount() {
             .map_while(|_| replies.recv_timeout(40 * PATIENCE).ok())
             .count();
         let exit = (!client.is_running()).then(|| client.wait(Duration::ZERO));
+        if exit.is_none() {
+            tests::client_processes::kill_for_good(client.pid());
+        }
         client.kill();
         let log = String::from_utf8_lossy(&fs::read(log).unwrap()).into_owned();
         if let Some(status) = exit {

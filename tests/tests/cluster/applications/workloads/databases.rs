@@ -148,6 +148,48 @@ fn check_postgres_consistency(bricks: BrickFault) {
     verify_and_unmount(&cluster, mount);
 }
 
+/// `MORTAR_TEST_UPGRADE` names another build of the client to upgrade to.
+#[test(requires("pg_ctlcluster"), long, full_scale)]
+fn pgbench_runs_through_client_kills_an_upgrade_and_an_outage() {
+    use std::time::Duration;
+    use tests::client_processes::{RESTARTED, kill_worker};
+    let (cluster, mount) = mounted();
+    let (host, prelude) = (
+        cluster.host("client"),
+        postgres_prelude(&cluster.scratch_dir("socket")),
+    );
+    let start = |text: &str| {
+        RunningCommand::start(script(&cluster, mount.path(), &format!("{prelude} {text}")))
+    };
+    let setup = "chmod 1777 $sock; chmod 755 .; install -d -o postgres -g postgres -m 700 pg; \
+                 pg initdb -k --no-sync -D pg -A trust; start; pg pgbench -h $sock -i -q postgres";
+    start(setup).finish(workload_timeout()).ok();
+    let mut bench = start("pg pgbench -h $sock -n -c 3 -T 180 postgres");
+    (0..20).for_each(|_| kill_worker(mount.path(), "fuse-", Duration::from_millis(500)));
+    let mut upgrade = host.command(
+        std::env::var_os("MORTAR_TEST_UPGRADE")
+            .map_or(tests::cluster::program("mount-mortar"), Into::into),
+    );
+    upgrade.arg("--restart").arg(mount.path());
+    assert!(run(upgrade, workload_timeout()).stderr.contains("now runs"));
+    host.cut_link();
+    std::thread::sleep(Duration::from_secs(120));
+    host.restore_link();
+    assert!(bench.is_running());
+    let report = bench.finish(workload_timeout()).ok();
+    tests::report::measurement(&report);
+    let check = "pg psql -h $sock -qAt postgres -c 'SELECT count(*) FROM pgbench_history HAVING \
+                 sum(delta) = (SELECT sum(abalance) FROM pgbench_accounts)'; \
+                 pg pg_ctl -D pg -s -w stop; pg pg_checksums --check -D pg >/dev/null";
+    let count = start(check).finish(workload_timeout()).ok();
+    assert!(
+        !count.is_empty()
+            && report.contains(&format!("processed: {count}"))
+            && report.contains("failed transactions: 0 ")
+    );
+    cluster.assert_logs_clean(&[RESTARTED]);
+}
+
 /// Kills all PostgreSQL server processes with SIGKILL under load, then restarts the server and
 /// checks that it ran crash recovery. The postmaster is stopped first, so that it neither starts
 /// nor reaps a process while they are listed. It is killed last: its death lets init reap them.

@@ -1,0 +1,146 @@
+//! Silent sessions. A session that times out keeps its file locks, opens and reply cache, until its
+//! client resumes it or somebody needs what it holds. It then ends as a whole, because its client
+//! would not learn of the loss of a single lock.
+//!
+//! Each request carries the number of silences that its client knows of. So a request that was
+//! delayed in the network stays refused after the resume.
+
+use std::cmp::Reverse;
+
+use mortar_common::{Gfid, SessionId};
+use mortar_proto::data::{Lock, SilenceStep};
+use mortar_sys::HashSet;
+
+use super::locks::conflict;
+use super::owners::Owner;
+use super::{LockScope, SessionTable};
+
+/// Why a silent session ends.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe them")]
+pub enum Need {
+    #[error("another client needs one of its locks")]
+    Lock,
+    #[error("its unlinked files take space that is needed")]
+    Space,
+    #[error("one of its open files must leave a brick that is being removed")]
+    Drain,
+    #[error("the session table is full")]
+    Table,
+    #[error("it has exceeded client.silence-timeout, or has been replaced or revoked")]
+    Expiry,
+}
+
+impl SessionTable {
+    pub(super) fn set_silence(&mut self, step: &SilenceStep) {
+        let id = SessionId(step.session);
+        let Some(session) = self.sessions.get_mut(id) else {
+            return;
+        };
+        session.silences = step.silences;
+        if let (Owner::Unknown, Ok(key)) = (session.owner, step.key.parse()) {
+            session.owner = Owner::Key(key);
+        }
+        let Some(silent_ms) = step.silent_ms else {
+            self.sessions.silent.remove(&id);
+            return;
+        };
+        self.sessions.silent.insert(id, silent_ms);
+        self.leases.end_session(id);
+        // Rename locks have no handle. They protect a move only together with those in other sets.
+        for (directory, lock) in self
+            .locks
+            .of_session(id)
+            .iter()
+            .filter(|it| it.1.handle == 0)
+        {
+            self.locks.apply(*directory, lock, LockScope::Handle);
+        }
+    }
+
+    /// Returns the step that describes the present state of `id`, if a client may resume it.
+    pub fn silence_of(&self, id: SessionId) -> Option<SilenceStep> {
+        let session = self.sessions.get(id).filter(|it| it.mount != 0)?;
+        let key = match session.owner {
+            Owner::Key(key) => key.to_string(),
+            Owner::Unknown | Owner::Revoked => String::new(),
+        };
+        Some(SilenceStep {
+            session: id.0,
+            silences: session.silences,
+            silent_ms: self.sessions.silent.get(&id).copied(),
+            key,
+        })
+    }
+
+    /// Returns whether `session` is silent.
+    pub fn is_silent(&self, session: SessionId) -> bool {
+        self.sessions.silent.contains_key(&session)
+    }
+
+    /// Returns how often `session` has gone silent.
+    pub fn silences(&self, session: SessionId) -> u64 {
+        self.sessions.get(session).map_or(0, |it| it.silences)
+    }
+
+    /// Advances the ages of the silent sessions. Every replica does so, for the time after a failover.
+    pub fn age_silences(&mut self, now_ms: u64) {
+        let passed_ms =
+            now_ms.saturating_sub(self.sessions.aged_ms.replace(now_ms).unwrap_or(now_ms));
+        self.sessions
+            .silent
+            .values_mut()
+            .for_each(|it| *it = it.saturating_add(passed_ms));
+    }
+
+    /// Returns the silent sessions, oldest first.
+    pub fn silent_sessions(&self) -> Vec<SessionId> {
+        let mut sessions = Vec::from_iter(self.sessions.silent.keys().copied());
+        sessions.sort_by_key(|it| Reverse(self.sessions.silent[it]));
+        sessions
+    }
+
+    /// Returns the sessions that have been silent for `limit_ms`, or that nobody will resume.
+    pub fn expired_silences(&self, limit_ms: u64) -> Vec<SessionId> {
+        // A mount abandons a session whose setup has failed, and opens another.
+        let active = std::cell::LazyCell::new(|| {
+            HashSet::from_iter(self.sessions.active().map(|it| it.1.mount))
+        });
+        let is_abandoned = |id| {
+            self.sessions
+                .get(id)
+                .is_some_and(|it| it.owner == Owner::Revoked || active.contains(&it.mount))
+        };
+        self.sessions
+            .silent
+            .iter()
+            .filter(|(id, ms)| **ms >= limit_ms || is_abandoned(**id))
+            .map(|it| *it.0)
+            .collect()
+    }
+
+    /// Returns a silent session that has a lock on `file` which conflicts with `lock`.
+    pub fn silent_rival(&self, file: Gfid, lock: &Lock) -> Option<SessionId> {
+        self.locks
+            .on(file)
+            .iter()
+            .filter(|held| conflict(held, lock))
+            .map(|held| SessionId(held.session))
+            .find(|it| self.is_silent(*it))
+    }
+
+    /// Returns the unlinked files that only silent sessions have open, those of the oldest session first.
+    pub fn silent_orphans(&self) -> Vec<(SessionId, Gfid)> {
+        let is_unused = |file: &Gfid| self.openers(*file).iter().all(|it| self.is_silent(*it));
+        let of_session = |id| {
+            self.open_orphans()
+                .filter(move |it| self.has_open(id, *it))
+                .filter(is_unused)
+                .map(move |it| (id, it))
+        };
+        self.silent_sessions()
+            .into_iter()
+            .flat_map(of_session)
+            .collect()
+    }
+}

@@ -1,0 +1,175 @@
+//! Makes sessions silent, resumes them, and ends them when they are in somebody's way.
+//! See `brickd/namespace/src/session_state/silence.rs`. No caller may hold a conflict key.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use brickd_namespace::plan::{self, Context};
+use brickd_namespace::session_state::{Need, SessionTable};
+use mortar_common::SessionId;
+use mortar_proto::data::change::Step;
+use mortar_proto::data::op::Op;
+use mortar_proto::data::{GetLock, Object, Request, SetLock, SilenceStep};
+use mortar_proto::quota::Resource;
+use mortar_proto::registry::Quotas;
+use mortar_proto::wire::LEVEL_SILENT_SESSIONS;
+use mortar_sys::now_ms;
+use tracing::{debug, info};
+
+use super::serve::{NotServed, Operation};
+use crate::Replica;
+
+/// With less free space, another brick on the same disk may be refusing writes.
+const FREE_BYTES_MIN: u64 = 4 << 20;
+
+impl Replica {
+    /// Applies the volume option `client.silence-timeout`.
+    pub fn set_silence_timeout(&self, timeout_ms: u64) {
+        self.silence_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+    }
+
+    /// Handles a session whose client has sent no keepalive within the session timeout.
+    pub(super) fn time_out(self: &Arc<Self>, session: SessionId) {
+        let is_enabled = self.silence_timeout_ms.load(Ordering::Relaxed) > 0
+            && self.min_peer_level() >= LEVEL_SILENT_SESSIONS;
+        let Some(last) = self
+            .lock_session_state()
+            .silence_of(session)
+            .filter(|_| is_enabled)
+        else {
+            info!(%session, "expiring a client session: no keepalive within the session timeout");
+            return self.end_session(session);
+        };
+        let step = Step::Silence(SilenceStep {
+            silences: last.silences + 1,
+            silent_ms: Some(0),
+            ..last
+        });
+        match self.run_internal_step(&step, |_| true) {
+            Ok(_) => {
+                info!(%session, "a client is silent: it keeps its locks until they are needed")
+            }
+            Err(reason) => debug!(?reason, "session timeout postponed"),
+        }
+    }
+
+    /// Revives the session of `request`, unless it has gone silent again since the request was sent.
+    pub(super) fn resume_session(self: &Arc<Self>, request: &Request) -> Result<(), NotServed> {
+        let (session, silences) = (SessionId(request.session), request.silences);
+        self.check_lock_origin(session, request.epoch)?;
+        self.lock_session_state().record_activity(session, now_ms());
+        let step = Step::Silence(SilenceStep {
+            session: session.0,
+            silences,
+            ..SilenceStep::default()
+        });
+        if self.run_internal_step(&step, |it| {
+            it.is_silent(session) && it.silences(session) == silences
+        })? {
+            info!(%session, "a silent client has resumed its session");
+        }
+        Ok(())
+    }
+
+    /// Ends `session` if it is still silent.
+    ///
+    /// # Errors
+    /// The status for a client if the replica set is not ready.
+    pub fn end_silent_session(
+        self: &Arc<Self>,
+        session: SessionId,
+        need: Need,
+    ) -> Result<(), NotServed> {
+        if self.end_session_if(session, |it| it.is_silent(session))? {
+            info!(%session, "evicting a client session that is silent: {need}");
+        }
+        Ok(())
+    }
+
+    pub(super) fn expire_silent_sessions(self: &Arc<Self>) {
+        let expired = self
+            .lock_session_state()
+            .expired_silences(self.silence_timeout_ms.load(Ordering::Relaxed));
+        // The next round repeats a failed attempt.
+        let _ = expired
+            .into_iter()
+            .try_for_each(|it| self.end_silent_session(it, Need::Expiry));
+        let has_silent = !self.lock_session_state().silent_sessions().is_empty();
+        if has_silent && self.space_left().bytes_left < FREE_BYTES_MIN {
+            self.end_holder_of_orphans(|it| it.blocks > 0);
+        }
+    }
+
+    /// Ends the silent sessions that would make `operation` fail. A lock test counts, because some
+    /// programs take only shared locks, and find their rivals with F_OFD_GETLK.
+    pub(super) fn end_silent_rivals(
+        self: &Arc<Self>,
+        operation: &Operation<'_>,
+    ) -> Result<(), NotServed> {
+        let end_all = |need, next: &dyn Fn(&SessionTable) -> Option<SessionId>| {
+            std::iter::from_fn(|| next(&self.lock_session_state()))
+                .try_for_each(|it| self.end_silent_session(it, need))
+                .map_err(NotServed::without_effect)
+        };
+        if let Some(
+            Op::Setlock(SetLock {
+                gfid: Some(file),
+                lock: Some(lock),
+                ..
+            })
+            | Op::Getlock(GetLock {
+                gfid: Some(file),
+                lock: Some(lock),
+            }),
+        ) = &operation.op.op
+        {
+            end_all(Need::Lock, &|it| it.silent_rival(*file, lock))?;
+        }
+        if let Some(Op::SessionOpen(_)) = &operation.op.op {
+            end_all(Need::Table, &|it| {
+                it.silent_sessions()
+                    .first()
+                    .copied()
+                    .filter(|_| !it.can_add_session())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether `operation`, which lacks space, would fit without the unlinked files of silent sessions.
+    pub(super) fn would_fit_without_orphans(
+        &self,
+        operation: &Operation<'_>,
+        context: &Context<'_>,
+    ) -> bool {
+        let (orphans, mut context) = (self.lock_session_state().silent_orphans(), context.clone());
+        for file in orphans.iter().flat_map(|it| self.store.object(it.1)) {
+            context.space.bytes_left = context.space.bytes_left.saturating_add(file.blocks * 512);
+            context.space.objects_left = context.space.objects_left.saturating_add(1);
+        }
+        !orphans.is_empty() && plan::plan(operation.op, &context).is_ok()
+    }
+
+    /// Ends the oldest silent session that keeps an unlinked file for which `is_needed` holds.
+    /// Returns whether there was one.
+    pub(super) fn end_holder_of_orphans(
+        self: &Arc<Self>,
+        is_needed: impl Fn(&Object) -> bool,
+    ) -> bool {
+        let orphans = self.lock_session_state().silent_orphans();
+        orphans
+            .into_iter()
+            .find(|it| self.store.object(it.1).is_ok_and(|it| is_needed(&it)))
+            .is_some_and(|it| self.end_silent_session(it.0, Need::Space).is_ok())
+    }
+
+    /// Ends the silent sessions whose unlinked files count towards `quota`.
+    pub(super) fn end_holders_in_quota(self: &Arc<Self>, quotas: &Quotas, quota: u32) {
+        let is_charged = |file: &Object| {
+            quotas.chain(file.project).any(|it| {
+                it.id == quota && (file.size > 0 || it.limit(Resource::Objects).is_some())
+            })
+        };
+        while self.end_holder_of_orphans(is_charged) {}
+    }
+}

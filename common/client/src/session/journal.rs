@@ -1,0 +1,118 @@
+//! Makes the change that completes a FUSE request take effect once, even if this process dies.
+//!
+//! The request is stored before it is sent. After a success, its slot stays reserved until the kernel
+//! has the reply. So a successor's retransmission finds the outcome in the primary's reply cache.
+
+use mortar_common::FsError;
+use mortar_common::placement::SetIndex;
+use mortar_proto::data::Request;
+use mortar_proto::{SLOTS_PER_SESSION, mount};
+use mortar_sys::Mutex;
+
+use super::incarnation::SlotGuard;
+use super::{Idempotency, Session};
+use crate::records::{Kept, Record, Store};
+
+/// Higher slots are freed at once: a deferred reply may wait for a writeback, which needs a slot.
+const HELD_SLOTS_MAX: u32 = SLOTS_PER_SESSION * 3 / 4;
+
+/// The record of one FUSE request. It must live until the reply is written.
+#[derive(Debug)]
+pub struct Journal {
+    fuse_request: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    record: Record,
+    answered: Option<SlotGuard>,
+    inherited: Option<SlotGuard>,
+}
+
+impl Journal {
+    /// Creates the journal of the FUSE request with this id.
+    pub fn new(fuse_request: u64, store: Store) -> Self {
+        Journal {
+            fuse_request,
+            state: Mutex::new(State {
+                record: store.empty(),
+                answered: None,
+                inherited: None,
+            }),
+        }
+    }
+
+    /// Continues a dead process's journal, before `session` sends anything. Its next call is a retransmission.
+    pub fn inherit(mut call: Kept<mount::Call>, session: Option<&Session>) -> Self {
+        let inherited = session
+            .zip(call.request.as_ref())
+            .and_then(|(session, request)| session.incarnation().reserve(request));
+        Journal {
+            fuse_request: call.fuse_request,
+            state: Mutex::new(State {
+                record: call.take_record(),
+                answered: None,
+                inherited,
+            }),
+        }
+    }
+
+    /// Returns the id of the FUSE request.
+    pub fn fuse_request(&self) -> u64 {
+        self.fuse_request
+    }
+
+    /// Returns whether the inherited call still has its session and its slot.
+    pub fn can_retransmit(&self) -> bool {
+        self.state.lock().inherited.is_some()
+    }
+
+    /// Makes a successor fail the request. This is for errors that are reported only once.
+    pub fn record_error(&self, error: FsError) {
+        self.state.lock().record.set(&mount::Call {
+            fuse_request: self.fuse_request,
+            errno: error.errno(),
+            ..Default::default()
+        });
+    }
+
+    pub(super) fn take_inherited(&self) -> Option<SlotGuard> {
+        self.state.lock().inherited.take()
+    }
+
+    pub(super) fn record(&self, set: SetIndex, request: &mut Request, effect: Idempotency) {
+        let call = mount::Call {
+            fuse_request: self.fuse_request,
+            set: set.0,
+            request: Some(std::mem::take(request)),
+            overwrites: effect == Idempotency::Overwrites,
+            errno: 0,
+        };
+        self.state.lock().record.set(&call);
+        *request = call.request.unwrap_or_default();
+    }
+
+    /// Records that the call has had no effect, so that a successor starts over.
+    pub(super) fn clear(&self) {
+        self.state.lock().record.clear();
+    }
+
+    /// Keeps the `slot` of a call that has succeeded. Returns a slot to free.
+    pub(super) fn hold(&self, slot: SlotGuard) -> Option<SlotGuard> {
+        match slot.number().0 < HELD_SLOTS_MAX {
+            true => self.state.lock().answered.replace(slot),
+            false => Some(slot),
+        }
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.record.clear();
+        self.answered
+            .take()
+            .into_iter()
+            .for_each(SlotGuard::answered);
+    }
+}

@@ -1,0 +1,74 @@
+//! Rebuilds the table of open files and locks from the records of a dead client process.
+
+use std::sync::Arc;
+
+use mortar_common::Gfid;
+use mortar_common::placement::SetIndex;
+use mortar_proto::mount;
+
+use super::{HeldLock, LostLocks, OpenObject, OpenTable, Stage, State, Suspects};
+use crate::records::Store;
+
+impl OpenTable {
+    /// Creates a table that is kept in `store`. An inherited open is released unless it gets a handle.
+    pub fn new(store: Store) -> Self {
+        let mut state = State {
+            store,
+            ..State::default()
+        };
+        for mut open in store.inherit::<mount::Open>() {
+            let held = OpenObject {
+                set: SetIndex(open.set),
+                record: open.take_record(),
+                stage: Stage::Unconfirmed,
+                idle_since: Some(mortar_sys::now()),
+                ..OpenObject::default()
+            };
+            state.held.insert(open.file.unwrap_or_default(), held);
+        }
+        store.inherit().for_each(|it| state.announce(it));
+        OpenTable {
+            state: state.into(),
+            suspects: Suspects::new(store),
+            store,
+            ..OpenTable::default()
+        }
+    }
+
+    /// Returns the records of the mount.
+    pub fn store(&self) -> Store {
+        self.store
+    }
+
+    /// Counts an inherited handle of `file`, which its session registers again. `set` is its probable home.
+    pub fn inherit_handle(&self, file: Gfid, set: SetIndex) {
+        let mut state = self.lock();
+        let held = state.entry(file, set);
+        held.add_handle();
+        held.stage = Stage::Registered;
+    }
+
+    /// Restores the locks of the handles for which `flag_of` returns a flag.
+    pub fn inherit_locks(&self, flag_of: impl Fn(u64) -> Option<Arc<LostLocks>>) {
+        for mut lost in self.store.inherit::<mount::LostLocks>() {
+            flag_of(lost.handle).inspect(|it| drop(it.0.set(lost.take_record())));
+        }
+        for mut lock in self.store.inherit::<mount::Lock>() {
+            let (holder, kind) = (lock.holder.unwrap_or_default(), lock.kind());
+            if let Some(lost) = flag_of(holder.handle)
+                && let Some(held) = self.lock().held.get_mut(&lock.file.unwrap_or_default())
+                && !held
+                    .locks
+                    .iter()
+                    .any(|it| it.is_of(holder.owner, kind) && it.holder.handle == holder.handle)
+            {
+                held.locks.push(HeldLock {
+                    holder,
+                    kind,
+                    lost,
+                    _record: Arc::new(lock.take_record()),
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Rebuilds the state of a mount from the records of a dead client process. Caches start empty.
+
+pub(super) mod replay;
+
+use std::collections::BTreeMap;
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mortar_client::records::Store;
+use mortar_client::router::Router;
+use mortar_client::session::Session;
+use mortar_common::{FsError, Gfid};
+use mortar_proto::data::{Caller, op};
+use mortar_proto::lease::TERM_MS;
+use mortar_proto::mount;
+
+use super::invalidations::Invalidation;
+use super::{Fs, InFlight, Settings};
+use crate::cache::NodeId;
+
+/// The kernel may serve what it has cached under the predecessor's lease for this long.
+const LEASE_WAIT_MS: u64 = TERM_MS + TERM_MS / 10;
+
+/// An inherited mount that has sent nothing yet. Dropping it leaves the records for the next attempt.
+pub struct Succession {
+    /// Its file system.
+    pub fs: Arc<Fs>,
+    sessions: Vec<Arc<Session>>,
+    requests: ManuallyDrop<BTreeMap<u64, Arc<InFlight>>>,
+}
+
+impl Succession {
+    /// Waits until the lease of the predecessor, which was dead at `died_ms`, has ended. Then continues
+    /// its sessions, and returns the unanswered requests by id. The caller must serve each again.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
+    pub fn take_over(self, died_ms: u64) -> Result<BTreeMap<u64, Arc<InFlight>>, String> {
+        mortar_sys::sleep(Duration::from_millis(
+            LEASE_WAIT_MS.saturating_sub(mortar_sys::now_ms().saturating_sub(died_ms)),
+        ));
+        self.sessions.iter().for_each(Session::take_over);
+        self.fs.serve_sessions()?;
+        Ok(ManuallyDrop::into_inner(self.requests))
+    }
+}
+
+impl Fs {
+    /// Loads the mount of the directory `root`. The kernel awaits replies to the requests `unanswered`.
+    pub(crate) fn inherit(
+        router: Arc<Router>,
+        settings: Settings,
+        root: Gfid,
+        unanswered: &[u64],
+    ) -> Succession {
+        let sessions = router.sessions();
+        let fs = Fs::with_root(router, settings, root, Default::default());
+        std::mem::forget(fs.clone());
+        fs.has_predecessor.store(true, Ordering::Relaxed);
+        fs.names
+            .lock()
+            .inherit(|node| fs.inodes.gfid(node).ok(), mortar_sys::now());
+        fs.inherit_handles(unanswered);
+        for queued in fs.store().inherit::<mount::Invalidation>() {
+            let node = NodeId(queued.node);
+            match &queued.name {
+                Some(name) => fs.queue_dentry_invalidation((node, name)),
+                None => fs
+                    .invalidations
+                    .push(Invalidation::Pages { node, then: None }),
+            }
+        }
+        let requests = ManuallyDrop::new(fs.inherit_requests(unanswered));
+        Succession {
+            fs,
+            sessions,
+            requests,
+        }
+    }
+
+    fn inherit_handles(&self, unanswered: &[u64]) {
+        let (store, table, mut files) = (self.store(), self.router.open_table(), Vec::new());
+        // A handle has the id of the request that opens it. The replay of that request makes it again.
+        for handle in store
+            .inherit::<mount::Handle>()
+            .filter(|it| !unanswered.contains(&it.number))
+        {
+            let gfid = handle.object.unwrap_or_default();
+            if let Some(file) = self.handles.inherit(handle, self.inodes.node(gfid)) {
+                table.inherit_handle(gfid, self.home_of(gfid));
+                files.push(file);
+            }
+        }
+        table.inherit_locks(|handle| Some(self.handles.file(handle).ok()?.locks_lost.clone()));
+        for padding in store.inherit::<mount::Padding>() {
+            if let Some(file) = self
+                .handles
+                .files_of(padding.file.unwrap_or_default())
+                .first()
+            {
+                file.eof_zeros.inherit(padding);
+            }
+        }
+        for buffered in store.inherit::<mount::Buffered>() {
+            self.report_lost_writes(buffered.file.unwrap_or_default(), FsError::Io);
+        }
+        files
+            .iter()
+            .filter(|it| it.check_locks().is_err())
+            .for_each(|it| self.invalidate_after_lock_loss(&[it.gfid]));
+    }
+
+    /// Fetches the attributes of `node` if only a predecessor has had them. A change of its data relies on them.
+    pub fn load_inherited_attrs(&self, caller: Caller, node: NodeId) {
+        if self.has_predecessor.load(Ordering::Relaxed)
+            && let Some(gfid) = self.inodes.inherited_gfid(node)
+        {
+            // The change itself reports a failure.
+            let _ = self.read_op(caller, op::Op::getattr(gfid));
+        }
+    }
+
+    /// Returns the inode under a name that a predecessor may have looked up for the kernel.
+    pub(in crate::fs) fn find_inherited(
+        &self,
+        caller: Caller,
+        parent: Gfid,
+        name: &[u8],
+    ) -> Option<Gfid> {
+        let found = self
+            .has_predecessor
+            .load(Ordering::Relaxed)
+            .then(|| self.lookup_gfid(caller, parent, name))?;
+        self.inodes.gfid(self.inodes.node(found.ok()?)).ok()
+    }
+
+    /// Returns the records that outlive this process.
+    pub fn store(&self) -> Store {
+        self.router.open_table().store()
+    }
+
+    /// Returns the mounted directory.
+    pub(crate) fn root(&self) -> Option<Gfid> {
+        self.inodes.gfid(NodeId::ROOT).ok()
+    }
+}

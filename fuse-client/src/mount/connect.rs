@@ -1,0 +1,165 @@
+//! Builds the file system of a mount: with new sessions, or with those of a dead client process.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mortar_client::records::Store;
+use mortar_client::router::Router;
+use mortar_client::session::open_state::OpenTable;
+use mortar_client::session::{Lineage, MountInfo};
+use mortar_client::view::{FIRST_VIEW_TIMEOUT, Host, ViewWatch, Volume};
+use mortar_net::{Dialer, KeyDir};
+use mortar_proto::data::SessionOpen;
+use mortar_proto::mount::Identity;
+use mortar_proto::registry::VolumeStatus;
+
+use super::print_notice;
+use crate::fs::{Fs, Settings, Succession};
+use crate::options::{FuseLoop, INODE_LIMIT, MountOptions};
+
+/// Opens sessions with the volume, and returns the file system that the kernel's requests go to.
+pub fn connect(options: &MountOptions, store: Store) -> Result<Arc<Fs>, String> {
+    let (name, view) = (&options.volume, watch(options, store)?);
+    match wait_for_pool(&view, options.mount_timeout)? {
+        Volume::Absent => {
+            return Err(format!(
+                "Volume {name} does not exist in the pool of {}; list the volumes with 'mortar \
+                 volume list'",
+                options.hosts[0]
+            ));
+        }
+        Volume::Present(volume) if volume.status != VolumeStatus::VolumeStarted => {
+            return Err(format!(
+                "the volume '{name}' is not started; start it with 'mortar volume start {name}'"
+            ));
+        }
+        Volume::Present(_) => {}
+    }
+    let own = SessionOpen {
+        host: rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned(),
+        pid: std::process::id(),
+        mount_point: options.mount_point.to_string_lossy().into_owned(),
+        mount: mortar_common::ids::random_id(),
+    };
+    let (settings, info) = (
+        settings(options, &view),
+        mount_info(options, own.clone(), Lineage::default(), store),
+    );
+    let router = Router::open(view, info)
+        .map_err(|problem| format!("no brick of the volume '{name}' is available: {problem}"))?;
+    let fs = Fs::new(router.clone(), settings, &options.subdir).inspect_err(|_| router.close())?;
+    std::mem::forget(store.insert(&Identity {
+        name: Some(own),
+        root: fs.root(),
+    }));
+    Ok(fs)
+}
+
+/// Loads the file system that a dead process has left in `store`, without the pool's help. `restarts` has
+/// the counts to report. The kernel awaits replies to the requests `unanswered`.
+pub fn inherit(
+    options: &MountOptions,
+    store: Store,
+    restarts: Lineage,
+    unanswered: &[u64],
+) -> Result<Succession, String> {
+    let identity = std::mem::ManuallyDrop::new(
+        store
+            .inherit::<Identity>()
+            .next()
+            .ok_or("the mount's state is missing")?,
+    );
+    let view = watch(options, store)?;
+    let (settings, info) = (
+        settings(options, &view),
+        mount_info(
+            options,
+            identity.name.clone().unwrap_or_default(),
+            restarts,
+            store,
+        ),
+    );
+    Ok(Fs::inherit(
+        Arc::new(Router::new(view, info)),
+        settings,
+        identity.root.unwrap_or_default(),
+        unanswered,
+    ))
+}
+
+pub(super) fn dialer(options: &MountOptions) -> Result<Dialer, String> {
+    Dialer::for_client(KeyDir::new(&options.key_dir)).map_err(|it| it.to_string())
+}
+
+fn watch(options: &MountOptions, store: Store) -> Result<Arc<ViewWatch>, String> {
+    let hosts = options.hosts.iter().map(|host| Host {
+        name: host.clone(),
+        port: options.port,
+    });
+    ViewWatch::start_kept(&options.volume, hosts.collect(), dialer(options)?, store)
+        .map(Arc::new)
+        .map_err(|error| format!("cannot watch the cluster configuration: {error}"))
+}
+
+fn mount_info(
+    options: &MountOptions,
+    name: SessionOpen,
+    restarts: Lineage,
+    store: Store,
+) -> MountInfo {
+    MountInfo {
+        host: name.host,
+        mount_point: name.mount_point,
+        io_timeout: options.io_timeout,
+        open_table: Arc::new(OpenTable::new(store)),
+        latencies: Arc::default(),
+        caching: options.caching,
+        lineage: Lineage {
+            id: name.mount,
+            pid: name.pid,
+            ..restarts
+        },
+    }
+}
+
+fn settings(options: &MountOptions, view: &ViewWatch) -> Settings {
+    let inode_limit = match view.current().0 {
+        Volume::Present(volume) => volume.inode_limit,
+        Volume::Absent => None,
+    };
+    let names_timeout = match options.fuse_loop {
+        FuseLoop::Own => options.entry_timeout.min(options.attribute_timeout),
+        // fuser cannot return READDIRPLUS entries without attributes.
+        FuseLoop::Fuser => Duration::ZERO,
+    };
+    Settings {
+        attribute_timeout: options.attribute_timeout,
+        entry_timeout: options.entry_timeout,
+        listing_timeout: names_timeout,
+        negative_timeout: options.negative_timeout,
+        page_cache: options.page_cache,
+        listing: options.listing,
+        inode_limit: options.inode_limit.or(inode_limit).unwrap_or(INODE_LIMIT),
+        root_squash: options.root_squash,
+        write_behind: options.write_behind,
+    }
+}
+
+/// Waits for the first registry view. After a power failure, a client may boot before its servers.
+fn wait_for_pool(view: &ViewWatch, timeout: Duration) -> Result<Volume, String> {
+    // With a timeout of 0, a healthy pool could not be mounted.
+    let timeout = timeout.max(Duration::from_secs(1));
+    let left = timeout.saturating_sub(FIRST_VIEW_TIMEOUT);
+    view.wait_first(timeout - left).or_else(|problem| {
+        if !left.is_zero() && !view.is_denied() {
+            let seconds = timeout.as_secs();
+            let notice = format!("{problem}; retrying for up to {seconds} s (mount-timeout)");
+            tracing::info!("{notice}");
+            print_notice(&notice);
+        }
+        view.wait_first(left)
+    })
+}

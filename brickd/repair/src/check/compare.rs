@@ -164,7 +164,7 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
         other.project.to_string(),
     );
     values("size", one.size.to_string(), other.size.to_string());
-    if !(is_untouched_root(one) && is_untouched_root(other)) {
+    if !(is_untouched_root(a) && is_untouched_root(b)) {
         values("mtime", time(one.mtime), time(other.mtime));
     }
     values("device", one.rdev.to_string(), other.rdev.to_string());
@@ -192,10 +192,13 @@ fn differences(a: &CheckedObject, b: &CheckedObject) -> Vec<Difference> {
     found
 }
 
-/// Returns whether `object` is a root directory in which nothing was ever created. Its mtime is
-/// then the brick's creation time, which differs between replicas.
-fn is_untouched_root(object: &Object) -> bool {
-    object.gfid == Some(Gfid::ROOT) && object.data_counter == 0
+/// Returns whether `checked` may be a root directory in which nothing was ever created. Its mtime is
+/// then the brick's creation time, which differs between replicas. A crash raises the counter even so.
+fn is_untouched_root(checked: &CheckedObject) -> bool {
+    let is_empty = checked.content == 0;
+    checked
+        .object
+        .is_some_and(|it| it.gfid == Some(Gfid::ROOT) && (it.data_counter == 0 || is_empty))
 }
 
 fn time(time: Option<Time>) -> String {
@@ -368,8 +371,9 @@ mod tests {
 
     #[test]
     fn mtime_of_an_unused_root_directory_is_ignored() {
-        let differ = |data_counter| {
+        let differ = |data_counter, content| {
             let [one, other] = [1, 2].map(|secs| CheckedObject {
+                content,
                 object: Some(Object {
                     gfid: Some(Gfid::ROOT),
                     mtime: Some(Time { secs, nanos: 0 }),
@@ -380,6 +384,6 @@ mod tests {
             });
             differences(&one, &other).len()
         };
-        assert_eq!((differ(0), differ(7)), (0, 1));
+        assert_eq!([differ(0, 5), differ(7, 0), differ(7, 5)], [0, 0, 1]);
     }
 }

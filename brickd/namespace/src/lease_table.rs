@@ -12,6 +12,7 @@ mod broken_keys;
 mod changes;
 mod grants;
 mod holders;
+mod silent;
 mod writers;
 
 use std::collections::VecDeque;
@@ -19,7 +20,7 @@ use std::collections::VecDeque;
 use mortar_common::{Gfid, SessionId};
 use mortar_proto::data::{LeaseRequest, Recall, RecallCause};
 use mortar_proto::lease::{LeaseKey, TERM_MS};
-use mortar_sys::HashMap;
+use mortar_sys::{HashMap, HashSet};
 
 use changes::Changes;
 use holders::HolderSet;
@@ -113,6 +114,8 @@ pub struct LeaseTable {
     holders: Vec<Holder>,
     indexes: HashMap<SessionId, usize>,
     changes: Changes,
+    /// The `Object` keys that silent sessions held.
+    silent: HashMap<SessionId, HashSet<LeaseKey>>,
     writers: HashMap<Gfid, writers::Writer>,
     /// No writer is passed over before this time.
     writers_until_ms: u64,
@@ -187,6 +190,11 @@ impl LeaseTable {
 
     /// Forgets a session that was closed or has expired.
     pub fn end_session(&mut self, session: SessionId) {
+        self.silent.remove(&session);
+        self.remove_holder(session);
+    }
+
+    fn remove_holder(&mut self, session: SessionId) {
         if let Some(index) = self.indexes.remove(&session) {
             self.remove_keys(index);
             let written = self

@@ -302,6 +302,7 @@ impl SessionTable {
         self.reclaim == Reclaim::Running
             || self.opens.is_open(gfid)
             || self.leases.is_unsettled(gfid)
+            || self.leases.is_presumed_open(gfid)
     }
 
     /// Returns whether `session` has object `gfid` open. There is at most one open per session and
@@ -455,7 +456,8 @@ impl SessionTable {
     /// close it. During the grace period after a failover, when opens are not known yet, every
     /// orphan counts.
     pub fn frees_soon(&self) -> bool {
-        self.pending_frees().next().is_some()
+        self.pending_frees()
+            .any(|it| !self.leases.is_presumed_open(it))
     }
 
     /// Returns the local objects that wait for their free, or for a deferred unlink.

@@ -75,8 +75,6 @@ pub(crate) use ensure;
 
 #[derive(Default)]
 pub struct Checker {
-    /// When each [`Excuse::Outage`] began.
-    outages: Mutex<Vec<(Host, Duration)>>,
     /// For each excuse, the number of its active faults and the time at which it last ran out.
     excuses: Mutex<BTreeMap<Excuse, (usize, Duration)>>,
 }
@@ -94,9 +92,6 @@ impl Drop for ExcuseGuard<'_> {
 
 impl Checker {
     pub fn excuse(&self, excuse: Excuse) -> ExcuseGuard<'_> {
-        if let Excuse::Outage(host) = excuse {
-            self.outages.lock().unwrap().push((host, now()));
-        }
         self.excuses.lock().unwrap().entry(excuse).or_default().0 += 1;
         ExcuseGuard(self, excuse)
     }
@@ -117,20 +112,8 @@ impl Checker {
     pub fn judge_durable(&self, anomaly: &Anomaly) {
         let is_allowed = match anomaly {
             Anomaly::Failed(Failed {
-                error,
-                host,
-                since,
-                call,
+                error, host, since, ..
             }) => match error {
-                // A file that was opened under a lease just before an outage may have been freed.
-                FsError::Io
-                    if call.starts_with("read ")
-                        && self.outages.lock().unwrap().iter().any(|(of, at)| {
-                            of == host && at.abs_diff(*since) < Duration::from_secs(2)
-                        }) =>
-                {
-                    true
-                }
                 FsError::Stale if self.applied_since(Excuse::BrokenRetry(*host), *since) => true,
                 FsError::Io | FsError::Stale
                     if self.applied_since(Excuse::Outage(*host), *since)

@@ -43,10 +43,11 @@ impl SessionTable {
         }
         let Some(silent_ms) = step.silent_ms else {
             self.sessions.silent.remove(&id);
+            self.leases.resume(id);
             return;
         };
         self.sessions.silent.insert(id, silent_ms);
-        self.leases.end_session(id);
+        self.leases.silence(id);
         // Rename locks have no handle. They protect a move only together with those in other sets.
         for (directory, lock) in self
             .locks

@@ -96,6 +96,7 @@ impl Replica {
             .try_for_each(|it| self.end_silent_session(it, Need::Expiry));
         let has_silent = !self.lock_session_state().silent_sessions().is_empty();
         if has_silent && self.space_left().bytes_left < FREE_BYTES_MIN {
+            self.lock_session_state().leases.forget_presumed_opens();
             self.end_holder_of_orphans(|it| it.blocks > 0);
         }
     }
@@ -170,6 +171,7 @@ impl Replica {
                 it.id == quota && (file.size > 0 || it.limit(Resource::Objects).is_some())
             })
         };
+        self.lock_session_state().leases.forget_presumed_opens();
         while self.end_holder_of_orphans(is_charged) {}
     }
 }

@@ -267,6 +267,7 @@ impl Replica {
     /// space again. Gives up on timeout, on shutdown, or if a change is already blocked on the full
     /// local disk.
     pub(crate) fn wait_for_fresh_space_reports(self: &Arc<Self>) {
+        self.lock_session_state().leases.forget_presumed_opens();
         let begin = mortar_sys::now();
         // Fixed only once no orphans remain to be freed, because those frees are ordered too.
         let mut ordered = None;

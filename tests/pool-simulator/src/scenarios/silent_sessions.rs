@@ -22,6 +22,7 @@ scenarios! {
     a_rival_fences_the_holder_in_every_set { sets: 2, parts: &[SPREAD] }
     a_rival_fences_the_holder_in_every_set as buffered { sets: 2, parts: &[SPREAD, Part::VolumeOption(WRITE_BEHIND)] }
     silence_expires_despite_failovers { parts: &[Part::VolumeOption("client.silence-timeout 40")] }
+    a_file_opened_under_a_lease_stays_until_its_space_is_needed {}
     unlinked_files_give_way_to_a_full_disk {}
     unlinked_files_give_way_to_their_quota { sets: 2, parts: &[SPREAD] }
     a_rebalance_spares_a_silent_session_and_a_drain_ends_it { sets: 2, parts: &[SPREAD] }
@@ -122,6 +123,37 @@ fn survives_a_hopeless_allocation(world: &World, scratch: &File, (bytes, error):
     let huge = world.apps()[1].open("/top/huge", O_CREAT | O_RDWR).unwrap();
     while_silent(|| assert_fails(huge.fallocate(0, 0, bytes), error));
     scratch.write(0, b"kept").unwrap();
+}
+
+fn a_file_opened_under_a_lease_stays_until_its_space_is_needed(world: &World, _: &mut Random) {
+    let (locked, [app, other, _]) = (lock(world, 0, "/top/locked"), world.apps());
+    let paths = ["/top/early", "/top/late", "/top/large"];
+    paths
+        .iter()
+        .for_each(|it| other.store(it, b"data").unwrap());
+    other
+        .open(paths[2], O_RDWR)
+        .and_then(|it| it.fallocate(0, 0, DISK_BYTES / 10 * 6))
+        .unwrap();
+    sleep(OUTAGE);
+    let files = [0, 1].map(|it| app.open(paths[it], libc::O_RDONLY).unwrap());
+    let cut = isolate(CLIENTS[0]);
+    other.remove(paths[0]).unwrap();
+    sleep(OUTAGE);
+    other.remove(paths[1]).unwrap();
+    sleep(OUTAGE);
+    drop(cut);
+    sleep(OUTAGE);
+    files
+        .into_iter()
+        .for_each(|it| assert_eq!(it.read().unwrap(), b"data"));
+
+    let _large = app.open(paths[2], libc::O_RDONLY).unwrap();
+    while_silent(|| {
+        other.remove(paths[2]).unwrap();
+        drop(allocate(world, 1, "/top/new", DISK_BYTES / 10 * 6));
+    });
+    locked.write(0, b"kept").unwrap();
 }
 
 fn unlinked_files_give_way_to_a_full_disk(world: &World, _: &mut Random) {

@@ -53,6 +53,7 @@ struct End {
     in_flight: VecDeque<(Duration, Packet)>,
     received: VecDeque<u8>,
     is_at_eof: bool,
+    has_sent_data: bool,
     has_sent_fin: bool,
     is_closed: bool,
     error: Option<ErrorKind>,
@@ -83,6 +84,8 @@ struct Network {
     congested: Vec<IpAddr>,
     /// A host, and the time that its packets take in each direction.
     distant: Option<(IpAddr, Duration)>,
+    /// A host, and the extra time that its packets take once a connection has been greeted.
+    delayed: Option<(IpAddr, Duration)>,
     /// How many more packets of at least which size [`wait_for_packets`] awaits.
     awaited: (u64, usize),
     /// Woken when the lock is released, because waking a task may close its sockets.
@@ -99,6 +102,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     cuts: Vec::new(),
     congested: Vec::new(),
     distant: None,
+    delayed: None,
     awaited: (0, 0),
     to_wake: Vec::new(),
 });
@@ -181,6 +185,11 @@ impl Network {
             latency += self.random.millis(0..CONGESTION_DELAY_MAX_MS);
         }
         latency += self.distance(id);
+        if std::mem::replace(&mut self.end(id).has_sent_data, true)
+            && let Some((_, delay)) = self.delayed.filter(|it| it.0 == hosts[0])
+        {
+            latency += delay;
+        }
         if let (Packet::Data(data), (1.., len_min)) = (&packet, self.awaited)
             && data.len() >= len_min
         {
@@ -340,6 +349,7 @@ impl End {
             in_flight: VecDeque::new(),
             received: VecDeque::new(),
             is_at_eof: false,
+            has_sent_data: false,
             has_sent_fin: false,
             is_closed: false,
             error: None,
@@ -378,6 +388,11 @@ pub fn wait_for_packets(count: u64, len_min: usize, timeout: Duration) {
 /// Lengthens every round trip between `host` and the others.
 pub fn move_away(host: Host, round_trip: Duration) {
     lock().distant = Some((address_of(host), round_trip / 2));
+}
+
+/// Delays the packets that `host` sends from now on, except the first one of each connection.
+pub fn delay_requests(host: Host, delay: Duration) {
+    lock().delayed = Some((address_of(host), delay));
 }
 
 /// Runs `work` while a quarter of the packets from and to `host` are late.

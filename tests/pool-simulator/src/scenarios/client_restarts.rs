@@ -25,6 +25,7 @@ scenarios! {
     opens_locks_and_mappings_outlive_the_client { sets: 2 }
     the_kernel_serves_no_name_that_was_removed_during_a_restart {}
     moves_during_a_restart_make_no_cycle { sets: 2 }
+    a_delayed_release_frees_no_file_that_is_open_again { mount_options: NO_LEASES }
     a_lock_that_was_lost_stays_lost { sets: 2, parts: &[SPREAD] }
     buffered_writes_arrive_or_fail { parts: BUFFERING }
     a_loss_is_reported_wherever_the_client_dies { replicas: 1 }
@@ -261,6 +262,33 @@ fn moves_during_a_restart_make_no_cycle(world: &World, _: &mut Random) {
         },
     );
     assert_fails(outcome, FsError::NotFound);
+}
+
+fn a_delayed_release_frees_no_file_that_is_open_again(world: &World, _: &mut Random) {
+    let [app, other, _] = &apps(world);
+    other.store("/top/f", b"data").unwrap();
+    sleep(Duration::from_secs(10));
+    let busy = [0, 1, 2].map(|it| app.open(&format!("/top/{it}"), O_CREAT | O_WRONLY).unwrap());
+    let file = app.open("/top/f", O_WRONLY).unwrap();
+    // Other changes occupy the slots that the successor will use.
+    let delay = |ms| crate::os::network::delay_requests(CLIENTS[0], Duration::from_millis(ms));
+    delay(200);
+    std::thread::scope(|scope| {
+        busy.iter()
+            .for_each(|it| drop(scope.spawn(|| it.truncate(1).unwrap())));
+        sleep(Duration::from_millis(20));
+        delay(3_000);
+        drop(file);
+    });
+    sleep(Duration::from_millis(50));
+    delay(0);
+    restart(app);
+    let file = app.open("/top/f", O_WRONLY).unwrap();
+
+    sleep(Duration::from_secs(10));
+    other.remove("/top/f").unwrap();
+    sleep(Duration::from_secs(3));
+    file.write(0, b"open").unwrap();
 }
 
 fn a_lock_that_was_lost_stays_lost(world: &World, _: &mut Random) {

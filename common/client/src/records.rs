@@ -217,11 +217,10 @@ impl Store {
     }
 
     /// Erases the record in `slot`.
+    #[inline]
     pub fn erase(self, slot: Slot) {
         if let Some((arena, slot)) = self.0.zip(slot.existing()) {
-            arena.at(slot)[0].store(0, Release);
-            let (class, _) = arena.chunk(slot.0 as usize * UNIT_WORDS / CHUNK_WORDS);
-            arena.slots.lock().free[class].push(slot);
+            arena.free(slot);
         }
     }
 }
@@ -253,6 +252,12 @@ impl Arena {
             tracing::error!("{Incomplete}: it will not survive a crash until it is mounted again");
         }
         slot
+    }
+
+    fn free(&self, slot: Slot) {
+        self.at(slot)[0].store(0, Release);
+        let (class, _) = self.chunk(slot.0 as usize * UNIT_WORDS / CHUNK_WORDS);
+        self.slots.lock().free[class].push(slot);
     }
 
     fn take_slot(&self, class: usize) -> Option<Slot> {
@@ -314,12 +319,14 @@ impl Record {
     }
 
     /// Erases the content.
+    #[inline]
     pub fn clear(&mut self) {
         self.store.erase(std::mem::take(&mut self.slot));
     }
 }
 
 impl Drop for Record {
+    #[inline]
     fn drop(&mut self) {
         self.clear();
     }

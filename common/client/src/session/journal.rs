@@ -32,6 +32,7 @@ struct State {
 
 impl Journal {
     /// Creates the journal of the FUSE request with this id.
+    #[inline]
     pub fn new(fuse_request: u64, store: Store) -> Self {
         Journal {
             fuse_request,
@@ -108,6 +109,7 @@ impl Journal {
 }
 
 impl Drop for State {
+    #[inline]
     fn drop(&mut self) {
         self.record.clear();
         self.answered

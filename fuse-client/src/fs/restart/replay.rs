@@ -97,10 +97,20 @@ impl InFlight {
     ///
     /// # Errors
     /// The error with which the predecessor was about to reply.
+    #[inline]
     pub fn retransmit(&self, handles: [Option<u64>; 2], data: (u64, &[u8])) -> FsResult<Progress> {
-        let Some(replay) = &self.replay else {
-            return Ok(Progress::Fresh);
-        };
+        self.replay.as_ref().map_or(Ok(Progress::Fresh), |it| {
+            self.continue_replay(it, handles, data)
+        })
+    }
+
+    #[cold]
+    fn continue_replay(
+        &self,
+        replay: &Replay,
+        handles: [Option<u64>; 2],
+        data: (u64, &[u8]),
+    ) -> FsResult<Progress> {
         let (fs, request) = (
             &replay.fs,
             replay

@@ -7,6 +7,7 @@ use crate::kernel::request::{Operation, Request};
 use crate::kernel::write_protection::check_write;
 
 impl Handler {
+    #[inline]
     pub(super) fn admit(
         &self,
         request: &mut Request<'_>,

@@ -182,7 +182,7 @@ fn run(
     let unmounter = serving.unmounter();
     if let Some(memory) = memory {
         succession::describe(options, arguments, log_file.as_deref())
-            .and_then(|it| keeper::worker::found(&serving, memory, it))
+            .and_then(|it| keeper::worker::start_first(&serving, memory, it))
             .unwrap_or_else(warn);
     }
     let started = unmount_on_signal(unmounter.clone(), fs, memory).and_then(|()| mounted());

@@ -58,7 +58,7 @@ pub mod control {
 }
 
 /// The state that outlives the client process of a mount.
-#[allow(missing_docs)] // Documented in proto/control.proto.
+#[allow(missing_docs)] // Documented in proto/mount.proto.
 pub mod mount {
     tonic::include_proto!("mortar.mount");
 }

@@ -2,6 +2,8 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -54,6 +56,21 @@ impl Process {
             Some(pidfd) => pidfd_send_signal(pidfd, signal),
             None => kill_process(self.pid, signal),
         };
+    }
+
+    /// Returns the status of a dead process that has not been reaped.
+    pub fn unreaped_status(&self) -> Option<ExitStatus> {
+        let stat =
+            std::fs::read_to_string(format!("/proc/{}/stat", self.pid.as_raw_nonzero())).ok()?;
+        // The field `exit_code`, counted from the state. It is 0 if access is denied.
+        let code = stat
+            .rsplit_once(") ")?
+            .1
+            .split_whitespace()
+            .nth(49)?
+            .parse()
+            .ok()?;
+        (code != 0).then(|| ExitStatus::from_raw(code))
     }
 
     /// Returns whether the worker can no longer read or answer a request.

@@ -3,15 +3,15 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::process::CommandExt;
-use std::process::Stdio;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use mortar_sys::{now, now_ms};
-use rustix::process::{Signal, WaitOptions, WaitStatus};
+use rustix::process::{Signal, WaitOptions};
 use tracing::{error, info, warn};
 
 use super::control::{self, Listener, Order};
@@ -39,7 +39,7 @@ struct Keeper {
     worker: Option<Process>,
     /// When the worker was started, or when the next one is due.
     start: Instant,
-    status: Option<WaitStatus>,
+    status: Option<ExitStatus>,
     failures: CrashLoop,
 }
 
@@ -79,6 +79,7 @@ pub fn run(estate: Estate) -> io::Result<()> {
                 BUSY_INTERVAL
             },
         );
+        listener = listener.or_else(|| Listener::bind(&keeper.estate.launch.device).ok());
         listener
             .iter_mut()
             .for_each(|it| it.restore(&keeper.estate.launch.device));
@@ -120,7 +121,7 @@ impl Keeper {
         );
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             if self.worker.as_ref().is_some_and(|it| it.pid == pid) {
-                self.status = Some(status);
+                self.status = Some(ExitStatus::from_raw(status.as_raw()));
             }
         }
         if is_unmounted(&self.estate.device) {
@@ -156,7 +157,9 @@ impl Keeper {
         let (memory, header, status) = (
             self.estate.memory,
             self.estate.memory.header(),
-            self.status.take(),
+            self.status
+                .take()
+                .or_else(|| self.worker.as_ref()?.unreaped_status()),
         );
         self.worker = None;
         if memory.is_ending() {
@@ -164,7 +167,7 @@ impl Keeper {
         }
         header.died_ms.store(now_ms(), SeqCst);
         header.worker.fetch_and(!u64::from(u32::MAX), SeqCst);
-        let signal = status.and_then(WaitStatus::terminating_signal);
+        let signal = status.and_then(|it| it.signal());
         let death = if memory.is_in(Stage::Retired) {
             header.planned_restarts.fetch_add(1, SeqCst);
             Death::Imposed
@@ -172,7 +175,7 @@ impl Keeper {
             header.crashed_ms.store(now_ms(), SeqCst);
             let (crashes, exit_status) = (
                 header.crashes.fetch_add(1, SeqCst) + 1,
-                status.and_then(WaitStatus::exit_status),
+                status.and_then(|it| it.code()),
             );
             warn!(
                 signal,

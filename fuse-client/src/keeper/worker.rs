@@ -26,7 +26,7 @@ const POSTPONEMENTS_MAX: u32 = 20;
 const POSTPONEMENT: Duration = Duration::from_millis(30);
 
 /// Gives a new mount its keeper.
-pub fn found(serving: &Loop, memory: &'static Memory, launch: Launch) -> io::Result<()> {
+pub fn start_first(serving: &Loop, memory: &'static Memory, launch: Launch) -> io::Result<()> {
     let launch = Launch {
         pid_namespace: pid_namespace()?,
         init_flags: serving.init_flags,

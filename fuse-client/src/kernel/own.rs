@@ -108,8 +108,10 @@ impl<S: RequestHandler> OwnLoop<S> {
     /// Spawns the worker threads and serves FUSE requests until the volume is unmounted.
     ///
     /// # Errors
-    /// Fails at once if a thread cannot be spawned. If a worker fails, the others keep serving, and
-    /// the error is returned after the unmount.
+    /// If a worker fails, the others keep serving, and the error is returned after the unmount.
+    ///
+    /// # Panics
+    /// If a thread cannot be spawned. An error would close the sessions that a successor needs.
     pub fn run(mut self) -> io::Result<()> {
         let tickets = std::mem::take(&mut *self.inbox.tickets);
         std::thread::scope(|scope| {
@@ -124,13 +126,16 @@ impl<S: RequestHandler> OwnLoop<S> {
         let mut threads = Vec::with_capacity(THREADS);
         for number in 0..THREADS {
             let (shared, channel) = (self.shared.clone(), self.channel.clone());
-            threads.push(mortar_sys::spawn(&format!("fuse-{number}"), move || {
-                shared.read_and_serve(&channel).inspect_err(|error| {
-                    tracing::error!(
-                        "cannot read from /dev/fuse; this worker thread exits: {error}"
-                    );
+            threads.push(
+                mortar_sys::spawn(&format!("fuse-{number}"), move || {
+                    shared.read_and_serve(&channel).inspect_err(|error| {
+                        tracing::error!(
+                            "cannot read from /dev/fuse; this worker thread exits: {error}"
+                        );
+                    })
                 })
-            })?);
+                .expect("cannot spawn a request thread"),
+            );
         }
         meanwhile();
         let mut outcome = Ok(());
@@ -222,12 +227,15 @@ impl<S: RequestHandler> Shared<S> {
                 }
             }
         }
+        let is_condemned = ticket.0.blame() > replay::BLAME_MAX;
         let response = || {
             PendingReply::new(message.unique, channel, &self.interrupts)
                 .with_append_guard(turn)
                 .with_ticket(ticket)
         };
         match message.body {
+            // Its guard also fails the later chunks of an append.
+            _ if is_condemned => response().complete(Reply::Error(FsError::Io)),
             Body::Request(request) => serve_guarded(
                 &self.handler,
                 request,

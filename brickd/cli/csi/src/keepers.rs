@@ -75,10 +75,20 @@ impl Keepers {
     pub fn leave(&self) {
         let began = mortar_sys::now();
         loop {
-            let errors = sockets(&self.own.directory, None)
-                .into_iter()
-                .filter_map(|it| self.other.take_charge(&it).err());
-            let problems = Vec::from_iter(errors.filter(|it| {
+            // A mount that is stalled must not use up the time of the others.
+            let (all, errors) = (sockets(&self.own.directory, None), Mutex::new(Vec::new()));
+            let hand_over = |it: &std::path::Path| {
+                let error = self.other.take_charge(it).err();
+                errors.lock().extend(error)
+            };
+            std::thread::scope(|scope| {
+                for it in &all {
+                    if mortar_sys::spawn_scoped(scope, "hand-over", || hand_over(it)).is_err() {
+                        hand_over(it);
+                    }
+                }
+            });
+            let problems = Vec::from_iter(errors.lock().drain(..).filter(|it| {
                 !matches!(
                     it.kind(),
                     ErrorKind::ConnectionRefused | ErrorKind::NotFound

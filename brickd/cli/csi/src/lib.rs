@@ -31,6 +31,8 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
+use keepers::Keepers;
+
 const DRIVER_NAME: &str = "csi.mortar";
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -100,11 +102,7 @@ async fn serve(args: CsiArgs) -> Result<(), tower::BoxError> {
                     .to_string_lossy()
                     .into_owned()
             });
-            let keepers = keepers.insert(keepers::Keepers::start(
-                &state_dir,
-                Role::Node,
-                Role::Mounter,
-            )?);
+            let keepers = keepers.insert(Keepers::start(&state_dir, Role::Node, Role::Mounter)?);
             server.add_service(NodeServer::new(node::NodePlugin::new(
                 id,
                 state_dir,
@@ -112,11 +110,7 @@ async fn serve(args: CsiArgs) -> Result<(), tower::BoxError> {
             )))
         }
         Role::Mounter => {
-            let keepers = keepers.insert(keepers::Keepers::start(
-                &state_dir,
-                Role::Mounter,
-                Role::Node,
-            )?);
+            let keepers = keepers.insert(Keepers::start(&state_dir, Role::Mounter, Role::Node)?);
             server.add_service(MounterServer::new(mounter::ClientLauncher::new(
                 state_dir,
                 keepers.own.clone(),

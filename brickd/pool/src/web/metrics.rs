@@ -152,31 +152,13 @@ const GAUGES: [MetricSpec; 18] = [
         name: "brick_client_crashes",
         help: "Crashes of client processes that the present mounts have survived",
         unit: None,
-        of: |copy| {
-            Some(
-                copy.state
-                    .clients
-                    .iter()
-                    .flat_map(|it| it.restarts)
-                    .map(|it| u64::from(it.crashes))
-                    .sum(),
-            )
-        },
+        of: |copy| Some(restarts(&copy.state.clients, |it| it.crashes)),
     },
     MetricSpec {
         name: "brick_client_planned_restarts",
         help: "Planned restarts of the client processes of the present mounts",
         unit: None,
-        of: |copy| {
-            Some(
-                copy.state
-                    .clients
-                    .iter()
-                    .flat_map(|it| it.restarts)
-                    .map(|it| u64::from(it.planned))
-                    .sum(),
-            )
-        },
+        of: |copy| Some(restarts(&copy.state.clients, |it| it.planned)),
     },
     MetricSpec {
         name: "brick_heal_entries",
@@ -323,6 +305,17 @@ impl HostMetrics {
             Some((labels, (spec.of)(brick)?))
         })
     }
+}
+
+fn restarts(
+    clients: &[mortar_proto::control::ClientState],
+    count: fn(mortar_proto::data::Restarts) -> u32,
+) -> u64 {
+    clients
+        .iter()
+        .flat_map(|it| it.restarts)
+        .map(|it| u64::from(count(it)))
+        .sum()
 }
 
 #[cfg(test)]

@@ -92,6 +92,15 @@ impl SessionIncarnation {
         self.slots.lock().kept.locked_in
     }
 
+    /// Returns the number of slots that a new request could not take.
+    pub fn slots_in_use(&self) -> u32 {
+        let slots = self.slots.lock();
+        let reusable = slots
+            .abandoned
+            .partition_point(|it| it.0.elapsed() >= REUSE_DELAY);
+        (slots.seqs.len() - slots.free.len() - reusable) as u32
+    }
+
     /// Returns the value for `Request.silences`.
     pub fn silences(&self) -> u64 {
         self.slots.lock().kept.silences

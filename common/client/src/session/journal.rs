@@ -13,7 +13,7 @@ use super::incarnation::SlotGuard;
 use super::{Idempotency, Session};
 use crate::records::{Kept, Record, Store};
 
-/// Higher slots are freed at once: a deferred reply may wait for a writeback, which needs a slot.
+/// With more slots in use, none is held: a deferred reply may wait for a writeback, which needs one.
 const HELD_SLOTS_MAX: u32 = SLOTS_PER_SESSION * 3 / 4;
 
 /// The record of one FUSE request. It must live until the reply is written.
@@ -101,7 +101,7 @@ impl Journal {
 
     /// Keeps the `slot` of a call that has succeeded. Returns a slot to free.
     pub(super) fn hold(&self, slot: SlotGuard) -> Option<SlotGuard> {
-        match slot.number().0 < HELD_SLOTS_MAX {
+        match slot.incarnation().slots_in_use() < HELD_SLOTS_MAX {
             true => self.state.lock().answered.replace(slot),
             false => Some(slot),
         }

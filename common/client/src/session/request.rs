@@ -29,8 +29,8 @@ pub enum Idempotency {
 /// A condition that is checked before a call is first sent, and again before it is retried in a new
 /// or resumed session.
 pub trait Precondition: fmt::Debug + Sync {
-    /// Checks that the call may be sent. Runs with no mutex or request slot held, so it may send
-    /// requests of its own.
+    /// Checks that the call may be sent. Runs with no mutex held, but possibly with a request
+    /// slot, so it should send only reads.
     ///
     /// # Errors
     /// The error with which the call fails.

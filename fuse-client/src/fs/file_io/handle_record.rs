@@ -80,7 +80,9 @@ impl HandleRecord {
 
     /// Makes a successor expect the truncation with which the kernel undoes a failed direct write.
     pub fn record_failed_direct_write(&self) {
-        self.0.lock().update(|it| it.has_failed_direct_write = true);
+        self.0
+            .lock()
+            .update(|it| it.failed_direct_write_ms = Some(mortar_sys::now_ms()));
     }
 }
 

@@ -313,7 +313,10 @@ impl Handles {
         if handle.flags() & libc::O_APPEND != 0 {
             file.eof_zeros.last_page.mark_appended();
         }
-        if handle.has_failed_direct_write {
+        if handle
+            .failed_direct_write_ms
+            .is_some_and(crate::fs::page_cache::failed_direct_write::may_await_rollback)
+        {
             file.failed_write.record_failure(0);
         }
         Some(file)

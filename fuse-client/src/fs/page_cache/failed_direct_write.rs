@@ -173,6 +173,12 @@ impl Fs {
     }
 }
 
+/// Returns whether a new client process may still get the truncation for a failure at `failed_ms`.
+/// A restart can take as long again as the timeout.
+pub fn may_await_rollback(failed_ms: u64) -> bool {
+    Duration::from_millis(mortar_sys::now_ms().saturating_sub(failed_ms)) < 2 * ROLLBACK_TIMEOUT
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,7 +22,7 @@ use crate::kernel::RequestHandler;
 /// A crash during a replay weighs this much more than SIGKILL, which rarely has to do with a request.
 const CRASH_BLAME: u64 = 10;
 /// At this weight, a request fails with EIO. From one crash below, it runs alone.
-const BLAME_MAX: u64 = 3 * CRASH_BLAME;
+pub(super) const BLAME_MAX: u64 = 3 * CRASH_BLAME;
 /// A replay that sleeps after this time waits for a lock or for a replica set.
 const BLOCKED_AFTER: Duration = Duration::from_millis(100);
 /// One that runs for longer no longer holds up the others.
@@ -132,7 +132,6 @@ impl<S: RequestHandler> Shared<S> {
                     opcode,
                     "a FUSE request keeps killing the client, and fails with EIO"
                 );
-                return channel.fail(message.unique, FsError::Io).ok().and(None);
             }
             Some((self.register(&message), ticket))
         }));

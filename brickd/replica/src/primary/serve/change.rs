@@ -282,13 +282,13 @@ impl Replica {
             Obstacle::HeldLock => self.wait_for_lock(operation)?,
             Obstacle::PossiblyClosedLock if self.call_back_lock_holder(operation) => {}
             Obstacle::PossiblyClosedLock => return Ok(Err(FsError::Again)),
-            Obstacle::SilentOrphans
-                if self.end_holder_of_orphans(|it| it.blocks > 0)
-                    || self.end_holder_of_orphans(|_| true) =>
-            {
-                self.wait_for_fresh_space_reports()
+            Obstacle::SilentOrphans => {
+                // Another request may have ended the holder. The next plan shows the outcome.
+                let _ = self.end_holder_of_orphans(|it| it.blocks > 0)
+                    || self.end_holder_of_orphans(|_| true);
+                self.wait_for_fresh_space_reports();
+                self.lock_core().may_read(now_ms())?;
             }
-            Obstacle::SilentOrphans => return Ok(Err(FsError::NoSpace)),
             Obstacle::FullDisk => self.wait_for_fresh_space_reports(),
             Obstacle::BadBlocks(gfid, range) => {
                 let repaired = self.read_and_repair(gfid, range);

@@ -270,7 +270,11 @@ impl Session {
     }
 
     fn finish_open(self: &Arc<Self>) {
-        Heartbeats::cover(self);
+        Heartbeats::cover(std::slice::from_ref(self));
+        self.allow_requests();
+    }
+
+    fn allow_requests(&self) {
         self.opened.store(true, Ordering::Release);
         self.route.wake();
     }

@@ -38,6 +38,7 @@ impl Succession {
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn take_over(self, died_ms: u64) -> Result<BTreeMap<u64, Arc<InFlight>>, String> {
+        Session::keep_alive(&self.sessions);
         mortar_sys::sleep(Duration::from_millis(
             LEASE_WAIT_MS.saturating_sub(mortar_sys::now_ms().saturating_sub(died_ms)),
         ));

@@ -14,8 +14,11 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 /// How a worker has ended.
 #[derive(Clone, Copy)]
 pub enum Death {
-    /// Before it served.
+    /// By itself, before it served.
     AtStart,
+    /// By SIGKILL, before it served. That is a failure, because the OOM killer may end every start.
+    /// The pause does not grow: no heartbeat is sent during it, so the mount could lose its locks.
+    KilledAtStart,
     /// By itself, at this age.
     Crash(Duration),
     /// On request, or by SIGKILL. That is no evidence against its executable.
@@ -43,6 +46,9 @@ impl CrashLoop {
         }
         self.since.get_or_insert(now);
         self.failures += 1;
+        if matches!(death, Death::KilledAtStart) {
+            return BACKOFF_MIN;
+        }
         BACKOFF_MAX.min(BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(self.failures - 1)))
     }
 
@@ -74,6 +80,15 @@ mod tests {
             series.record(death, Instant::now());
         }
         assert!(series.calls_for_rollback());
+    }
+
+    #[test]
+    fn kills_at_the_start_give_up_without_a_growing_pause() {
+        let (mut series, now) = (CrashLoop::default(), Instant::now());
+        for _ in 0..10 {
+            assert_eq!(series.record(Death::KilledAtStart, now), BACKOFF_MIN);
+        }
+        assert!(series.is_hopeless(now + GIVE_UP_AFTER));
     }
 
     #[test]

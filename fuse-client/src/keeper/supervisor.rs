@@ -184,7 +184,8 @@ impl Keeper {
             let has_crashed = status.is_some() && signal != Some(libc::SIGKILL);
             header.has_crashed.store(has_crashed.into(), SeqCst);
             match has_crashed {
-                _ if memory.is_in(Stage::Starting) => Death::AtStart,
+                true if memory.is_in(Stage::Starting) => Death::AtStart,
+                false if memory.is_in(Stage::Starting) => Death::KilledAtStart,
                 true => Death::Crash(self.start.elapsed()),
                 false => Death::Imposed,
             }

@@ -44,17 +44,22 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// Keeps `session`, which has just been opened, alive until it is closed or dropped.
-    pub(super) fn cover(session: &Arc<Session>) {
-        session
-            .liveness()
-            .renew(Activity::Busy.interval_ms(), now_ms());
+    /// Keeps the `sessions` of one mount alive until they are closed or dropped.
+    pub(super) fn cover(sessions: &[Arc<Session>]) {
+        let Some(session) = sessions.first() else {
+            return;
+        };
+        sessions
+            .iter()
+            .for_each(|it| it.liveness().renew(Activity::Busy.interval_ms(), now_ms()));
         let mut is_first = false;
         let this = session.view.heartbeats.get_or_init(|| {
             is_first = true;
             Arc::default()
         });
-        this.sessions.lock().push(Arc::downgrade(session));
+        this.sessions
+            .lock()
+            .extend(sessions.iter().map(Arc::downgrade));
         if is_first {
             session
                 .view
@@ -231,7 +236,9 @@ impl Heartbeats {
                     brick: brick.0,
                     session: id,
                     alive: Some(session.keepalive(brick, latencies)),
-                    is_settled: session.has_reclaimed_opens() && session.lease_cache().is_settled(),
+                    is_settled: session.is_open()
+                        && session.has_reclaimed_opens()
+                        && session.lease_cache().is_settled(),
                 });
                 let session = Arc::downgrade(&session);
                 sent.push(SentSession {

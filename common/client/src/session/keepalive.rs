@@ -73,7 +73,10 @@ impl Session {
 
     /// Spawns the missing keepalive threads if no heartbeat covers this session. They exit when one does.
     pub(super) fn start_keepalives_if_needed(self: &Arc<Self>) {
-        let Some(set) = self.set_view().filter(|_| self.needs_keepalives()) else {
+        let Some(set) = self
+            .set_view()
+            .filter(|_| self.is_open() && self.needs_keepalives())
+        else {
             return;
         };
         let mut running = self.keepalives.lock();

@@ -52,7 +52,7 @@ impl Lineage {
 }
 
 impl Session {
-    /// Returns the predecessor's sessions. They send nothing until [`Session::take_over`].
+    /// Returns the predecessor's sessions. They send no request until [`Session::take_over`].
     pub(crate) fn inherit(
         view: &Arc<ViewWatch>,
         mount: &MountInfo,
@@ -80,10 +80,16 @@ impl Session {
             .collect()
     }
 
+    /// Starts the heartbeats of the inherited `sessions`. Those acknowledge no recall, so they need not wait for
+    /// the predecessor's lease. Otherwise a series of short-lived processes would let the sessions time out.
+    pub fn keep_alive(sessions: &[Arc<Session>]) {
+        crate::connection::record_mount();
+        super::Heartbeats::cover(sessions);
+    }
+
     /// Starts to use an inherited session. The predecessor's lease must have ended: the empty cache
     /// acknowledges a recall at once, whatever the kernel has cached.
     pub fn take_over(self: &Arc<Self>) {
-        crate::connection::record_mount();
-        self.finish_open();
+        self.allow_requests();
     }
 }

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Flock, FlockType, Signal};
@@ -76,6 +76,20 @@ fn kill_under_load(kills: u32, scripts: &[&str]) {
 #[test]
 fn programs_see_only_pauses_when_the_client_is_killed() {
     kill_under_load(8, &[]);
+}
+
+#[test]
+fn a_lock_outlives_clients_that_die_before_they_serve() {
+    let cluster = Cluster::one_host();
+    let [one, two] = [(); 2].map(|()| cluster.mount("gfs01", SOURCE, ""));
+    let [held, rival] = [&one, &two].map(|it| File::create(it.join("f")).unwrap());
+    held.lock().unwrap();
+    // Each worker dies within the lease term. Together they outlast the session timeout.
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(18) {
+        kill_worker(one.path(), "view", Duration::from_millis(200));
+    }
+    rival.try_lock().unwrap_err();
 }
 
 #[test(requires("fsx", "sqlite3"))]

@@ -51,7 +51,7 @@ pub use metadata::create::NewNode;
 pub use metadata::dir::{AddOutcome, DirSink, ListedEntry, ListingDetail};
 pub use metadata::unlink_rename::RenameHow;
 pub use metadata::xattr::XattrReply;
-pub(crate) use page_cache::last_page::is_runnable;
+pub(crate) use page_cache::reader_progress::is_runnable;
 pub use restart::Succession;
 pub use restart::replay::{InFlight, Progress};
 

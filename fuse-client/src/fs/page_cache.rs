@@ -8,4 +8,5 @@ pub(super) mod last_page;
 pub(super) mod own_appends;
 pub(super) mod range_changes;
 pub(super) mod range_set;
+pub(super) mod reader_progress;
 pub(super) mod size_growth;

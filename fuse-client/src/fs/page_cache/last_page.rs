@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use mortar_sys::{Mutex, MutexGuard, Signal};
 
+use super::reader_progress::{Progress, Sample};
+
 /// Maximum number of threads that are remembered for one file. The least recent one is forgotten.
 const READERS_MAX: usize = 256;
 /// Maximum wait for threads that get no CPU time, and the time for which a thread is remembered.
 const READER_WAIT_MAX: Duration = Duration::from_secs(1);
 const READER_POLL_INTERVAL: Duration = Duration::from_micros(20);
-/// A thread that has run for this long has looked at the size.
-const READER_RUN_NS: u64 = 100_000;
+
 /// Maximum time for which a [`ReadGate`] delays a request.
 const GATE_WAIT_MAX: Duration = READER_WAIT_MAX.saturating_mul(2);
 const GATE_POLL_INTERVAL: Duration = Duration::from_micros(100);
@@ -174,9 +175,8 @@ impl LastPage {
         let readers = self.lock().readers.clone();
         for (thread, asked_at) in readers {
             let has_asked_again = || !self.lock().readers.contains(&(thread, asked_at));
-            let mut first_ns = None;
-            while let Some(run_ns) = run_time_if_runnable(thread)
-                && run_ns < *first_ns.get_or_insert(run_ns) + READER_RUN_NS
+            let mut progress = Progress::default();
+            while Sample::if_runnable(thread).is_some_and(|it| !progress.is_proved_by(it))
                 && !has_asked_again()
                 && began.elapsed() < READER_WAIT_MAX
             {
@@ -202,21 +202,4 @@ impl State {
         }
         self.readers.push_back((thread, mortar_sys::now()));
     }
-}
-
-/// Returns the CPU time of `thread` in nanoseconds, if it is running or waits for a CPU. A reader does
-/// not sleep between its lookup of the last page and its look at the size.
-fn run_time_if_runnable(thread: u32) -> Option<u64> {
-    let task = format!("/proc/{thread}/task/{thread}");
-    let times = is_runnable(&task).then(|| std::fs::read_to_string(task + "/schedstat"));
-    let times = times?.ok()?;
-    times.split(' ').next()?.parse().ok()
-}
-
-/// Returns whether the thread with the `/proc` directory `task` is running or waits for a CPU.
-pub fn is_runnable(task: &str) -> bool {
-    let stat = std::fs::read(format!("{task}/stat")).unwrap_or_default();
-    // The state follows the command name, which may contain any byte.
-    let name_end = stat.iter().rposition(|it| *it == b')');
-    name_end.is_some_and(|it| stat.get(it + 2) == Some(&b'R'))
 }

@@ -12,8 +12,9 @@ const KERNEL: &str = "/opt/mortar-test-kernel";
 /// The modules that the guest needs, in the order of their dependencies.
 const MODULES: &str = "virtio virtio_ring virtio_pci_modern_dev virtio_pci_legacy_dev virtio_pci \
     failover net_failover virtio_net fuse autofs4";
-/// Full preemption exposes more races than Debian's default.
-const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 mitigations=off preempt=full";
+/// Full preemption exposes more races than Debian's default. With fixed addresses, QEMU translates
+/// a program only at its first start.
+const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 mitigations=off preempt=full norandmaps";
 
 /// Runs the shell script `init` as the guest's first process, and returns the console's output. The guest has
 /// busybox, `mount-mortar`, and what the script `populate` puts into its working directory, with their libraries.

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use tests::client_processes::kill_worker;
@@ -16,6 +16,9 @@ const RECORDS_PER_KILL: usize = 20;
 const LARGE_APPEND_WORDS: usize = 280_000;
 /// More than one getdents(2) returns.
 const LISTED_FILES: usize = 150;
+/// The rival asks for the lock only this soon after a request of the holder. In emulation, a series of
+/// restarts can take so long that the holder counts as silent, and rightly loses the lock.
+const CONTEND_FOR: Duration = Duration::from_secs(2);
 
 pub fn programs_see_only_pauses(dirs @ [one, two]: &[PathBuf; 2], records: usize) {
     ["list", "a", "b"]
@@ -45,11 +48,15 @@ pub fn programs_see_only_pauses(dirs @ [one, two]: &[PathBuf; 2], records: usize
     flock(&held, FlockOperation::LockExclusive).unwrap();
     let is_over = &AtomicBool::new(false);
     let contend = |_: &_, _| {
-        assert_eq!(
-            flock(&rival, FlockOperation::NonBlockingLockShared),
-            Err(rustix::io::Errno::AGAIN)
-        );
-        std::thread::sleep(Duration::from_millis(50));
+        let began = Instant::now();
+        waiting.set_len(0).unwrap();
+        while began.elapsed() < CONTEND_FOR && !is_over.load(Ordering::Relaxed) {
+            assert_eq!(
+                flock(&rival, FlockOperation::NonBlockingLockShared),
+                Err(rustix::io::Errno::AGAIN)
+            );
+            std::thread::sleep(Duration::from_millis(50));
+        }
     };
     let steps: [&(dyn Fn(_, _) + Sync); 4] =
         [&append, &append_asynchronously, &change_names, &contend];

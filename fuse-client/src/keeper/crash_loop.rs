@@ -16,7 +16,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 pub enum Death {
     /// By itself, before it served.
     AtStart,
-    /// By SIGKILL, before it served. That is a failure, because the OOM killer may end every start.
+    /// By SIGKILL or for an unknown reason, before it served. That is a failure, because the OOM killer
+    /// may end every start.
     /// The pause does not grow: no heartbeat is sent during it, so the mount could lose its locks.
     KilledAtStart,
     /// By itself, at this age.

@@ -20,6 +20,9 @@ const ATTEMPTS_MAX: usize = 100;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(28);
 const LEAVE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Maximum number of mounts that are handed over at the same time.
+const HAND_OVERS_MAX: usize = 128;
+
 pub struct Keepers {
     pub own: Group,
     other: Group,
@@ -77,12 +80,16 @@ impl Keepers {
         loop {
             // A mount that is stalled must not use up the time of the others.
             let (all, errors) = (sockets(&self.own.directory, None), Mutex::new(Vec::new()));
-            let hand_over = |it: &std::path::Path| {
-                let error = self.other.take_charge(it).err();
-                errors.lock().extend(error)
+            let hand_over = |share: &[std::path::PathBuf]| {
+                let failed = Vec::from_iter(
+                    share
+                        .iter()
+                        .filter_map(|it| self.other.take_charge(it).err()),
+                );
+                errors.lock().extend(failed)
             };
             std::thread::scope(|scope| {
-                for it in &all {
+                for it in all.chunks(all.len().div_ceil(HAND_OVERS_MAX).max(1)) {
                     if mortar_sys::spawn_scoped(scope, "hand-over", || hand_over(it)).is_err() {
                         hand_over(it);
                     }
